@@ -6,47 +6,51 @@
 # the names of the crates' root files, not on what is in them: a change of code does not rebuild it.
 # Written for the classic builder and for BuildKit alike, so without cache mounts.
 
-# Cargo's: `--build-arg PROFILE=quick` builds in a fraction of the time, and gives slow programs.
-ARG PROFILE=dist
+# The Cargo profile. `--build-arg PROFILE=dev` builds unoptimised programs, for testing the image.
+ARG PROFILE=release
 
-# What cargo needs to see a workspace: the manifests, and an empty program in place of every root
-# file, but for the crate that a dependency needs. This stage runs at each change, but its result stays the
-# same bytes, so the next one is reused.
+# Reduces the workspace to its manifests and an empty file for each crate root. This stage runs after
+# every change, but its output stays the same, so the next stage comes from the cache.
 FROM rust:1.95-slim-trixie AS skeleton
 WORKDIR /src
 COPY . .
 RUN mkdir /skeleton \
- && cp --parents Cargo.toml Cargo.lock */Cargo.toml /skeleton/ \
- && find . -regex '\./[^/]*/\(src/lib\|src/main\|src/bin/[^/]*\|src/bin/[^/]*/main\|benches/[^/]*\)\.rs' \
+ && find . -regex '.*/\(src/lib\|src/bin/[^/]*\|src/bin/[^/]*/main\|benches/[^/]*\)\.rs' \
   | while read -r root; do \
       mkdir -p "/skeleton/$(dirname "$root")"; \
       echo '#![allow(warnings)] fn main() {}' >"/skeleton/$root"; \
     done \
- && cp histogram/src/lib.rs /skeleton/histogram/src/
+ && find . -name Cargo.toml -exec cp --parents -t /skeleton {} + \
+ && cp --parents -r Cargo.lock .cargo raft/patches /skeleton
 
-# `cluster/compose-check` builds up to here again with other code, and wants the same layers.
 FROM rust:1.95-slim-trixie AS dependencies
 WORKDIR /src
 # jemalloc is built with make.
 RUN apt-get update && apt-get install -y --no-install-recommends make && rm -rf /var/lib/apt/lists/*
 COPY --from=skeleton /skeleton .
 ARG PROFILE
-RUN cargo build --profile $PROFILE --locked -p hearth-node -p hearth-cli --bins
+ENV CARGO_INCREMENTAL=0
+RUN cargo build --profile $PROFILE --locked
 
 FROM dependencies AS build
 ARG PROFILE
 COPY . .
-# The sources may be older than the empty programs just built, and cargo goes by time.
-# The lines in backtraces are four fifths of a program, and can be read compressed as well.
-RUN find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
- && cargo build --profile $PROFILE --locked -p hearth-node -p hearth-cli --bins \
- && cd target/$PROFILE && objcopy --compress-debug-sections=zlib hearthd && objcopy --compress-debug-sections=zlib hearth \
- && mkdir /programs && mv hearthd hearth very_important_value /programs/
+# Cargo compares modification times: our sources must look new, and patched dependencies must not.
+# Line tables are most of a program's size, and backtraces can read them compressed.
+RUN find client-cli monitoring node raft/src -name '*.rs' -exec touch {} + \
+ && find raft/patches -exec touch -d 2000-01-01 {} + \
+ && cargo build --profile $PROFILE --locked \
+ && mkdir /programs && mv target/*/hearthd target/*/hearth target/*/very_important_value /programs/ \
+ && objcopy --compress-debug-sections=zlib /programs/hearthd \
+ && objcopy --compress-debug-sections=zlib /programs/hearth
 
 FROM debian:trixie-slim
 LABEL org.opencontainers.image.title="hearth" \
       org.opencontainers.image.description="Raft-replicated key-value store and compute endpoints" \
       org.opencontainers.image.licenses="Apache-2.0"
+# For S3 over HTTPS. Keep a RUN after it: the classic builder fails on a COPY that directly follows one
+# without effect, which this one is if the base image has the same file.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # The number is fixed, so that the owner of a volume stays the same from image to image.
 RUN useradd --system --uid 10001 --user-group --no-create-home --home-dir /data --shell /usr/sbin/nologin hearth \
  && install -d -o hearth -g hearth -m 0700 /data
