@@ -1,9 +1,9 @@
 //! How records become bytes: one format byte, then bincode with every option spelled out.
 //!
 //! Everything that is written to disk or sent to a peer goes through [`encode`] and [`decode`], so
-//! that a record says which frozen layout it has and a reader refuses what it does not know. The
-//! types with a `V1` suffix are those layouts: they never change. A new layout gets a `V2` and a
-//! new format byte beside it. openraft's own types are never serialised, since their layout is
+//! that a record says which frozen layout it has and a reader refuses what it does not know. Types
+//! with a version suffix are those layouts. A changed layout gets a new format number or peer protocol
+//! version, and a number is never reused. openraft's own types are never serialised, since their layout is
 //! promised to nobody.
 
 use bincode::Options;
@@ -20,6 +20,9 @@ pub(crate) const FORMAT_V2: u8 = 2;
 /// an attack, and is refused before memory is reserved for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
+/// The remedy in every error about data or peers that are too old for this build.
+pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, then `hearth backup restore` into an empty data directory with the new version";
+
 /// Why bytes could not become a record, or a record bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
@@ -29,8 +32,8 @@ pub enum CodecError {
         /// Which record was expected.
         what: &'static str,
     },
-    /// The record was written by a version of Hearth that this one does not know.
-    #[error("{what}: format {found} is not known here (known: up to {known}); a newer Hearth wrote it")]
+    /// The record has a format that this build does not support.
+    #[error("{what}: format {found} is not supported (expected {known}); {}", format_advice(*.found, *.known))]
     UnknownFormat {
         /// Which record was expected.
         what: &'static str,
@@ -47,6 +50,13 @@ pub enum CodecError {
         /// What bincode says.
         source: bincode::Error,
     },
+}
+
+fn format_advice(found: u8, known: u8) -> String {
+    match found < known {
+        true => format!("an older Hearth wrote it. {MIGRATION_ADVICE}"),
+        false => "a newer Hearth wrote it".to_owned(),
+    }
 }
 
 impl From<CodecError> for std::io::Error {
@@ -101,11 +111,20 @@ pub(crate) fn encode<T: Serialize>(what: &'static str, record: &T) -> Result<Vec
 /// # Errors
 /// Any [`CodecError`]: nothing is guessed and trailing bytes are refused.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(what: &'static str, bytes: &'a [u8]) -> Result<T, CodecError> {
-    let (format, body) = bytes.split_first().ok_or(CodecError::Empty { what })?;
-    if *format != FORMAT_V1 {
-        return Err(CodecError::UnknownFormat { what, found: *format, known: FORMAT_V1 });
+    read(what, FORMAT_V1, options(), bytes)
+}
+
+fn read<'a, T: Deserialize<'a>>(
+    what: &'static str,
+    known: u8,
+    options: impl Options,
+    bytes: &'a [u8],
+) -> Result<T, CodecError> {
+    let (&found, body) = bytes.split_first().ok_or(CodecError::Empty { what })?;
+    if found != known {
+        return Err(CodecError::UnknownFormat { what, found, known });
     }
-    options().deserialize(body).map_err(|source| CodecError::Malformed { what, source })
+    options.deserialize(body).map_err(|source| CodecError::Malformed { what, source })
 }
 
 /// [`encode`] in layout version 2.
@@ -113,31 +132,22 @@ pub(crate) fn encode_v2<T: Serialize>(what: &'static str, record: &T) -> Result<
     write(&[], FORMAT_V2, options_v2(), record).map_err(|source| CodecError::Malformed { what, source })
 }
 
-/// Reads back what [`encode_v2`] wrote, or [`encode`] of what version 1 had in its place; as [`decode`].
+/// Reads back what [`encode_v2`] wrote.
 ///
 /// # Errors
 /// As [`decode`].
-pub(crate) fn decode_v1_or_v2<'a, V1, V2>(what: &'static str, bytes: &'a [u8]) -> Result<V2, CodecError>
-where
-    V1: Deserialize<'a> + Into<V2>,
-    V2: Deserialize<'a>,
-{
-    match bytes.split_first() {
-        Some((&FORMAT_V2, body)) => {
-            options_v2().deserialize(body).map_err(|source| CodecError::Malformed { what, source })
-        }
-        Some((&found @ (0 | 3..), _)) => Err(CodecError::UnknownFormat { what, found, known: FORMAT_V2 }),
-        _ => decode::<V1>(what, bytes).map(Into::into),
-    }
+pub(crate) fn decode_v2<'a, T: Deserialize<'a>>(
+    what: &'static str,
+    bytes: &'a [u8],
+) -> Result<T, CodecError> {
+    read(what, FORMAT_V2, options_v2(), bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::consensus::ids::{LogIdV1, VoteV1};
-    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::consensus::memberships::{MemberV1, MembershipV1, StoredMembershipV1};
 
     /// What version 1 wrote stays readable: these bytes are frozen.
     #[test]
@@ -148,30 +158,16 @@ mod tests {
         let vote = VoteV1 { term: 2, node_id: 1, committed: true };
         assert_eq!(encode("vote", &vote).unwrap(), [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]);
 
-        let stored = StoredMembershipV1 {
-            log_id: None,
-            membership: MembershipV1 {
-                voters: vec![BTreeSet::from([1])],
-                members: BTreeMap::from([(1, MemberV1 { name: "a".into(), peer: "b".into() })]),
-            },
-        };
-        let bytes = encode("membership", &stored).unwrap();
-        assert_eq!(bytes[..2], [1, 0]);
-        assert_eq!(bytes.len(), 1 + 1 + 8 + 8 + 8 + 8 + 8 + 9 + 9);
-        assert_eq!(decode::<StoredMembershipV1>("membership", &bytes).unwrap(), stored);
-
         let compact = encode_v2("log id", &log_id).unwrap();
         assert_eq!(compact, [2, 3, 251, 2, 1]);
-        for bytes in [compact, encode("log id", &log_id).unwrap()] {
-            assert_eq!(decode_v1_or_v2::<LogIdV1, LogIdV1>("log id", &bytes).unwrap(), log_id);
-        }
+        assert_eq!(decode_v2::<LogIdV1>("log id", &compact).unwrap(), log_id);
     }
 
     #[test]
     fn refuses_what_it_does_not_know() {
         let cases: [(&[u8], &str); 4] = [
             (&[], "log id: empty record"),
-            (&[9, 0], "log id: format 9 is not known here (known: up to 1)"),
+            (&[9, 0], "log id: format 9 is not supported (expected 1)"),
             (&[1, 0], "log id: io error: unexpected end of file"),
             (&[1; 18], "log id: Slice had bytes remaining"),
         ];
@@ -181,14 +177,14 @@ mod tests {
         }
         let cases: [(&[u8], &str); 6] = [
             (&[], "log id: empty record"),
-            (&[0], "log id: format 0 is not known here (known: up to 2)"),
-            (&[3, 0], "log id: format 3 is not known here (known: up to 2)"),
-            (&[1, 3, 2], "log id: io error: unexpected end of file"),
+            (&[0], "log id: format 0 is not supported (expected 2)"),
+            (&[3, 0], "log id: format 3 is not supported (expected 2); a newer Hearth"),
+            (&[1, 3, 2], "log id: format 1 is not supported (expected 2); an older Hearth"),
             (&[2, 3], "log id: io error: unexpected end of file"),
             (&[2, 3, 2, 2], "log id: Slice had bytes remaining"),
         ];
         for (bytes, message) in cases {
-            let error = decode_v1_or_v2::<LogIdV1, LogIdV1>("log id", bytes).unwrap_err().to_string();
+            let error = decode_v2::<LogIdV1>("log id", bytes).unwrap_err().to_string();
             assert!(error.starts_with(message), "{error}");
         }
     }

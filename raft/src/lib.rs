@@ -50,37 +50,42 @@ mod snapshot;
 mod stages;
 mod state;
 mod store;
+mod sys;
 mod threads;
 mod time;
 
+pub use command::context::{FENCES_MAX, Fence, Principal, WriteContext, principal_share};
 pub use command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, Condition, Expect, IdempotencyKey, KEY_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, OWN_KEYS, Op, PREFIX_KEYS_MAX,
-    SESSION_ABOUT_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, Test, Txn, TxnOp, VALUE_BYTES_MAX,
+    AGE_YEARS_MAX, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition, Expect, IdempotencyKey,
+    KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, OWN_KEYS, Op, PREFIX_KEYS_MAX,
+    SESSION_ABOUT_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Test, Txn, TxnOp,
+    VALUE_BYTES_MAX,
 };
-pub use command::reply::{Got, Reply, SessionRefusal, TxnRefusal, TxnReply, TxnResult};
+pub use command::reply::{Got, Rejection, Reply, SessionRefusal, TxnRefusal, TxnReply, TxnResult};
 pub use consensus::member::{Member, Role};
 pub use consensus::outcome::Written;
 pub use disk::access::{keep_private, writable};
-pub use disk::data_dir::{DataDirError, Identity, data_dir_released, stored_name};
+pub use disk::data_dir::{DataDirError, Identity, data_dir_released, request_bootstrap, stored_name};
 pub use membership::change::{Change as MemberChange, ChangeRequest, Changed, MemberSummary, Step, quorum};
-pub use membership::initial::BootstrapError;
+pub use membership::initial::{BootstrapError, BootstrapPolicy};
 pub use membership::leading::MemberOptions;
 pub use membership::refusal::{ChangeRefusal, Risk};
 pub use peer::hello::Refusal;
 pub use peer::secure::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};
-pub use recovery::alone::Founded;
 pub use recovery::error::RecoveryError;
+pub use recovery::new_cluster::{Inventory, NewCluster, TokenPolicy};
 pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
 pub use recovery::survivor::{Remains, Survivor};
-pub use snapshot::backup::{Backup, BackupError, BackupHeader};
+pub use snapshot::backup::{Backup, BackupError, BackupHeader, BackupReader};
 pub use state::ages::AgeList;
+pub use state::auth::StoredToken;
 pub use state::contents::{State, View};
 pub use state::event::{Change, Event, EventId};
+pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_of_key, lock_prefix};
 pub use state::quarantine::Difference;
 pub use state::record::{Metadata, Record};
-pub use state::sessions::{Place, Session, places_prefix};
+pub use state::sessions::Session;
 pub use state::watch::{Watched, Watcher};
 pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};

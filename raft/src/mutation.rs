@@ -1,7 +1,7 @@
 //! Bugs on purpose, to see that the tests find them.
 //!
 //! They are there only with the feature `mutations`, which nothing that ships has: without it each place is compiled to
-//! nothing. `RAFT_MUTATION` names the one that a process has. `cluster/mutation-check` tries all of them, and
+//! nothing. `RAFT_MUTATION` names the one that a process has. `.ci/checks/mutations` tries all of them, and
 //! `docs/testing.md` says what found each.
 
 /// Whether this process has the bug `name`.

@@ -263,7 +263,7 @@ impl Read for RowReader {
 ///
 /// # Errors
 /// `InvalidData` naming the directory when it is damaged.
-pub(super) fn open_sled(path: &Path) -> io::Result<sled::Db> {
+fn open_sled(path: &Path) -> io::Result<sled::Db> {
     let config = sled::Config::new()
         .path(path)
         .segment_size(SEGMENT_BYTES)

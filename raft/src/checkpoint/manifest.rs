@@ -1,7 +1,6 @@
 //! The one file that says what counts of all that lies in the directory.
 //!
-//! Layout: the 8 bytes `HEARTHM` 1, then one frame with a [`ManifestV1`] or a
-//! [`ManifestV2`]. It is replaced as a whole.
+//! Layout: the 8 bytes `HEARTHM` 1, then one frame with a [`ManifestV2`]. It is replaced as a whole.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,7 +11,7 @@ use crate::checkpoint::files::missing;
 use crate::codec;
 use crate::disk::marker;
 use crate::snapshot::frames;
-use crate::snapshot::items::{KindV1, MetaV1, MetaV2, Position};
+use crate::snapshot::items::{KindV1, MetaV2, Position};
 
 const MAGIC: &[u8; 8] = b"HEARTHM\x01";
 
@@ -23,23 +22,13 @@ const MAGIC: &[u8; 8] = b"HEARTHM\x01";
 ///   [`START`](crate::snapshot::items::START).
 /// - Every journal behind the oldest base is there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Manifest<M> {
+pub(super) struct ManifestV2 {
     /// The newest journal when this was written, or the number that it would have. There may be later ones.
     pub(super) journal: u64,
     /// The state as of that journal.
-    pub(super) meta: M,
+    pub(super) meta: MetaV2,
     /// In the order of their ranges; never empty.
     pub(super) bases: Vec<BaseV1>,
-}
-
-/// As long as that says all of the membership: an earlier release can read it.
-pub(super) type ManifestV1 = Manifest<MetaV1>;
-pub(super) type ManifestV2 = Manifest<MetaV2>;
-
-impl From<ManifestV1> for ManifestV2 {
-    fn from(first: ManifestV1) -> Self {
-        Self { journal: first.journal, meta: first.meta.into(), bases: first.bases }
-    }
 }
 
 /// A range of keys as it was when a certain journal was written.
@@ -96,7 +85,7 @@ impl ManifestV2 {
         };
         let mut body = Vec::new();
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
-        let manifest = codec::decode_v1_or_v2::<ManifestV1, Self>("manifest", &body)?;
+        let manifest = codec::decode_v2::<Self>("manifest", &body)?;
         if !frame.is_empty() || manifest.bases.is_empty() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
         }
@@ -106,13 +95,7 @@ impl ManifestV2 {
     /// Replaces the manifest in `dir`, durably. What it names must be durable itself.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         let mut bytes = MAGIC.to_vec();
-        let body = match self.meta.first() {
-            Some(meta) => {
-                let bases = self.bases.clone();
-                codec::encode("manifest", &Manifest { journal: self.journal, meta, bases })?
-            }
-            None => codec::encode_v2("manifest", self)?,
-        };
+        let body = codec::encode_v2("manifest", self)?;
         frames::write(&mut bytes, &[&body])?;
         marker::write_atomically(&path(dir), &bytes)
     }

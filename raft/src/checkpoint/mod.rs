@@ -34,7 +34,6 @@
 mod base;
 mod files;
 mod filling;
-pub(crate) mod former;
 mod journal;
 mod loading;
 mod manifest;
@@ -186,13 +185,13 @@ impl Checkpoints {
     /// What the file system says.
     pub(crate) fn create(dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        if !manifest::path(dir).try_exists()? && !former::is_there(dir)? {
+        if !manifest::path(dir).try_exists()? {
             write_first(dir, &State::default())?;
         }
         dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
     }
 
-    /// Loads the state in `dir`, and removes what does not count. What an earlier version left is written anew before.
+    /// Loads the state in `dir`, and removes what does not count.
     ///
     /// # Errors
     /// `InvalidData` naming the file when anything is damaged or missing; what the file system says otherwise.
@@ -201,12 +200,6 @@ impl Checkpoints {
         duration_seconds: Histogram,
         written_unix_seconds: IntGauge,
     ) -> io::Result<(Self, View)> {
-        if !manifest::path(dir).try_exists()?
-            && let Some(state) = former::load(dir)?
-        {
-            tracing::info!("the state at rest is written anew, in the layout of this version");
-            write_first(dir, &state)?;
-        }
         // A process that was killed may have renamed what it had no time to sync. What is read now counts as durable, and
         // the log is purged behind it.
         if dir.try_exists()? {
@@ -474,7 +467,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Makes `state` the first that lies in `dir` in this layout. Durable, but for the name of `dir`.
+/// Makes `state` the first that lies in `dir`. Durable, but for the name of `dir`.
 ///
 /// # Errors
 /// What sled or the file system says.
@@ -489,7 +482,7 @@ pub(crate) fn write_first(dir: &Path, state: &State) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes what a crash left, or an earlier version. Gives a number that no base has.
+/// Removes what a crash left. Gives a number that no base has.
 fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> io::Result<u32> {
     let mut next_base = 1;
     for entry in fs::read_dir(dir)? {
@@ -502,7 +495,7 @@ fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> 
         } else if let Some(number) = journal::number(name) {
             journals.iter().any(|journal| journal.number == number)
         } else {
-            !name.ends_with(".new") && !former::is_named(name)
+            !name.ends_with(".new")
         };
         if !counts {
             drop(Unneeded::new(entry.path()));

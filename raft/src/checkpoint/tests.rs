@@ -1,6 +1,5 @@
 mod base;
 mod crashes;
-mod former;
 
 use std::collections::BTreeMap;
 

@@ -1,19 +1,20 @@
 //! What the leader looks at before it proposes a command: whether the members can decode it, and its limits.
 //!
 //! An entry that cannot be decoded stops every node that applies it, at each start again. So whatever node
-//! encoded a command, it gets into the log only through [`Command::check`]. Nothing is copied for it.
+//! encoded a command, it gets into the log only through [`Command::check`]. Values are not copied.
 
 use std::num::NonZeroU64;
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
-use crate::command::level::{LEVEL_FIRST, LEVEL_OF_MEMBERS, LEVEL_OF_SESSIONS};
+use crate::command::context::{FENCES_MAX, WriteContext};
+use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, Expect, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, SESSION_ABOUT_BYTES_MAX, SESSION_TTL_MS,
-    TTL_MS_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX,
+    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, Expect, IDEMPOTENCY_KEY_BYTES_MAX, Idempotency,
+    IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX,
+    SESSION_ABOUT_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use crate::command::wire::{ConditionV1, IdempotencyV1, OpV1, TxnOpV1};
+use crate::command::wire::{ConditionV1, OpV1, TxnOpV1};
 use crate::mutation;
 
 /// Conditions on one key, and revisions that one of them may list. HTTP allows two and 64.
@@ -53,7 +54,7 @@ impl Command {
     /// [`Invalid`] names the field and the limit.
     pub(crate) fn check(&self) -> Result<u16, Invalid> {
         if mutation::is("unchecked-command") {
-            return Ok(LEVEL_FIRST);
+            return Ok(LEVEL_OLDEST);
         }
         most("bytes of the command", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
         let unknown = |field| {
@@ -64,21 +65,30 @@ impl Command {
                 )
             }
         };
-        let (record, op) = self.parts().map_err(unknown("idempotency_key"))?;
-        if let Some(record) = record {
-            let idempotency: IdempotencyV1<'_> =
-                codec::decode("idempotency key", record).map_err(unknown("idempotency_key"))?;
-            idempotency.check()?;
-        }
+        let (context, idempotency, op) = self.split().map_err(unknown("envelope"))?;
+        context.check()?;
+        idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(unknown("operation"))?;
         op.check()?;
         Ok(op.level())
     }
 }
 
-impl IdempotencyV1<'_> {
+impl WriteContext {
     fn check(&self) -> Checked {
-        let bytes = self.key.len();
+        if let Some(principal) = &self.principal {
+            text("principal", &principal.name, KEY_BYTES_MAX)?;
+            principal.token_id.iter().try_for_each(|id| text("token_id", id, NAME_BYTES_MAX))?;
+        }
+        most("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
+        most("fences", self.fences.len() as u64, FENCES_MAX as u64)?;
+        each("fences", &self.fences, |fence| lock_name(&fence.lock))
+    }
+}
+
+impl Idempotency {
+    fn check(&self) -> Checked {
+        let bytes = IdempotencyKey::split_scope(&self.key).1.len();
         if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&bytes) {
             let reason = format!("{bytes} bytes, not 1 to {IDEMPOTENCY_KEY_BYTES_MAX}");
             return Err(Invalid::new("idempotency_key", reason));
@@ -92,8 +102,8 @@ impl IdempotencyV1<'_> {
 }
 
 impl OpV1<'_> {
-    /// The level that the cluster must have reached for it. Without a wildcard: whoever adds an operation gives it the
-    /// next one, see [`crate::membership`].
+    /// The feature level that the operation requires. There is no wildcard, so that a new operation must declare its level.
+    /// An operation that uses a new kind of condition needs a new level too.
     fn level(&self) -> u16 {
         match self {
             Self::Put { .. }
@@ -101,26 +111,20 @@ impl OpV1<'_> {
             | Self::AgeAppend { .. }
             | Self::AgeDelete { .. }
             | Self::DeletePrefix { .. }
-            | Self::Expire { .. } => LEVEL_FIRST,
-            Self::PutWith { only_if, .. } | Self::DeleteIf { only_if, .. } => {
-                only_if.iter().map(level).max().unwrap_or(LEVEL_FIRST)
-            }
-            Self::Txn { conditions, .. } => conditions
-                .iter()
-                .map(|condition| match condition {
-                    ConditionV1::Expect { expect, .. } => level(expect),
-                    ConditionV1::Value { .. } => LEVEL_FIRST,
-                })
-                .max()
-                .unwrap_or(LEVEL_FIRST),
-            Self::AgeDeleteIf { only_if, .. } => {
-                only_if.iter().map(level).max().unwrap_or(LEVEL_FIRST).max(LEVEL_OF_MEMBERS)
-            }
-            Self::PutInSession { .. }
+            | Self::Expire { .. }
+            | Self::PutWith { .. }
+            | Self::DeleteIf { .. }
+            | Self::Txn { .. }
+            | Self::AgeDeleteIf { .. }
+            | Self::PutInSession { .. }
             | Self::OpenSession { .. }
             | Self::EndSession { .. }
-            | Self::TakePlace { .. }
-            | Self::LeavePlace { .. } => LEVEL_OF_SESSIONS,
+            | Self::AcquireLock { .. }
+            | Self::ReleaseLock { .. }
+            | Self::CancelWait { .. }
+            | Self::Add { .. }
+            | Self::CreateToken { .. }
+            | Self::RevokeToken { .. } => LEVEL_OLDEST,
         }
     }
 
@@ -137,7 +141,7 @@ impl OpV1<'_> {
                 put(key, value, content_type, *ttl_ms)?;
                 expectations(only_if)
             }
-            Self::DeleteIf { key, only_if } => {
+            Self::DeleteIf { key, only_if } | Self::Add { key, only_if, .. } => {
                 text("key", key, KEY_BYTES_MAX)?;
                 expectations(only_if)
             }
@@ -166,7 +170,7 @@ impl OpV1<'_> {
                 most("about", about.len() as u64, SESSION_ABOUT_BYTES_MAX as u64)
             }
             Self::EndSession { .. } => Ok(()),
-            Self::TakePlace { lock, permits, value, .. } => {
+            Self::AcquireLock { lock, permits, value, .. } => {
                 lock_name(lock)?;
                 if *permits == 0 {
                     return Err(Invalid::new("permits", "0, not 1 or more"));
@@ -174,16 +178,14 @@ impl OpV1<'_> {
                 most("permits", u64::from(*permits), u64::from(LOCK_PERMITS_MAX))?;
                 most("value", value.len() as u64, LOCK_VALUE_BYTES_MAX as u64)
             }
-            Self::LeavePlace { lock, .. } => lock_name(lock),
+            Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => lock_name(lock),
+            Self::CreateToken { id, name, ttl_ms, data } => {
+                text("id", id, NAME_BYTES_MAX)?;
+                text("name", name, NAME_BYTES_MAX)?;
+                put(id, data, "", *ttl_ms)
+            }
+            Self::RevokeToken { name_or_id } => text("token", name_or_id, NAME_BYTES_MAX),
         }
-    }
-}
-
-/// The level that the cluster must have reached for a condition.
-fn level(expect: &Expect) -> u16 {
-    match expect {
-        Expect::Exists | Expect::Absent | Expect::Revisions(_) | Expect::NotRevisions(_) => LEVEL_FIRST,
-        Expect::Held { .. } => LEVEL_OF_SESSIONS,
     }
 }
 
@@ -205,7 +207,10 @@ impl ConditionV1<'_> {
 impl TxnOpV1<'_> {
     fn check(&self) -> Checked {
         match self {
-            Self::Put { key, value, content_type, ttl_ms } => put(key, value, content_type, *ttl_ms),
+            Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
+                Err(Invalid::new("session", "cannot be combined with ttl"))
+            }
+            Self::Put { key, value, content_type, ttl_ms, .. } => put(key, value, content_type, *ttl_ms),
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
                 text("key", key, KEY_BYTES_MAX)
             }
@@ -279,7 +284,9 @@ mod tests {
 
     fn said(op: &Op) -> String {
         let once =
-            Command::encode_once(op, &"key".parse().unwrap(), Duration::from_secs(1), 1).unwrap().check();
+            Command::encode_once(&Default::default(), op, &"key".parse().unwrap(), Duration::from_secs(1))
+                .unwrap()
+                .check();
         let plain = Command::encode(op).unwrap().check();
         assert_eq!(once, plain, "{op:?}");
         plain.map_or_else(|invalid| invalid.to_string(), |level| format!("level {level}"))
@@ -295,7 +302,7 @@ mod tests {
         };
         let only_if = |only_if| Op::DeleteIf { key: "k".into(), only_if };
         let session = |ttl_ms, about| Op::OpenSession { ttl_ms, about: vec![0; about].into() };
-        let place = |lock: &str, permits, value: usize| Op::TakePlace {
+        let place = |lock: &str, permits, value: usize| Op::AcquireLock {
             lock: lock.into(),
             session: 1,
             permits,
@@ -303,14 +310,14 @@ mod tests {
             wait: true,
         };
         for (op, expected) in [
-            (put(1024, 1 << 20, &"t".repeat(256)), "level 1"),
+            (put(1024, 1 << 20, &"t".repeat(256)), "level 5"),
             (put(0, 0, ""), "key: empty"),
             (put(1025, 0, ""), "key: 1025, more than 1024"),
             (put(1, (1 << 20) + 1, ""), "value: 1048577, more than 1048576"),
             (put(1, 1, &"t".repeat(257)), "content_type: 257, more than 256"),
             (put(1, 1, "a\nb"), "content_type: not visible ASCII"),
-            (Op::AgeAppend { name: "n".repeat(256), age: 150 }, "level 1"),
-            (Op::AgeDeleteIf { name: "n".into(), only_if: vec![] }, "level 2"),
+            (Op::AgeAppend { name: "n".repeat(256), age: 150 }, "level 5"),
+            (Op::AgeDeleteIf { name: "n".into(), only_if: vec![] }, "level 5"),
             (Op::AgeDeleteIf { name: String::new(), only_if: vec![] }, "name: empty"),
             (Op::AgeAppend { name: "n".repeat(257), age: 150 }, "name: 257, more than 256"),
             (Op::AgeAppend { name: "n".into(), age: 151 }, "age: 151, more than 150"),
@@ -318,24 +325,21 @@ mod tests {
             (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295, more than 1000"),
             (session(999, 0), "ttl: 999 ms, not 1000 to 86400000"),
             (session(86_400_001, 0), "ttl: 86400001 ms, not 1000 to 86400000"),
-            (session(86_400_000, 1024), "level 3"),
+            (session(86_400_000, 1024), "level 5"),
             (session(1000, 1025), "about: 1025, more than 1024"),
-            (Op::EndSession { session: 1, expired: true }, "level 3"),
-            (place("l", 1000, 4096), "level 3"),
+            (Op::EndSession { session: 1, expired: true }, "level 5"),
+            (place("l", 1000, 4096), "level 5"),
             (place("", 1, 0), "lock: empty"),
             (place("a\0b", 1, 0), "lock: has a zero byte"),
             (place("l", 0, 0), "permits: 0, not 1 or more"),
             (place("l", 1001, 0), "permits: 1001, more than 1000"),
             (place("l", 1, 4097), "value: 4097, more than 4096"),
-            (
-                Op::LeavePlace { lock: "l".repeat(257), session: 1, revision: None },
-                "lock: 257, more than 256",
-            ),
-            (only_if(vec![Expect::Held { lock: "l".into(), token: 1 }]), "level 3"),
+            (Op::ReleaseLock { lock: "l".repeat(257), session: 1 }, "lock: 257, more than 256"),
+            (only_if(vec![Expect::Held { lock: "l".into(), token: 1 }]), "level 5"),
             (only_if(vec![Expect::Held { lock: String::new(), token: 1 }]), "lock: empty"),
             (only_if(vec![Expect::Exists; 17]), "only_if: 17, more than 16"),
             (only_if(vec![Expect::Revisions(vec![1; 1025])]), "revisions: 1025, more than 1024"),
-            (txn(128, 127, "a"), "level 1"),
+            (txn(128, 127, "a"), "level 5"),
             (txn(129, 0, "a"), "if: 129, more than 128"),
             (txn(0, 128, "a"), "then and else: 129, more than 128"),
             (txn(0, 2, ""), "then[2].key: empty"),
@@ -348,14 +352,19 @@ mod tests {
     fn what_is_committed_fits_into_a_frame() {
         let command = |last: usize| {
             let value = |bytes| Bytes::from(vec![0; bytes]);
-            let put =
-                |value| TxnOp::Put { key: "k".into(), value, content_type: String::new(), ttl_ms: None };
+            let put = |value| TxnOp::Put {
+                key: "k".into(),
+                value,
+                content_type: String::new(),
+                ttl_ms: None,
+                session: None,
+            };
             let mut then = vec![put(value(VALUE_BYTES_MAX)); 31];
             then.push(put(value(last)));
             Command::encode(&Op::Txn(Txn { then, ..Txn::default() })).unwrap()
         };
         let room = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
-        assert_eq!(command(room).check(), Ok(LEVEL_FIRST));
+        assert_eq!(command(room).check(), Ok(LEVEL_OLDEST));
         let error = command(room + 1).check().unwrap_err().to_string();
         assert_eq!(error, "bytes of the command: 33553409, more than 33553408");
     }
@@ -364,8 +373,13 @@ mod tests {
     fn what_cannot_be_decoded_is_named() {
         let damaged = |at: usize, byte: u8| {
             let op = Op::Delete { key: "k".into() };
-            let command =
-                Command::encode_once(&op, &"key".parse().unwrap(), Duration::from_secs(1), 1).unwrap();
+            let command = Command::encode_once(
+                &Default::default(),
+                &op,
+                &"key".parse().unwrap(),
+                Duration::from_secs(1),
+            )
+            .unwrap();
             let mut bytes = command.bytes().to_vec();
             let at = if at == 0 { bytes.len() - 13 } else { at };
             bytes[at] = byte;
@@ -373,9 +387,9 @@ mod tests {
         };
         let unknown = damaged(0, 77);
         assert!(unknown.starts_with("operation: ") && unknown.contains("77"), "{unknown}");
-        for (at, byte) in [(9, 0xff), (11, 9), (12, 0xff)] {
+        for (at, byte) in [(17, 0xff), (19, 9), (20, 0xff)] {
             let error = damaged(at, byte);
-            assert!(error.starts_with("idempotency_key: "), "{error}");
+            assert!(error.starts_with("envelope: "), "{error}");
         }
     }
 }

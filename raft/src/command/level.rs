@@ -1,13 +1,79 @@
-//! Feature levels: what all members of a cluster can do, see [`crate::membership`].
+//! Feature levels: the set of features that every member of a cluster supports, see [`crate::membership`].
 
-/// The level of the releases that know none, and of every cluster that was formed by them.
-pub(crate) const LEVEL_FIRST: u16 = 1;
+/// The oldest level that this build supports. Data directories of a lower level are refused.
+///
+/// Levels 1 to 4 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds the oldest compatible
+/// commit by this declaration.
+pub(crate) const LEVEL_OLDEST: u16 = 5;
 
-/// The level from which on members have a role, an HTTP address, and places are made for those who are to come.
-pub(crate) const LEVEL_OF_MEMBERS: u16 = 2;
+/// The newest level that this build supports.
+pub(crate) const LEVEL_LATEST: u16 = 5;
 
-/// The level from which on there are sessions and locks.
-pub(crate) const LEVEL_OF_SESSIONS: u16 = 3;
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+    use std::time::Duration;
 
-/// The newest level that this build knows.
-pub(crate) const LEVEL_LATEST: u16 = LEVEL_OF_SESSIONS;
+    use prometheus::Registry;
+
+    use super::*;
+    use crate::consensus::types::{LogId, Membership, StoredMembership};
+    use crate::disk::data_dir::{DataDir, ID_MIN, STATE};
+    use crate::peer::net::TcpListener;
+    use crate::recovery::new_cluster::{self, TokenPolicy};
+    use crate::{
+        ChangeRequest, Member, MemberChange, Risk, State, Step, Store, StoreOptions, checkpoint, simulation,
+    };
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_upgrade_raises_the_level_durably() {
+        // A cluster of one whose membership is one level behind this build.
+        let dir = tempfile::TempDir::new().unwrap();
+        let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
+        let created =
+            new_cluster::create(data_dir, Member::new("n1", "h:1"), State::default(), TokenPolicy::Drop);
+        let revision = created.await.unwrap().revision;
+        let id = ID_MIN + revision;
+        let member = Member { level: LEVEL_LATEST - 1, ..Member::new("n1", "h:1") };
+        let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
+        let last_applied = Some(LogId::new_term_index(0, revision));
+        let membership = Arc::new(StoredMembership::new(last_applied, membership));
+        checkpoint::write_first(
+            &dir.path().join(STATE),
+            &State { last_applied, membership, ..State::default() },
+        )
+        .unwrap();
+        let open = async || {
+            let options = StoreOptions {
+                initial_cluster: Vec::new(),
+                peer_advertise: "h:1".into(),
+                http_advertise: String::new(),
+                request_timeout: TIMEOUT,
+                stall_timeout: TIMEOUT,
+                ..simulation::node::options("n1", dir.path())
+            };
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let store = Store::open(options, listener, &Registry::new()).await.unwrap();
+            store.linearizable_view().await.unwrap();
+            store
+        };
+
+        let store = open().await;
+        assert_eq!(store.cluster().await.level, LEVEL_LATEST - 1);
+        let upgrade = ChangeRequest {
+            change: MemberChange::Upgrade,
+            accepted: Some(Risk::Downgrade),
+            step: Step::Make,
+        };
+        store.change(&upgrade).await.unwrap();
+        store.close(TIMEOUT).await.unwrap();
+        drop(store);
+
+        let store = open().await;
+        assert_eq!(store.cluster().await.level, LEVEL_LATEST);
+        store.close(TIMEOUT).await.unwrap();
+    }
+}

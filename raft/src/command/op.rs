@@ -26,6 +26,14 @@ pub const AGE_YEARS_MAX: u8 = 150;
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// Operations of one transaction, both branches together, and conditions of one.
 pub const TXN_OPS_MAX: usize = 128;
+/// Maximum total size of the values that one transaction reads.
+pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// The same limit for a transaction with an idempotency key, whose reply is cached.
+pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
+/// Maximum number of sessions in a cluster.
+pub(crate) const SESSIONS_MAX: u64 = 100_000;
+/// Maximum number of replicated tokens in a cluster.
+pub(crate) const TOKENS_MAX: usize = 1000;
 /// Keys that one prefix delete removes at most: it is one command, and everything behind it waits
 /// until it is applied.
 pub const PREFIX_KEYS_MAX: usize = 100_000;
@@ -108,14 +116,14 @@ pub enum Op {
         /// How many at most.
         keys_max: u32,
     },
-    /// As [`Op::AgeDelete`], under conditions. Since level 2.
+    /// As [`Op::AgeDelete`], under conditions.
     AgeDeleteIf {
         /// As in [`Op::AgeAppend`].
         name: String,
         /// What must hold of the list; all of it.
         only_if: Vec<Expect>,
     },
-    /// As [`Op::PutWith`]; the key goes away with a session. Since level 3, as all that follow.
+    /// As [`Op::PutWith`]; the key goes away with a session.
     PutInSession {
         /// As in [`Op::Put`].
         key: SmolStr,
@@ -142,8 +150,8 @@ pub enum Op {
         /// Whether its client was silent for too long; else somebody wants it.
         expired: bool,
     },
-    /// Takes a place at a lock, behind all others; keeps the one that the session has there, with a new value.
-    TakePlace {
+    /// Acquires a lock or joins its queue. A session that has an entry already keeps it, with the new value.
+    AcquireLock {
         /// The lock: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8 without zeros.
         lock: String,
         /// The session, by its id.
@@ -152,18 +160,80 @@ pub enum Op {
         permits: u32,
         /// What the session announces when it holds the lock; up to [`LOCK_VALUE_BYTES_MAX`].
         value: Bytes,
-        /// Whether to take a place as well when it means to wait.
+        /// Whether to join the queue if the lock is not available.
         wait: bool,
     },
-    /// Gives up the place that a session has at a lock.
-    LeavePlace {
-        /// As in [`Op::TakePlace`].
+    /// Releases a lock, or leaves its queue.
+    ReleaseLock {
+        /// The name of the lock.
         lock: String,
-        /// As in [`Op::TakePlace`].
+        /// The session ID.
         session: u64,
-        /// Only if it was last asked for by the entry with this log index: it may be wanted again since.
-        revision: Option<u64>,
     },
+    /// Leaves the queue of a lock. It never releases a granted lock.
+    CancelWait {
+        /// The name of the lock.
+        lock: String,
+        /// The session ID.
+        session: u64,
+        /// The revision of the [`Op::AcquireLock`] to cancel. A later request of the session is not affected.
+        revision: u64,
+    },
+    /// Adds to an integer like [`TxnOp::Add`], under conditions.
+    Add {
+        /// 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
+        key: String,
+        /// The amount to add.
+        by: i64,
+        /// Conditions on the key.
+        only_if: Vec<Expect>,
+    },
+    /// Creates an API token.
+    CreateToken {
+        /// A random identifier of 1..=[`NAME_BYTES_MAX`] bytes.
+        id: String,
+        /// 1..=[`NAME_BYTES_MAX`] bytes, unique among the tokens that have not expired.
+        name: String,
+        /// The validity period. Without it, the token is valid until it is revoked.
+        ttl_ms: Option<NonZeroU64>,
+        /// The permissions and the hash of the secret. The store does not interpret them.
+        data: Bytes,
+    },
+    /// Revokes an API token.
+    RevokeToken {
+        /// The name or the ID of the token.
+        name_or_id: String,
+    },
+}
+
+impl Op {
+    /// Returns the IDs of the sessions that the operation names, in either branch of a transaction.
+    pub(crate) fn sessions(&self) -> Vec<u64> {
+        match self {
+            Self::PutInSession { session, .. }
+            | Self::EndSession { session, .. }
+            | Self::AcquireLock { session, .. }
+            | Self::ReleaseLock { session, .. }
+            | Self::CancelWait { session, .. } => vec![*session],
+            Self::Txn(txn) => {
+                let session = |op: &TxnOp| if let TxnOp::Put { session, .. } = op { *session } else { None };
+                txn.then.iter().chain(&txn.or_else).filter_map(session).collect()
+            }
+            Self::Put { .. }
+            | Self::PutWith { .. }
+            | Self::Add { .. }
+            | Self::Delete { .. }
+            | Self::DeleteIf { .. }
+            | Self::DeletePrefix { .. }
+            | Self::AgeAppend { .. }
+            | Self::AgeDelete { .. }
+            | Self::AgeDeleteIf { .. }
+            | Self::Expire { .. }
+            | Self::OpenSession { .. }
+            | Self::CreateToken { .. }
+            | Self::RevokeToken { .. } => Vec::new(),
+        }
+    }
 }
 
 /// What must hold of a key before it is written.
@@ -177,9 +247,9 @@ pub enum Expect {
     Revisions(Vec<u64>),
     /// It does not exist, or none of these log indexes last wrote it.
     NotRevisions(Vec<u64>),
-    /// Whatever the key: somebody holds a lock by this token. Since level 3.
+    /// Whatever the key: somebody holds a lock by this token.
     Held {
-        /// As in [`Op::TakePlace`].
+        /// As in [`Op::AcquireLock`].
         lock: String,
         /// What the holder got for its place.
         token: u64,
@@ -241,6 +311,8 @@ pub enum TxnOp {
         content_type: String,
         /// As in [`Op::PutWith`].
         ttl_ms: Option<NonZeroU64>,
+        /// The session to attach the key to. Excludes `ttl_ms`.
+        session: Option<u64>,
     },
     /// Removes a key; no error when it is not there.
     Delete {
@@ -271,6 +343,17 @@ impl IdempotencyKey {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Returns the key in the idempotency table, where each principal has its own namespace.
+    pub(crate) fn scoped_to(&self, principal: Option<&str>) -> String {
+        principal.map_or_else(|| self.0.clone(), |name| format!("{name} {}", self.0))
+    }
+
+    /// Splits the result of [`Self::scoped_to`] into the principal, which may be empty, and the key.
+    pub(crate) fn split_scope(scoped: &str) -> (&str, &str) {
+        // Keys contain no spaces.
+        scoped.rsplit_once(' ').unwrap_or(("", scoped))
+    }
 }
 
 impl FromStr for IdempotencyKey {
@@ -296,23 +379,15 @@ impl fmt::Display for IdempotencyKey {
 }
 
 /// What has a write applied once, however often it is sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Idempotency {
-    /// The client's name for it.
+    /// The result of [`IdempotencyKey::scoped_to`].
     pub(crate) key: String,
     /// A hash of the operation: the same name for another one is a mistake.
     pub(crate) fingerprint: u128,
     /// How long the answer is kept. It travels in the command because the nodes' settings may differ
     /// and must not decide what a replica does.
     pub(crate) window_ms: u64,
-    /// How many answers are kept, beyond which the oldest leave early. [`Idempotency::KEYS_UNBOUNDED`], but in commands
-    /// of the first versions.
-    pub(crate) keys_max: u64,
-}
-
-impl Idempotency {
-    /// Every answer is kept for its whole window.
-    pub(crate) const KEYS_UNBOUNDED: u64 = u64::MAX;
 }
 
 #[cfg(test)]

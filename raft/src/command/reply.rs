@@ -54,15 +54,46 @@ pub enum Reply {
     },
     /// The idempotency key was used for another write. Nothing was changed.
     KeyReused,
-    /// A place at a lock.
-    Place {
-        /// The log index at which it was taken: grows from holder to holder.
+    /// The session has an entry in the queue of a lock.
+    Lock {
+        /// The fencing token: the log index at which the entry was created.
         token: u64,
-        /// How many places are before it. It holds the lock when there are fewer than permits.
-        ahead: u64,
+        /// Whether the session holds the lock. Otherwise it is waiting.
+        granted: bool,
     },
     /// What a session or a lock was asked for is not possible. Nothing was changed.
     SessionRefused(SessionRefusal),
+    /// The result of an addition.
+    Added(i64),
+    /// The command had no effect. This reply is not cached under an idempotency key, and callers of the
+    /// store receive it as an error.
+    Rejected(Rejection),
+}
+
+/// The reason why the state machine rejected a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejection {
+    /// The principal's token no longer exists.
+    #[error("the token was revoked. Request a new one from an administrator")]
+    TokenRevoked,
+    /// The principal's token has expired.
+    #[error("the token has expired. Request a new one from an administrator")]
+    TokenExpired,
+    /// The session with this ID belongs to another principal.
+    #[error("session: {0} was opened with another token. Open your own session")]
+    ForeignSession(u64),
+    /// The write would exceed this data quota, in bytes.
+    #[error("the write would exceed storage.data_bytes_max ({0} bytes). Delete data or raise the limit")]
+    QuotaExceeded(u64),
+    /// The cluster or the principal has reached this number of sessions.
+    #[error("the limit of {0} sessions is reached. End unused sessions or let them expire")]
+    TooManySessions(u64),
+    /// The cluster has reached this number of valid tokens.
+    #[error("the limit of {0} tokens is reached. Revoke unused tokens")]
+    TooManyTokens(u64),
+    /// A valid token has the requested name.
+    #[error("name: another token has this name. Revoke it or choose another name")]
+    TokenNameTaken,
 }
 
 /// Why something could not be done with a session, or at a lock.
@@ -146,6 +177,8 @@ pub enum TxnRefusal {
         /// How many it may have.
         bytes_max: u64,
     },
+    /// A key could not be attached to the session with this ID.
+    Session(u64, SessionRefusal),
 }
 
 /// An entry that was applied.

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::op::{Condition, Expect, Idempotency, Op, Test, Txn, TxnOp};
+use crate::command::op::{Condition, Expect, Op, Test, Txn, TxnOp};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum OpV1<'a> {
@@ -72,7 +72,7 @@ pub(super) enum OpV1<'a> {
         session: u64,
         expired: bool,
     },
-    TakePlace {
+    AcquireLock {
         lock: &'a str,
         session: u64,
         permits: u32,
@@ -80,10 +80,29 @@ pub(super) enum OpV1<'a> {
         value: &'a [u8],
         wait: bool,
     },
-    LeavePlace {
+    ReleaseLock {
         lock: &'a str,
         session: u64,
-        revision: Option<u64>,
+    },
+    CancelWait {
+        lock: &'a str,
+        session: u64,
+        revision: u64,
+    },
+    Add {
+        key: &'a str,
+        by: i64,
+        only_if: Vec<Expect>,
+    },
+    CreateToken {
+        id: &'a str,
+        name: &'a str,
+        ttl_ms: Option<NonZeroU64>,
+        #[serde(with = "serde_bytes")]
+        data: &'a [u8],
+    },
+    RevokeToken {
+        name_or_id: &'a str,
     },
 }
 
@@ -108,6 +127,7 @@ pub(super) enum TxnOpV1<'a> {
         value: &'a [u8],
         content_type: &'a str,
         ttl_ms: Option<NonZeroU64>,
+        session: Option<u64>,
     },
     Delete {
         key: &'a str,
@@ -119,21 +139,6 @@ pub(super) enum TxnOpV1<'a> {
         key: &'a str,
         by: i64,
     },
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct IdempotencyV1<'a> {
-    pub(super) key: &'a str,
-    pub(super) fingerprint: u128,
-    pub(super) window_ms: u64,
-    pub(super) keys_max: u64,
-}
-
-impl From<IdempotencyV1<'_>> for Idempotency {
-    fn from(idempotency: IdempotencyV1<'_>) -> Self {
-        let IdempotencyV1 { key, fingerprint, window_ms, keys_max } = idempotency;
-        Self { key: key.to_owned(), fingerprint, window_ms, keys_max }
-    }
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -160,12 +165,18 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             }
             Op::OpenSession { ttl_ms, about } => Self::OpenSession { ttl_ms: *ttl_ms, about },
             Op::EndSession { session, expired } => Self::EndSession { session: *session, expired: *expired },
-            Op::TakePlace { lock, session, permits, value, wait } => {
-                Self::TakePlace { lock, session: *session, permits: *permits, value, wait: *wait }
+            Op::AcquireLock { lock, session, permits, value, wait } => {
+                Self::AcquireLock { lock, session: *session, permits: *permits, value, wait: *wait }
             }
-            Op::LeavePlace { lock, session, revision } => {
-                Self::LeavePlace { lock, session: *session, revision: *revision }
+            Op::ReleaseLock { lock, session } => Self::ReleaseLock { lock, session: *session },
+            Op::CancelWait { lock, session, revision } => {
+                Self::CancelWait { lock, session: *session, revision: *revision }
             }
+            Op::Add { key, by, only_if } => Self::Add { key, by: *by, only_if: only_if.clone() },
+            Op::CreateToken { id, name, ttl_ms, data } => {
+                Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
+            }
+            Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
         }
     }
 }
@@ -212,13 +223,22 @@ impl OpV1<'_> {
                 Op::OpenSession { ttl_ms, about: command.slice_ref(about) }
             }
             Self::EndSession { session, expired } => Op::EndSession { session, expired },
-            Self::TakePlace { lock, session, permits, value, wait } => {
+            Self::AcquireLock { lock, session, permits, value, wait } => {
                 let value = command.slice_ref(value);
-                Op::TakePlace { lock: lock.to_owned(), session, permits, value, wait }
+                Op::AcquireLock { lock: lock.to_owned(), session, permits, value, wait }
             }
-            Self::LeavePlace { lock, session, revision } => {
-                Op::LeavePlace { lock: lock.to_owned(), session, revision }
+            Self::ReleaseLock { lock, session } => Op::ReleaseLock { lock: lock.to_owned(), session },
+            Self::CancelWait { lock, session, revision } => {
+                Op::CancelWait { lock: lock.to_owned(), session, revision }
             }
+            Self::Add { key, by, only_if } => Op::Add { key: key.to_owned(), by, only_if },
+            Self::CreateToken { id, name, ttl_ms, data } => Op::CreateToken {
+                id: id.to_owned(),
+                name: name.to_owned(),
+                ttl_ms,
+                data: command.slice_ref(data),
+            },
+            Self::RevokeToken { name_or_id } => Op::RevokeToken { name_or_id: name_or_id.to_owned() },
         }
     }
 }
@@ -247,8 +267,8 @@ impl ConditionV1<'_> {
 impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
     fn from(op: &'a TxnOp) -> Self {
         match op {
-            TxnOp::Put { key, value, content_type, ttl_ms } => {
-                Self::Put { key, value, content_type, ttl_ms: *ttl_ms }
+            TxnOp::Put { key, value, content_type, ttl_ms, session } => {
+                Self::Put { key, value, content_type, ttl_ms: *ttl_ms, session: *session }
             }
             TxnOp::Delete { key } => Self::Delete { key },
             TxnOp::Get { key } => Self::Get { key },
@@ -260,11 +280,12 @@ impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
 impl TxnOpV1<'_> {
     fn into_op(self, command: &Bytes) -> TxnOp {
         match self {
-            Self::Put { key, value, content_type, ttl_ms } => TxnOp::Put {
+            Self::Put { key, value, content_type, ttl_ms, session } => TxnOp::Put {
                 key: key.to_owned(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
                 ttl_ms,
+                session,
             },
             Self::Delete { key } => TxnOp::Delete { key: key.to_owned() },
             Self::Get { key } => TxnOp::Get { key: key.to_owned() },

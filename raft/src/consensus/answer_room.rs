@@ -8,7 +8,8 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::command::Command;
-use crate::command::op::Idempotency;
+use crate::command::context::principal_share;
+use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::consensus::outcome::WriteRefusal;
 use crate::state::contents::State;
 use crate::state::machine::Published;
@@ -28,7 +29,7 @@ pub(crate) struct AnswerLimits {
 #[repr(u8)]
 enum Warned {
     Nothing = 0,
-    /// Less than a fifth is left.
+    /// Less than a fifth of one principal's share may be left.
     High = 1,
     Full = 2,
 }
@@ -52,32 +53,31 @@ impl AnswerRoom {
         clock: &Clock,
         command: &Command,
     ) -> Result<(), WriteRefusal> {
-        if !command.is_once() {
-            return Ok(());
-        }
         let (answers, bytes) = published.answers();
         let AnswerLimits { bytes_max, keys_max } = self.limits;
         let is_beyond = |percent: u64| {
             answers >= keys_max.saturating_mul(percent) / 100
                 || bytes >= bytes_max.saturating_mul(percent) / 100
         };
-        if !is_beyond(60) {
+        let may_be_full = answers >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
+        if !may_be_full && !is_beyond(50) {
             // Nearly always so already: then this cache line is only read.
             if self.warned.load(Ordering::Relaxed) != Warned::Nothing as u8 {
                 self.warned.store(Warned::Nothing as u8, Ordering::Relaxed);
             }
             return Ok(());
         }
-        if !is_beyond(100) {
-            if is_beyond(80) && self.is_news(Warned::High) {
+        // The command was validated before this check.
+        let Ok(Some(idempotency)) = command.idempotency() else { return Ok(()) };
+        let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
+        let is_full = |state: &State| {
+            state.answers.key_usage.limit_reached(principal, keys_max).is_some()
+                || state.answers.byte_usage.limit_reached(principal, bytes_max).is_some()
+        };
+        if !(may_be_full && published.look(is_full)) {
+            if is_beyond(60) && self.is_news(Warned::High) {
                 tracing::warn!(answers, bytes, bytes_max, "{HIGH}");
             }
-            return Ok(());
-        }
-        // One that cannot be read is refused where it is applied, on every node. Those of the first versions drop the
-        // oldest answer instead, and who sent them would not understand this refusal.
-        let Ok(Some(idempotency)) = command.idempotency() else { return Ok(()) };
-        if idempotency.keys_max != Idempotency::KEYS_UNBOUNDED {
             return Ok(());
         }
         // What the state has stands still while writes are refused.
@@ -87,7 +87,7 @@ impl AnswerRoom {
             None | Some(0) => Ok(()),
             Some(ends_in_ms) => {
                 if self.is_news(Warned::Full) {
-                    tracing::warn!(answers, bytes, bytes_max, ends_in_ms, "{FULL}");
+                    tracing::warn!(principal, answers, bytes, bytes_max, ends_in_ms, "{FULL}");
                 }
                 Err(WriteRefusal::AnswersFull { answers, ends_in_ms })
             }
@@ -125,8 +125,14 @@ mod tests {
     use crate::state::tests::{age, apply_at};
     use crate::time::clock::BootTime;
 
-    fn write(key: &str, keys_max: u64) -> Command {
-        Command::encode_once(&age("n", 1), &key.parse().unwrap(), Duration::from_secs(60), keys_max).unwrap()
+    fn write(key: &str) -> Command {
+        Command::encode_once(
+            &Default::default(),
+            &age("n", 1),
+            &key.parse().unwrap(),
+            Duration::from_secs(60),
+        )
+        .unwrap()
     }
 
     fn room(bytes_max: u64, keys_max: u64) -> AnswerRoom {
@@ -136,11 +142,11 @@ mod tests {
     #[test]
     fn without_room_only_what_has_to_be_remembered_is_refused() {
         let mut state = State::default();
-        apply_at(&mut state, 1, 1000, write("a", Idempotency::KEYS_UNBOUNDED));
-        apply_at(&mut state, 2, 11_000, write("b", Idempotency::KEYS_UNBOUNDED));
+        apply_at(&mut state, 1, 1000, write("a"));
+        apply_at(&mut state, 2, 11_000, write("b"));
         let bytes = state.answers.memory_bytes();
         let published = Published::new(Arc::new(state));
-        let another = write("c", Idempotency::KEYS_UNBOUNDED);
+        let another = write("c");
         let clock = Clock::new(None);
         for full in [room(bytes, u64::MAX), room(u64::MAX, 2), room(1, 1)] {
             let refused = full.check(&published, &clock, &another);
@@ -149,10 +155,8 @@ mod tests {
             };
             for taken in [
                 // Its answer is kept already.
-                write("a", Idempotency::KEYS_UNBOUNDED),
+                write("a"),
                 Command::encode(&Op::Delete { key: "k".into() }).unwrap(),
-                // From a node of the first versions.
-                write("c", 1000),
             ] {
                 full.check(&published, &clock, &taken).unwrap();
             }
@@ -164,9 +168,9 @@ mod tests {
     #[test]
     fn there_is_room_again_when_the_time_of_the_oldest_answer_is_up() {
         let mut state = State::default();
-        apply_at(&mut state, 1, 1000, write("a", Idempotency::KEYS_UNBOUNDED));
+        apply_at(&mut state, 1, 1000, write("a"));
         let published = Published::new(Arc::new(state));
-        let (full, another) = (room(u64::MAX, 1), write("b", Idempotency::KEYS_UNBOUNDED));
+        let (full, another) = (room(u64::MAX, 1), write("b"));
         let check = |clock_ms| {
             let clock = Clock::new(None);
             clock.settle(clock_ms, BootTime::now(), &[]);
@@ -182,7 +186,7 @@ mod tests {
         let room = room(1000, 1000);
         assert!(room.is_news(Warned::High) && !room.is_news(Warned::High));
         assert!(room.is_news(Warned::Full) && !room.is_news(Warned::Full) && !room.is_news(Warned::High));
-        let another = write("c", Idempotency::KEYS_UNBOUNDED);
+        let another = write("c");
         room.check(&Published::new(Arc::new(State::default())), &Clock::new(None), &another).unwrap();
         assert!(room.is_news(Warned::High));
     }

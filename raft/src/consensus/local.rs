@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::command::check::Invalid;
-use crate::command::level::LEVEL_FIRST;
+use crate::command::level::LEVEL_OLDEST;
 use crate::command::{Command, Decoded};
 use crate::consensus::answer_room::{AnswerLimits, AnswerRoom};
 use crate::consensus::elections::Elections;
@@ -161,6 +161,7 @@ impl Local {
         let traced = self.stages.as_ref().zip(request);
         let traced =
             traced.map(|(stages, request)| Box::new(TracedWrite::new(stages, request, claim.is_none())));
+        let command = command.with_quota(self.limits.data_bytes_max);
         let proposal = Proposal::new(command, answer, claim, Arc::clone(&self.metrics), traced, place);
         self.rounds.propose(proposal);
     }
@@ -168,7 +169,7 @@ impl Local {
     /// Refuses what some member could not apply: that would stop it for good.
     fn check(&self, command: &Command) -> Result<(), WriteRefusal> {
         let needed = command.check()?;
-        if needed > LEVEL_FIRST {
+        if needed > LEVEL_OLDEST {
             let membership = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
             let level = level(membership.nodes().map(|(_, member)| member));
             if needed > level {
@@ -184,6 +185,8 @@ impl Local {
     /// Refuses what would grow the data past the limit, or while the disk is nearly full; deletes pass, and so do
     /// overwrites that do not grow it, unless half of the disk's reserve is used up. What has to be remembered, when
     /// there is no room for that. And everything while the disk stalls, or the state cannot be trusted.
+    ///
+    /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_room(&self, command: &Command) -> Result<(), WriteRefusal> {
         // It hands over; whoever asks tries again with the next leader.
         if self.stall.lasting().is_some() || self.published.quarantine().get().is_some() {
@@ -254,7 +257,9 @@ impl Local {
 
     /// Brings the number of sessions up to date; called before it is read.
     pub(crate) fn refresh_sessions(&self) {
-        self.metrics.sessions.set(i64::try_from(self.sessions.len()).unwrap_or(i64::MAX));
+        let count =
+            if self.sessions.is_active() { self.published.look(|state| state.session_count()) } else { 0 };
+        self.metrics.sessions.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
     /// The cluster's clock as this node knows it.

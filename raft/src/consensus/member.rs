@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::command::level::LEVEL_FIRST;
+use crate::command::level::LEVEL_OLDEST;
 
 /// A member of the cluster, as the replicated membership knows it.
 ///
@@ -38,7 +38,7 @@ pub enum Role {
 }
 
 impl Member {
-    /// A voter of the first level, which has nothing but a name and a peer address.
+    /// A voter with only a name and a peer address, at the oldest supported feature level.
     #[must_use]
     pub fn new(name: impl Into<String>, peer: impl Into<String>) -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Member {
             replaces: None,
             awaited: false,
             public_key: Vec::new(),
-            level: LEVEL_FIRST,
+            level: LEVEL_OLDEST,
         }
     }
 }

@@ -29,7 +29,8 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::command::level::{LEVEL_FIRST, LEVEL_LATEST};
+use crate::codec::MIGRATION_ADVICE;
+use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::consensus::member::Member;
 use crate::disk::access::{keep_private, writable};
 use crate::disk::lock::{FORKED_MAX, PAUSE, once_free_within};
@@ -117,6 +118,26 @@ pub enum DataDirError {
         /// One of the names in it.
         found: String,
     },
+    /// The directory has a format that this build no longer reads.
+    #[error(
+        "data_dir {path} has format {found}, but this version requires at least format {LEVEL_OLDEST}; it was left untouched. {MIGRATION_ADVICE}"
+    )]
+    Outdated {
+        /// The directory.
+        path: String,
+        /// The format in its identity file.
+        found: u16,
+    },
+    /// A bootstrap was requested for a node that has a cluster.
+    #[error(
+        "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without bootstrapping"
+    )]
+    Bootstrapped {
+        /// The directory.
+        path: String,
+        /// The cluster in its identity file.
+        cluster_id: u128,
+    },
     /// A restore was cut short in an empty directory.
     #[error("data_dir {path}: a restore into it was not completed: run it again, or empty the directory")]
     Unfinished {
@@ -148,7 +169,16 @@ pub enum DataDirError {
 pub(crate) struct DataDir {
     path: PathBuf,
     /// Holds the lock as long as it is open.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process shares the descriptor, and with it the lock, until it calls exec.
+        if let Err(error) = flock(&self.lock, FlockOperation::Unlock) {
+            tracing::warn!(%error, "failed to unlock the data directory");
+        }
+    }
 }
 
 impl DataDir {
@@ -176,7 +206,7 @@ impl DataDir {
         }
         for entry in entries {
             let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
-            if !is_of_the_volume(&name) {
+            if !is_of_the_volume(&name) && name != BOOTSTRAP {
                 return Err(DataDirError::Foreign { path: path.display().to_string(), found: name });
             }
         }
@@ -224,7 +254,7 @@ impl DataDir {
             })?;
         // Before anything else is in the directory: without this name it would be a foreign one.
         File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error(path))?;
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self { path: path.to_owned(), lock })
     }
 
     /// Writes `identity`, durably and atomically.
@@ -260,6 +290,26 @@ impl DataDir {
             .map_err(|source| DataDirError::Io { path: path.display().to_string(), source })?;
         Ok(path)
     }
+}
+
+/// Permits the node in `path`, which may be running, to bootstrap a cluster once.
+///
+/// The permission is a file in the data directory, so a node that loses its disk loses the permission too.
+///
+/// # Errors
+/// The directory already belongs to a cluster, holds other files, or cannot be written.
+pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
+    let shown = || path.display().to_string();
+    if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
+        return Err(DataDirError::Bootstrapped { path: shown(), cluster_id });
+    }
+    DataDir::look(path, "")?;
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .and_then(|()| File::create(path.join(BOOTSTRAP)).map(drop))
+        .map_err(|source| DataDirError::Io { path: shown(), source })
 }
 
 /// Waits until no other process has the data directory, at most `wait_max`, and says so. Changes nothing on disk.
@@ -298,6 +348,10 @@ pub(crate) const CLOCK: &str = "clock";
 pub(crate) const QUARANTINE: &str = "quarantine";
 /// The id of the member that found it out, below the data directory.
 pub(crate) const SHORTENED: &str = "shortened";
+/// Marks a cluster that was bootstrapped by mistake; see [`crate::store::superseded`].
+pub(crate) const SUPERSEDED: &str = "superseded";
+/// An empty file that permits one bootstrap; see [`request_bootstrap`].
+pub(crate) const BOOTSTRAP: &str = "bootstrap";
 pub(crate) const IDENTITY: &str = "identity.json";
 
 /// Whether a file or directory of this name comes with the volume, and not from somebody who keeps data there.
@@ -349,6 +403,11 @@ impl Identity {
         self.node_id >= ID_MIN
     }
 
+    /// Whether this node created its cluster by a restore or recovery. A node that joined knows other members.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_of_a_later_member() && self.initial_members.len() == 1
+    }
+
     pub(crate) fn to_json(&self) -> String {
         let file = IdentityFile {
             format: self.level,
@@ -374,7 +433,7 @@ impl Identity {
 
     fn from_json(json: &str) -> Result<Self, String> {
         let file: IdentityFile = serde_json::from_str(json).map_err(|error| error.to_string())?;
-        if !(LEVEL_FIRST..=LEVEL_LATEST).contains(&file.format) {
+        if !(1..=LEVEL_LATEST).contains(&file.format) {
             return Err(format!("format {} is not known here; a newer Hearth wrote it", file.format));
         }
         let cluster_id = u128::from_str_radix(&file.cluster_id, 16).map_err(|error| error.to_string())?;
@@ -420,7 +479,13 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError
     let path = dir.join(IDENTITY);
     let damaged = |reason| DataDirError::Damaged { path: path.display().to_string(), reason };
     match fs::read_to_string(&path) {
-        Ok(json) => Identity::from_json(&json).map(Some).map_err(damaged),
+        Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
+            // Distinct from damage, which `--rejoin` would move aside.
+            Identity { level: found @ ..LEVEL_OLDEST, .. } => {
+                Err(DataDirError::Outdated { path: dir.display().to_string(), found })
+            }
+            identity => Ok(Some(identity)),
+        },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         // One bit is enough for a text to be none.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(damaged(error.to_string())),
@@ -446,8 +511,17 @@ mod tests {
             name: "n1".into(),
             initial_members: vec![(1, Member::new("n1", "h:1"))],
             to_found: vec![],
-            level: LEVEL_FIRST,
+            level: LEVEL_OLDEST,
         }
+    }
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_directory_locked() {
+        let path = tempfile::tempdir().unwrap();
+        let dir = DataDir::lock(path.path()).unwrap();
+        let _inherited = dir.lock.try_clone().unwrap();
+        drop(dir);
+        DataDir::lock(path.path()).unwrap();
     }
 
     #[test]
@@ -455,11 +529,11 @@ mod tests {
         let json = identity().to_json();
         assert_eq!(
             json.split_whitespace().collect::<String>(),
-            r#"{"format":1,"cluster_id":"00000000000000000000000000000abc","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
+            r#"{"format":5,"cluster_id":"00000000000000000000000000000abc","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
         );
         assert_eq!(Identity::from_json(&json).unwrap(), identity());
-        let later = Identity { level: 2, ..identity() };
-        assert_eq!(Identity::from_json(&later.to_json()).unwrap(), later);
+        let newer = Identity { level: LEVEL_LATEST + 1, ..identity() };
+        assert!(Identity::from_json(&newer.to_json()).unwrap_err().contains("a newer Hearth wrote it"));
     }
 
     #[test]

@@ -42,8 +42,8 @@ pub(crate) fn check(list: &str, part: &str, written: &[(String, Vec<u8>)]) {
     wrong.extend(frozen.keys().filter(|name| !now.contains_key(*name)).map(|name| format!("{name} is gone")));
     assert!(
         wrong.is_empty(),
-        "other builds read and write these bytes, they stay as they are: a layout that has to change gets a \
-         new type (V2), a new format byte and, between peers, a new protocol version beside the old one\n{}",
+        "other builds read and write these bytes, they stay as they are: a changed layout needs a \
+         new format number or peer protocol version, see docs/architecture.md\n{}",
         wrong.join("\n")
     );
 }

@@ -331,8 +331,16 @@ fn rest(segment: &Segment, at: u64) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(at))?;
     let mut rest = Vec::new();
     file.read_to_end(&mut rest)?;
-    rest.truncate(rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+    rest.truncate(len_without_trailing_zeros(&rest));
     Ok(rest)
+}
+
+/// Compares whole sectors first, because a segment ends in up to megabytes of preallocated zeros.
+pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
+    while let Some(shorter) = bytes.strip_suffix(&[0; SECTOR_LEN]) {
+        bytes = shorter;
+    }
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Judges what follows the last frame when there is no header at `at`: nothing, or what is left of a frame of

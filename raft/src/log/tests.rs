@@ -2,6 +2,8 @@
 //! restarts.
 
 mod damage;
+#[cfg(target_os = "linux")]
+mod page_cache;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -60,7 +62,7 @@ fn open(dir: &Path) -> (LogStore, StateMachine) {
     )
     .unwrap();
     let published = Published::new(Arc::clone(&view));
-    let history = HistoryLimits { events_max: 1000, bytes_max: 1 << 20 };
+    let history = HistoryLimits { events_max: 1000, bytes_max: 1 << 20, backlog_bytes_max: 0 };
     let watches = Watches::new(history, view.revision());
     let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None);
     (log, machine)
@@ -306,7 +308,7 @@ async fn a_log_is_what_was_done_to_it() {
 /// Where the last byte that was written ends, in the oldest file.
 fn written(dir: &Path) -> usize {
     let bytes = std::fs::read(wal_file(dir)).unwrap();
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+    recovery::len_without_trailing_zeros(&bytes)
 }
 
 /// What a kill of the process leaves while `dir` is in use.
@@ -371,81 +373,4 @@ async fn the_marker_names_a_file_before_anything_in_it_is_durable() {
         early = copied(&dir);
     }
     assert!(files > 3);
-}
-
-/// What a process that is killed has written and not synced is in the page cache: it is read at the next start,
-/// and openraft takes it for durable.
-#[tokio::test]
-async fn what_a_killed_process_left_in_the_page_cache_is_synced_at_the_start() {
-    let dir = TempDir::new().unwrap();
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, (0..50).map(|index| entry(index, 1000)).collect()).await.unwrap();
-    drop(log);
-    let files = || segment::files(&dir.path().join("log")).unwrap().into_values();
-    let unwritten = || files().map(|path| unwritten_pages(&path)).sum::<io::Result<u64>>();
-    match unwritten() {
-        Ok(0) => {}
-        other => {
-            return println!("skipped: {other:?} unwritten pages after an fsync is not what is tested here");
-        }
-    }
-    // The same bytes once more, as if they had been the last thing that the process did.
-    for path in files() {
-        let bytes = std::fs::read(&path).unwrap();
-        std::os::unix::fs::FileExt::write_all_at(
-            &std::fs::OpenOptions::new().write(true).open(&path).unwrap(),
-            &bytes,
-            0,
-        )
-        .unwrap();
-    }
-    let before = unwritten().unwrap();
-    let log = opened(dir.path(), &LogOptions::default()).unwrap();
-    assert_eq!(unwritten().unwrap(), 0, "of {before} pages");
-    drop(log);
-}
-
-/// What is reported durable is not in the page cache only.
-#[tokio::test]
-async fn what_is_reported_is_on_the_disk() {
-    let dir = TempDir::new().unwrap();
-    let probe = dir.path().join("probe");
-    std::fs::write(&probe, [1; 5000]).unwrap();
-    let before = unwritten_pages(&probe);
-    std::fs::File::open(&probe).unwrap().sync_data().unwrap();
-    let after = unwritten_pages(&probe);
-    if !matches!((&before, &after), (Ok(1..), Ok(0))) {
-        return println!(
-            "skipped: this file system does not tell what it has written: {before:?}, {after:?}"
-        );
-    }
-    let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
-    // A file that is full is cut off, which only changes what is behind its end.
-    let unwritten = || unwritten_pages(wal_files(dir.path()).last().unwrap()).unwrap();
-    for index in 0..200 {
-        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
-        assert_eq!(unwritten(), 0, "after entry {index}");
-    }
-    log.save_vote(&Vote::new(1, 2)).await.unwrap();
-    assert_eq!(unwritten(), 0, "after a vote");
-    log.truncate_after(Some(LogId::new_term_index(1, 2))).await.unwrap();
-    assert_eq!(unwritten(), 0, "after a truncation");
-}
-
-/// How many pages of a file are not on the disk yet: cachestat(2).
-fn unwritten_pages(path: &Path) -> io::Result<u64> {
-    use std::os::fd::AsRawFd;
-    /// Its number, the same on every architecture.
-    const CACHESTAT: libc::c_long = 451;
-    let file = std::fs::File::open(path)?;
-    // Offset and length; 0 is the rest of the file.
-    let range = [0u64; 2];
-    // Cached, dirty, in writeback, evicted, evicted lately.
-    let mut counts = [0u64; 5];
-    #[allow(unsafe_code, reason = "there is no safe wrapper")]
-    // SAFETY: both arrays have the layout that the kernel reads and writes, and outlive the call.
-    let result =
-        unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
-    if result == 0 { Ok(counts[1] + counts[2]) } else { Err(io::Error::last_os_error()) }
 }

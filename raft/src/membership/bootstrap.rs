@@ -27,17 +27,19 @@
 //! why 3 nodes form a cluster only when all of them are there, and 5 when 4 are: with fewer the founder could not
 //! tell a first start from a lost disk.
 //!
+//! **Clusters that have outgrown the list.** The argument above covers only the initial members. The founder
+//! therefore also stops if a member of any cluster calls it. If those members are unreachable, only a manual
+//! [`BootstrapPolicy`] prevents a second cluster; see also [`crate::store::superseded`].
+//!
 //! **Why the id is random.** Were it derived from the list, as others do, a node that lost its disk would come back
 //! as an empty member of the same cluster.
 //!
 //! **Known shortcomings.**
 //! - When the founder and other members lose their disks at once, more than the cluster can lose anyway, the
-//!   nodes may form a new one.
+//!   nodes may form a new one, unless the policy is manual.
 //! - A node whose disk is lost between invitation and admission may be refused, though it never took part.
 //! - While the founder is down, nobody joins for the first time, and a node that lost its disk waits instead of
 //!   being refused.
-//! - An earlier version noted who had joined after telling it. A node that joined such a cluster in the moment
-//!   before the founder crashed, and lost its disk before the founder was upgraded, is admitted again.
 
 use std::convert::Infallible;
 use std::io;
@@ -48,11 +50,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::codec;
-use crate::command::level::{LEVEL_FIRST, LEVEL_LATEST};
+use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::consensus::member::Member;
-use crate::disk::data_dir::{DataDir, Identity};
+use crate::disk::data_dir::{BOOTSTRAP, DataDir, Identity};
 use crate::membership::initial::{
-    BootstrapError, REMIND_EVERY, describe, level_of, majority, outside_min, wire,
+    BootstrapError, BootstrapPolicy, REMIND_EVERY, describe, level_of, majority, outside_min, wire,
 };
 use crate::peer::greet::{Answering, Caller, greet};
 use crate::peer::hello::{HELLO_TIMEOUT, HelloV1, Lane, Own};
@@ -80,6 +82,7 @@ pub(crate) struct Blank {
     /// What it has told others of itself.
     pub(crate) word: Mutex<Word>,
     pub(crate) processes: Arc<Processes>,
+    pub(crate) policy: BootstrapPolicy,
 }
 
 /// Keeps a node from joining a cluster after it has denied that there is one: the founder may have lost its disk
@@ -103,6 +106,14 @@ pub(crate) async fn found(blank: Blank, listener: &TcpListener) -> Result<Identi
     };
     tokio::select! {
         joined = joined => joined,
+        never = blank.answer(listener) => match never {},
+    }
+}
+
+/// Waits until `blank`, the founder, may bootstrap, but writes nothing.
+pub(crate) async fn await_clearance(blank: Blank, listener: &TcpListener) -> Result<(), BootstrapError> {
+    tokio::select! {
+        gathered = blank.gather() => gathered.map(drop),
         never = blank.answer(listener) => match never {},
     }
 }
@@ -165,7 +176,11 @@ impl Blank {
     /// there know.
     async fn gather(&self) -> Result<u16, BootstrapError> {
         let (majority, outside_min) = (majority(self.members.len()), outside_min(self.members.len()));
-        let mut reminded = Instant::now();
+        let (begun, mut reminded) = (Instant::now(), Instant::now());
+        let is_permitted = || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP).exists();
+        if !is_permitted() {
+            tracing::info!("{}", self.bootstrap_advice());
+        }
         loop {
             let (mut blank, mut outside) = (1, 0);
             let (mut missing, mut level) = (Vec::new(), LEVEL_LATEST);
@@ -179,16 +194,26 @@ impl Blank {
                         outside += 1;
                         missing.push(format!("{member} has initial_cluster {list}"));
                     }
+                    Ok((FoundAnswerV1::Restored, _)) => {
+                        return Err(BootstrapError::Restored(member.peer.clone()));
+                    }
                     Ok(_) => return Err(already_formed(&self.name, member)),
                     Err(error) => missing.push(unreached(member, &error)),
                 }
             }
-            if blank >= majority && outside >= outside_min {
+            if let Some((caller, _)) = self.processes.foreign_caller.borrow().clone() {
+                return Err(BootstrapError::KnownElsewhere(caller));
+            }
+            let is_agreed = blank >= majority && outside >= outside_min;
+            if is_agreed && begun.elapsed() >= self.policy.listen_for && is_permitted() {
                 return Ok(level);
             }
             if reminded.elapsed() >= REMIND_EVERY {
                 reminded = Instant::now();
-                tracing::warn!("{}", self.waits_for(&missing));
+                tracing::warn!(
+                    "{}",
+                    if is_agreed { self.bootstrap_advice() } else { self.waits_for(&missing) }
+                );
             }
             tokio::time::sleep(ASK_EVERY).await;
         }
@@ -205,7 +230,7 @@ impl Blank {
             let obstacle = match self.ask(founder, invited_to).await.map(|(answer, _)| answer) {
                 Ok(FoundAnswerV1::Invited { cluster_id }) if cluster_id != 0 => {
                     // Its own id among those who have not joined makes it an invitation.
-                    self.write(cluster_id, vec![self.node_id()], LEVEL_FIRST).await?;
+                    self.write(cluster_id, vec![self.node_id()], LEVEL_OLDEST).await?;
                     invited_to = Some(cluster_id);
                     continue;
                 }
@@ -213,16 +238,29 @@ impl Blank {
                     if !self.word().join(cluster_id, denials) {
                         continue;
                     }
-                    let identity = self.write(cluster_id, Vec::new(), LEVEL_FIRST).await?;
+                    let identity = self.write(cluster_id, Vec::new(), LEVEL_OLDEST).await?;
                     tracing::info!(cluster_id = format!("{cluster_id:032x}"), "joined the cluster");
                     return Ok(identity);
                 }
                 Ok(FoundAnswerV1::Lost { .. }) => return Err(already_formed(&self.name, founder)),
+                Ok(FoundAnswerV1::Restored) => return Err(BootstrapError::Restored(founder.peer.clone())),
                 Ok(FoundAnswerV1::Blank) => None,
                 Ok(FoundAnswerV1::OtherList(list)) => Some(format!("{founder} has initial_cluster {list}")),
-                Ok(FoundAnswerV1::FormedWith { members, .. }) => Some(format!(
-                    "that of {founder} was formed with {members}, which is not this node's initial_cluster"
-                )),
+                Ok(FoundAnswerV1::FormedWith { members, .. }) => {
+                    // The founder may itself have joined a restored member.
+                    let mut responses = self.ask_others().await.into_iter();
+                    if let Some((restored, _)) =
+                        responses.find(|(_, response)| matches!(response, Ok((FoundAnswerV1::Restored, _))))
+                    {
+                        return Err(BootstrapError::Restored(restored.peer.clone()));
+                    }
+                    pause = ASK_AGAIN_AFTER_FAILURE;
+                    Some(format!(
+                        "the cluster of {founder} was bootstrapped with {members}, which differs from initial_cluster. \
+                         Correct the list, or start this node with --join {}",
+                        founder.peer
+                    ))
+                }
                 Ok(answer) => Some(format!("unexpected answer of {founder}: {answer:?}")),
                 Err(error) => {
                     if let CallError::Unanswered(_) = error {
@@ -250,6 +288,9 @@ impl Blank {
                 _ => {}
             }
         }
+        if missing.is_empty() && formed.is_empty() && self.policy.is_manual {
+            return self.bootstrap_advice();
+        }
         if missing.is_empty() {
             missing.push(format!("a node that {founder} does not reach"));
         }
@@ -260,6 +301,15 @@ impl Blank {
         let (formed, missing) = (formed.join(", "), missing.join("; "));
         format!(
             "data_dir is empty, and there is a cluster already, with {formed}: {founder} has to let this node join; in the way: {missing}"
+        )
+    }
+
+    fn bootstrap_advice(&self) -> String {
+        let founder = self.members.first().map_or("", |(_, member)| &member.name);
+        format!(
+            "data_dir is empty and bootstrap is manual. If the cluster is new, run `hearth cluster bootstrap` on \
+             {founder}. If another node was restored, start this one with --join. If only this node lost its \
+             disk, start it once with --rejoin"
         )
     }
 

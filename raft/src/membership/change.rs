@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::level::LEVEL_FIRST;
+use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::member::{Member, Role};
 use crate::membership::refusal::Risk;
 
@@ -129,5 +129,5 @@ impl fmt::Display for Change {
 
 /// The level that the cluster has reached: every member can do what belongs to it.
 pub(crate) fn level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
-    members.map(|member| member.level).min().unwrap_or(LEVEL_FIRST)
+    members.map(|member| member.level).min().unwrap_or(LEVEL_OLDEST)
 }

@@ -48,6 +48,9 @@ impl Founding {
         // Replaced as a whole, and only by what is on disk.
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster_id = identity.cluster_id;
+        if identity.is_restored() {
+            return Ok(FoundAnswerV1::Restored);
+        }
         let is_invited = question.cluster_id == Some(cluster_id);
         // Anybody may ask. Only who is to join is told the id.
         let known_id = if is_invited { cluster_id } else { 0 };

@@ -3,14 +3,25 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::command::level::{LEVEL_FIRST, LEVEL_OF_MEMBERS, LEVEL_OF_SESSIONS};
+use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::member::Member;
-use crate::consensus::memberships::MemberV1;
+use crate::consensus::memberships::MemberAddressV1;
 use crate::disk::data_dir::DataDirError;
 use crate::peer::hello;
 
 /// How often a node that waits says so.
 pub(crate) const REMIND_EVERY: Duration = Duration::from_secs(10);
+
+/// Conditions for bootstrapping, in addition to the agreement of the other initial members.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BootstrapPolicy {
+    /// Whether to wait for [`request_bootstrap`](crate::disk::data_dir::request_bootstrap).
+    pub is_manual: bool,
+    /// Whether the caller restores a backup into an empty node without an operator's command.
+    pub restores_backup: bool,
+    /// How long to listen for members of an existing cluster first.
+    pub listen_for: Duration,
+}
 
 /// Why a cluster was not formed.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +36,7 @@ pub enum BootstrapError {
     Unnamed,
     /// The cluster exists already, without this node's disk.
     #[error(
-        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its disk, has a new one, or was removed. It cannot come back as if nothing had happened, since it forgot its votes. To add it anew in its own place, start it with --join {peer} --replace {own}"
+        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to replace member {own}"
     )]
     AlreadyFormed {
         /// This node's name.
@@ -35,6 +46,14 @@ pub enum BootstrapError {
         /// Its peer address.
         peer: String,
     },
+    /// This node of an existing cluster expects a member at this address.
+    #[error(
+        "data_dir is empty, but {0} belongs to a cluster that has a member at this address: this node lost its disk. Mount its disk, or start it once with --rejoin --join HOST:PORT, the peer address of a running member. If that cluster was discarded, stop its nodes"
+    )]
+    KnownElsewhere(String),
+    /// The initial member at this peer address was restored or recovered, so the caller should join it.
+    #[error("the member at {0} was restored. Start this node with --join {0}")]
+    Restored(String),
     /// A cluster that is there has no place for it.
     #[error("the cluster refuses this node: {0}")]
     NoPlace(String),
@@ -59,12 +78,12 @@ pub(crate) fn ranked(name: &str, list: &[Member]) -> Result<Vec<(u64, Member)>, 
     Ok((1..).zip(by_name.into_values().cloned()).collect())
 }
 
-/// The level that a node knows which speaks `version` of the peer protocol.
+/// The newest feature level of a node that speaks `version` of the peer protocol; 0 for an unsupported version.
+/// Each new level needs a new protocol version and an arm here.
 pub(crate) fn level_of(version: u16) -> u16 {
     match version {
-        hello::VERSION_OF_SESSIONS.. => LEVEL_OF_SESSIONS,
-        hello::VERSION_OF_PLACES.. => LEVEL_OF_MEMBERS,
-        _ => LEVEL_FIRST,
+        hello::VERSION_OLDEST.. => LEVEL_OLDEST,
+        _ => 0,
     }
 }
 
@@ -78,7 +97,7 @@ pub(crate) fn outside_min(members: usize) -> usize {
     members.div_ceil(2).min(members.saturating_sub(1))
 }
 
-pub(crate) fn wire(members: &[(u64, Member)]) -> Vec<(u64, MemberV1)> {
+pub(crate) fn wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
     members.iter().map(|(id, member)| (*id, member.clone().into())).collect()
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::member::Role;
-use crate::consensus::memberships::MemberV1;
+use crate::consensus::memberships::MemberAddressV1;
 use crate::membership::refusal::ChangeRefusal;
 
 /// A node that wants to be a member. Frozen, as all that peers send.
@@ -41,5 +41,5 @@ pub(crate) enum JoinAnswer {
 pub(crate) struct PlaceV1 {
     pub(crate) cluster_id: u128,
     pub(crate) id: u64,
-    pub(crate) members: Vec<(u64, MemberV1)>,
+    pub(crate) members: Vec<(u64, MemberAddressV1)>,
 }

@@ -20,7 +20,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use crate::command::level::LEVEL_OF_MEMBERS;
+use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::member::{Member, Role};
 use crate::disk::data_dir::{DataDir, Identity};
 use crate::membership::change::level;
@@ -86,6 +86,7 @@ impl Leading {
             }
             // What is refused costs no entry.
             placed(&seen, join, 0)?;
+            self.check_predecessor_is_gone(&seen, join, deadline).await?;
             let id = self.new_id(deadline).await?;
             let made = self.replicate(one, &seen, placed(&seen, join, id)?, deadline).await;
             if let Err(ChangeRefusal::OutcomeUnknown(_)) = made {
@@ -98,6 +99,28 @@ impl Leading {
             tracing::info!(id, "members: {why}");
         }
         Ok((id, true))
+    }
+
+    /// Rejects a node that would replace a running member of its own name: its configuration was copied.
+    async fn check_predecessor_is_gone(
+        &self,
+        seen: &Seen,
+        join: &Join,
+        deadline: Instant,
+    ) -> Result<(), ChangeRefusal> {
+        let replaced = join.replaces.as_deref().and_then(|member| seen.find(member).ok());
+        let Some(id) = replaced.filter(|id| seen.members.all[id].name == join.name) else { return Ok(()) };
+        if self.seen_anew(deadline).await?.reachable.contains(&id) {
+            let Member { name, peer, .. } = &seen.members.all[&id];
+            return Err(ChangeRefusal::Impossible(format!(
+                "member {name} is running at {peer}. Give this node another name, or stop that member first"
+            )));
+        }
+        // It was either stopped a moment ago or is only slow. The node retries until that is clear.
+        if self.seen()?.reachable.contains(&id) {
+            return Err(ChangeRefusal::Underway(format!("checking that member {} has stopped", join.name)));
+        }
+        Ok(())
     }
 }
 
@@ -238,9 +261,14 @@ impl Joining {
         }
     }
 
-    /// Asks until there is a place, and writes nothing down. The reason when there is none within `patience`, or never
-    /// will be.
-    pub(crate) async fn find_place(&self, patience: Duration) -> Result<Identity, String> {
+    /// Requests a member ID without writing it to disk, and returns the leader's decision.
+    ///
+    /// # Errors
+    /// The last failure, if no leader decided within `patience`.
+    pub(crate) async fn find_place(
+        &self,
+        patience: Duration,
+    ) -> Result<Result<Identity, ChangeRefusal>, String> {
         let deadline = Instant::now() + patience;
         let (mut leader, mut reason) = (None, String::new());
         for address in self.addresses.iter().cycle() {
@@ -251,9 +279,9 @@ impl Joining {
             reason = match self.ask(&address, self.join.clone()).await {
                 Ok(JoinAnswer::Place(place) | JoinAnswer::Taken(place)) => {
                     let to_found = vec![place.id];
-                    return Ok(self.identity(place, to_found));
+                    return Ok(Ok(self.identity(place, to_found)));
                 }
-                Ok(JoinAnswer::Refused(refusal)) => return Err(refusal.to_string()),
+                Ok(JoinAnswer::Refused(refusal)) => return Ok(Err(refusal)),
                 Ok(JoinAnswer::Ask(address)) => {
                     leader = Some(address.clone());
                     format!("the leader, at {address}, does not answer")
@@ -329,8 +357,8 @@ impl Joining {
     fn identity(&self, place: PlaceV1, to_found: Vec<u64>) -> Identity {
         let initial_members = place.members.into_iter().map(|(id, member)| (id, member.into())).collect();
         let (cluster_id, node_id, name) = (place.cluster_id, place.id, self.join.name.clone());
-        // Whatever level the cluster has: each release that joins one knows this, and may be what the node goes back to.
-        let level = LEVEL_OF_MEMBERS;
+        // The oldest level, so that the node can be downgraded until the cluster's level is raised.
+        let level = LEVEL_OLDEST;
         Identity { cluster_id, node_id, name, initial_members, to_found, level }
     }
 }

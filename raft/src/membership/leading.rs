@@ -210,7 +210,7 @@ impl Leading {
     /// How the members stand by what they answer from now on, once all have answered or had the time to. Who has died a
     /// moment ago would still count by [`Leading::seen`], and a change that needs its vote would stop the cluster. And a
     /// leader that has just begun has heard of nobody yet.
-    async fn seen_anew(&self, deadline: Instant) -> Result<Seen, ChangeRefusal> {
+    pub(super) async fn seen_anew(&self, deadline: Instant) -> Result<Seen, ChangeRefusal> {
         let begun = Instant::now();
         // The change itself needs time as well, however long the election timeouts are.
         let until = begun + self.reachable_within.min(deadline.saturating_duration_since(begun) / 2);

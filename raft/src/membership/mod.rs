@@ -15,8 +15,8 @@
 //! has, asks again, and only then the place counts as taken. Whoever has taken a place and comes back with an empty disk
 //! has lost its votes and its log, and is refused: it comes as a new member that replaces the old one.
 //!
-//! **Levels.** A member's record has the level of the cluster. At level 1, that of the releases before, records have a
-//! name and a peer address only, and are written in the layout that those releases read.
+//! **Levels.** A member's record has the level of the cluster. Features of a level are used only after
+//! `hearth cluster upgrade --commit` has raised the cluster to it, which requires every member to support it.
 
 pub(crate) mod bootstrap;
 pub(crate) mod change;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::level::{LEVEL_LATEST, LEVEL_OF_MEMBERS};
+use crate::command::level::LEVEL_LATEST;
 use crate::consensus::member::{Member, Role};
 use crate::consensus::types::{LogId, Membership};
 use crate::membership::change::{Change, ChangeRequest, MemberSummary, level, quorum};
@@ -170,7 +170,6 @@ impl Seen {
                 }
             }
             Change::Demote { member } => {
-                self.needs_level("a member that stays a learner")?;
                 let id = self.find(member)?;
                 let name = self.name(id);
                 if !next.voters.remove(&id) {
@@ -190,9 +189,6 @@ impl Seen {
             }
             Change::UpdateAddress { member, peer, http } => {
                 let id = self.find(member)?;
-                if http.is_some() {
-                    self.needs_level("the HTTP address of a member")?;
-                }
                 for (field, address) in [("peer", peer), ("http", http)] {
                     if let Some(address) = address {
                         check_address(field, address)?;
@@ -245,7 +241,6 @@ impl Seen {
         replaces: Option<&str>,
         new_id: u64,
     ) -> Result<Members, ChangeRefusal> {
-        self.needs_level("a place for a new member")?;
         let mut next = self.members.clone();
         let replaces = replaces.map(|old| self.find(old)).transpose()?;
         // Another one that was to replace it, and did not come.
@@ -256,7 +251,16 @@ impl Seen {
             return Err(ChangeRefusal::Impossible(reason));
         }
         let taken = next.all.iter().find(|(id, known)| known.name == name && Some(**id) != replaces);
-        if let Some((id, _)) = taken {
+        if let Some((id, member)) = taken {
+            let is_spare = !member.awaited && !next.voters.contains(id);
+            if let Some(old) =
+                replaces.filter(|_| is_spare).map(|old| self.name(old)).filter(|old| old != name)
+            {
+                return Err(ChangeRefusal::Impossible(format!(
+                    "{name} has already joined as a non-voter. To replace {old} with it, run `hearth cluster promote \
+                     {name}`, then `hearth cluster remove {old}`"
+                )));
+            }
             return Err(ChangeRefusal::NameTaken { name: name.to_owned(), id: *id });
         }
         // Members are called by either: what is meant for the other one would hit this one. Who comes back under the
@@ -284,7 +288,7 @@ impl Seen {
         for (id, Places { peer, http }) in &self.places {
             let Some(member) = next.all.get_mut(id).filter(|member| !member.awaited) else { continue };
             member.peer.clone_from(peer);
-            member.http = if member.level >= LEVEL_OF_MEMBERS { http.clone() } else { String::new() };
+            member.http.clone_from(http);
         }
         // Who stays where it was may be in the way of a further one. Each round leaves fewer that move.
         loop {
@@ -404,16 +408,6 @@ impl Seen {
             return Err(ChangeRefusal::Risky { risk: Risk::Downgrade, explanation });
         }
         Ok(())
-    }
-
-    fn needs_level(&self, what: &str) -> Result<(), ChangeRefusal> {
-        let known = level_of(&self.members);
-        if known >= LEVEL_OF_MEMBERS {
-            return Ok(());
-        }
-        Err(ChangeRefusal::Level(format!(
-            "{what} needs level {LEVEL_OF_MEMBERS}, and the cluster is at level {known}: remove who is lost for good, upgrade every other member, then run hearth cluster upgrade --commit"
-        )))
     }
 
     /// Whether no member has the peer address `address`, other than those in `but`.

@@ -23,9 +23,7 @@ pub enum ChangeRefusal {
         members: String,
     },
     /// Another member has this name.
-    #[error(
-        "{name} is a member already (id {id}); if it lost its disk, start it with --join and --replace {name}"
-    )]
+    #[error("{name} is already a member (ID {id}). If it lost its disk, start it once with --rejoin")]
     NameTaken {
         /// The name.
         name: String,

@@ -3,36 +3,14 @@
 use std::future::Future;
 use std::io;
 
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::codec;
 use crate::peer::frame::{self, FRAME_BYTES_MAX, FrameReader};
-use crate::peer::hello::{
-    AdmissionV1, HELLO_TIMEOUT, HelloAnswerV1, HelloV1, IntroductionV1, Lane, ProcessV1, Refusal,
-    VERSION_OF_PLACES, VERSION_OF_PROCESSES,
-};
+use crate::peer::hello::{AdmissionV1, HELLO_TIMEOUT, HelloAnswerV1, HelloV1, IntroductionV1, Lane, Refusal};
 use crate::peer::secure::{self, PeerSecurity, Proof, Secured};
 use crate::peer::socket;
 use crate::peer::stream::{Input, Output};
-
-/// The frame in which a process presents itself to one that speaks `version`.
-pub(crate) fn introduce(version: u16, own: &IntroductionV1) -> io::Result<Bytes> {
-    match version {
-        VERSION_OF_PLACES.. => frame::encode("process", 0, own),
-        _ => frame::encode("process", 0, &own.process),
-    }
-}
-
-pub(crate) async fn read_introduction(
-    version: u16,
-    reader: &mut FrameReader<Input>,
-) -> io::Result<IntroductionV1> {
-    match version {
-        VERSION_OF_PLACES.. => read(reader, "process").await,
-        _ => read::<ProcessV1>(reader, "process").await.map(Into::into),
-    }
-}
 
 /// A connection that was accepted.
 pub(crate) struct Connection {
@@ -42,8 +20,7 @@ pub(crate) struct Connection {
     pub(crate) proof: Proof,
     /// The version that both sides speak.
     pub(crate) version: u16,
-    /// The process at the other end, which also wants to hear that this one is alive. `None` on the found lane, and
-    /// for an older build.
+    /// The process at the other end, which also wants to hear that this one is alive. `None` on the found lane.
     pub(crate) process: Option<IntroductionV1>,
 }
 
@@ -85,7 +62,7 @@ impl ConnectError {
 /// Whether who was asked belongs to the cluster that the hello named; `None` when it did not say.
 pub(crate) fn is_same_cluster(answer: &Result<Connection, ConnectError>) -> Option<bool> {
     match answer {
-        Err(ConnectError::Refused { refusal: Refusal::OtherCluster { .. }, .. }) => Some(false),
+        Err(ConnectError::Refused { refusal: Refusal::OtherCluster, .. }) => Some(false),
         // One that is starting as well accepts the hello, and ends the connection.
         Ok(_)
         | Err(
@@ -112,13 +89,10 @@ pub(crate) async fn connect(
         writer.write_all(&frame::encode("hello", 0, hello)?).await?;
         let mut reader = FrameReader::new(input);
         let answer: HelloAnswerV1 = read(&mut reader, "hello answer").await?;
-        let version = match answer {
-            HelloAnswerV1::Accepted { version } => version,
-            HelloAnswerV1::Refused(_) => 0,
-        };
-        let process = match version >= VERSION_OF_PROCESSES && hello.lane != Lane::Found {
-            true => Some(read_introduction(version, &mut reader).await?),
-            false => None,
+        let (version, process) = match answer {
+            HelloAnswerV1::Accepted { version } if hello.lane == Lane::Found => (version, None),
+            HelloAnswerV1::Accepted { version } => (version, Some(read(&mut reader, "process").await?)),
+            HelloAnswerV1::Refused(_) => (0, None),
         };
         Ok((Connection { reader, writer, proof, version, process }, answer))
     };
@@ -146,7 +120,7 @@ pub(crate) async fn enter(
         return Ok(());
     }
     let attempt = async {
-        connection.writer.write_all(&introduce(connection.version, own)?).await?;
+        connection.writer.write_all(&frame::encode("process", 0, own)?).await?;
         read(&mut connection.reader, "admission").await
     };
     let not_admitted = |source| ConnectError::NotAdmitted { address: address.to_owned(), source };

@@ -9,9 +9,9 @@ use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 
 use crate::codec;
-use crate::peer::connect::{in_time, introduce, read_introduction};
+use crate::peer::connect::{in_time, read};
 use crate::peer::frame::{self, Foreign, FrameReader, SILENCE_MAX};
-use crate::peer::hello::{AdmissionV1, HelloAnswerV1, HelloV1, IntroductionV1, Own, Refusal};
+use crate::peer::hello::{AdmissionV1, HelloAnswerV1, HelloV1, IntroductionV1, Lane, Own, Refusal};
 use crate::peer::members::Processes;
 use crate::peer::net::TcpStream;
 use crate::peer::reminders::Reminders;
@@ -86,12 +86,15 @@ pub(crate) async fn greet(
         };
         let mut answers = frame::encode("hello answer", 0, &answer)?.to_vec();
         if let HelloAnswerV1::Refused(refusal) = answer {
+            if matches!(refusal, Refusal::Blank { .. } | Refusal::OtherCluster) && hello.to != 0 {
+                processes.foreign_caller.send_replace(Some((format!("{} ({})", hello.from_name, address.ip()), hello.to)));
+            }
             writer.write_all(&answers).await?;
             say_refused(&processes.refused, &address, &hello, &refusal);
             return Ok(None);
         }
-        if hello.has_process() {
-            answers.extend_from_slice(&introduce(hello.version(), &processes.introduction())?);
+        if hello.lane != Lane::Found {
+            answers.extend_from_slice(&frame::encode("process", 0, &processes.introduction())?);
         }
         writer.write_all(&answers).await?;
         Ok(Some(Caller { hello, reader, writer, proof }))
@@ -137,20 +140,17 @@ impl<F: Future> Answering<F> {
 }
 
 impl Caller {
-    /// Which process calls; `None` when it does not say that.
+    /// Reads the caller's introduction, which is sent on every lane except `found`.
     ///
     /// # Errors
     /// As [`greet`].
-    pub(crate) async fn process(&mut self) -> io::Result<Option<IntroductionV1>> {
-        if !self.hello.has_process() {
-            return Ok(None);
-        }
-        let process = in_time(read_introduction(self.hello.version(), &mut self.reader)).await?;
+    pub(crate) async fn process(&mut self) -> io::Result<IntroductionV1> {
+        let process = in_time(read(&mut self.reader, "process")).await?;
         self.reader.end_silence(SILENCE_MAX);
-        Ok(Some(process))
+        Ok(process)
     }
 
-    /// Lets it in, or not, and says so if it waits for that. Only then larger frames are read.
+    /// Lets it in, or not, and says so. Only then larger frames are read.
     ///
     /// # Errors
     /// What the connection says.
@@ -158,10 +158,7 @@ impl Caller {
         if *admission == AdmissionV1::Admitted {
             self.reader.accept(self.hello.lane.frame_bytes_max());
         }
-        if self.hello.has_process() {
-            self.writer.write_all(&frame::encode("admission", 0, admission)?).await?;
-        }
-        Ok(())
+        self.writer.write_all(&frame::encode("admission", 0, admission)?).await
     }
 }
 
@@ -172,7 +169,7 @@ pub(crate) fn say_refused(refused: &Reminders, address: &SocketAddr, hello: &Hel
     if !refused.is_due(format!("{node}: {refusal}")) {
         return;
     }
-    let cause = refusal.seen_by_callee();
+    let cause = refusal.seen_by_callee(hello);
     match refusal {
         Refusal::Blank { .. } => {
             tracing::debug!(%address, node, lane = %hello.lane, cause, "refused a peer");

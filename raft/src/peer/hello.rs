@@ -5,9 +5,9 @@
 //! speak, or refuses with a reason that a person can act on. The layout of these two records stays
 //! as it is in every later version, so that a mixed pair always gets to the clear message.
 //!
-//! From version 3 on, and on all lanes but `found`, both then say which process they are: the callee right behind
+//! On all lanes but `found`, both then say which process they are: the callee right behind
 //! its answer, the caller when it has read that. The callee answers once more, since it may know another process
-//! that speaks for the same member; see [`crate::peer::members`]. From version 4 on a process also says where it is
+//! that speaks for the same member; see [`crate::peer::members`]. A process also says where it is
 //! reached, and by which membership it goes.
 
 use std::fmt;
@@ -15,21 +15,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::MIGRATION_ADVICE;
 use crate::command::level::LEVEL_LATEST;
 use crate::peer::frame::FRAME_BYTES_MAX;
 
+/// The oldest supported peer protocol version. Versions 1 to 7 belonged to unreleased builds and must not be reused.
+pub(crate) const VERSION_OLDEST: u16 = 8;
 /// Versions of the peer protocol that this build speaks.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = 2..=6;
-/// From here on processes say who they are, and those that have nothing to say that they are alive.
-pub(crate) const VERSION_OF_PROCESSES: u16 = 3;
-/// From here on they also say where they are, and by which membership they go.
-pub(crate) const VERSION_OF_PLACES: u16 = 4;
-/// From here on they know sessions. What they say to each other first is the same.
-pub(crate) const VERSION_OF_SESSIONS: u16 = 5;
-/// From here on renewals of sessions say which vote their node holds.
-pub(crate) const VERSION_OF_SECONDED_RENEWALS: u16 = 6;
-/// From here on writes can say which trace they belong to. What they say to each other first is the same.
-pub(crate) const VERSION_OF_TRACES: u16 = 6;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = VERSION_OLDEST..=8;
 
 /// A connection that does not say hello, or is not answered, within this time is dropped.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +39,6 @@ pub(crate) enum Lane {
     Forward,
     Snapshot,
     Found,
-    /// Only to processes that know level 2.
     Ask,
 }
 
@@ -101,20 +93,9 @@ impl HelloV1 {
         }
     }
 
-    /// That of an earlier release.
-    #[cfg(test)]
-    pub(crate) fn up_to(self, version_max: u16) -> Self {
-        Self { version_max, ..self }
-    }
-
     /// The version that this connection speaks, when it was accepted.
     pub(crate) fn version(&self) -> u16 {
         self.version_max.min(*PROTOCOL_VERSIONS.end())
-    }
-
-    /// Whether both sides say which process they are.
-    pub(crate) fn has_process(&self) -> bool {
-        self.lane != Lane::Found && self.version() >= VERSION_OF_PROCESSES
     }
 
     /// Whether this node can serve the caller.
@@ -136,7 +117,7 @@ impl HelloV1 {
             }
             if self.cluster_id != own.cluster_id {
                 // The id is what tells members from strangers: it is not given away.
-                return HelloAnswerV1::Refused(Refusal::OtherCluster { cluster_id: 0 });
+                return HelloAnswerV1::Refused(Refusal::OtherCluster);
             }
             if self.to != own.node_id {
                 return HelloAnswerV1::Refused(Refusal::OtherNode {
@@ -169,7 +150,7 @@ pub enum Refusal {
     #[error("it does not take this for a Hearth node")]
     NotHearth,
     /// No common protocol version.
-    #[error("it speaks peer protocol {spoken_min} to {spoken_max}, this node {} to {}; upgrade one node at a time, without skipping a release", PROTOCOL_VERSIONS.start(), PROTOCOL_VERSIONS.end())]
+    #[error("{}", version_mismatch(*.spoken_min, *.spoken_max))]
     Version {
         /// Lowest version that the other node speaks.
         spoken_min: u16,
@@ -180,10 +161,7 @@ pub enum Refusal {
     #[error(
         "it belongs to another cluster: one of the two has the data directory, or the address, of another cluster"
     )]
-    OtherCluster {
-        /// The other node's cluster; 0 from version 3 on.
-        cluster_id: u128,
-    },
+    OtherCluster,
     /// Another node listens at this address.
     #[error("{name} (id {id}) listens there, not the node that was meant: check peer_advertise")]
     OtherNode {
@@ -227,16 +205,21 @@ pub enum Refusal {
     },
 }
 
+/// Explains that a peer with the protocol versions `peer_min..=peer_max` has none in common with this node.
+fn version_mismatch(peer_min: u16, peer_max: u16) -> String {
+    let (own_min, own_max) = PROTOCOL_VERSIONS.into_inner();
+    format!(
+        "the peer supports protocol versions {peer_min} to {peer_max} and this node {own_min} to {own_max}, so they cannot run in one cluster. {MIGRATION_ADVICE}"
+    )
+}
+
 impl Refusal {
     /// The same for the log of the node that refuses.
-    pub(super) fn seen_by_callee(&self) -> String {
+    pub(super) fn seen_by_callee(&self, hello: &HelloV1) -> String {
         match self {
             Self::NotHearth => "it is not a Hearth node".to_owned(),
-            Self::Version { .. } => {
-                "no common version of the peer protocol: upgrade one node at a time, without skipping a release"
-                    .to_owned()
-            }
-            Self::OtherCluster { .. } => {
+            Self::Version { .. } => version_mismatch(hello.version_min, hello.version_max),
+            Self::OtherCluster => {
                 "it belongs to another cluster: one of the two has the data directory, or the address, of another cluster"
                     .to_owned()
             }
@@ -273,7 +256,7 @@ impl ProcessV1 {
     }
 }
 
-/// A process as it presents itself, from version 4 on.
+/// A process as it presents itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct IntroductionV1 {
     pub(crate) process: ProcessV1,
@@ -283,12 +266,6 @@ pub(crate) struct IntroductionV1 {
     pub(crate) peer: String,
     /// `host:port` where it listens to HTTP; as above.
     pub(crate) http: String,
-}
-
-impl From<ProcessV1> for IntroductionV1 {
-    fn from(process: ProcessV1) -> Self {
-        Self { process, membership: 0, peer: String::new(), http: String::new() }
-    }
 }
 
 /// What the callee says to the caller's process.
@@ -308,31 +285,26 @@ mod tests {
         let own = Own { cluster_id: 7, node_id: 2, name: "n2" };
         let blank = Own { cluster_id: 0, node_id: 0, name: "n2" };
         let good = HelloV1::new(Lane::Append, 7, 1, "n1", 2);
-        let accepted = HelloAnswerV1::Accepted { version: 6 };
-        let version = Refusal::Version { spoken_min: 2, spoken_max: 6 };
+        let accepted = HelloAnswerV1::Accepted { version: 8 };
+        let version = Refusal::Version { spoken_min: 8, spoken_max: 8 };
         let refused = HelloAnswerV1::Refused;
         let name = || "n2".to_owned();
         let cases = [
             ("good", good.clone(), &own, accepted.clone()),
-            ("newer, still speaks 6", HelloV1 { version_max: 9, ..good.clone() }, &own, accepted.clone()),
-            (
-                "older",
-                HelloV1 { version_min: 1, version_max: 2, ..good.clone() },
-                &own,
-                HelloAnswerV1::Accepted { version: 2 },
-            ),
+            ("newer, still speaks 8", HelloV1 { version_max: 9, ..good.clone() }, &own, accepted.clone()),
+            ("older, already speaks 8", HelloV1 { version_min: 2, ..good.clone() }, &own, accepted.clone()),
             (
                 "too new",
-                HelloV1 { version_min: 7, version_max: 8, ..good.clone() },
+                HelloV1 { version_min: 9, version_max: 9, ..good.clone() },
                 &own,
                 refused(version.clone()),
             ),
-            ("too old", HelloV1 { version_min: 1, version_max: 1, ..good.clone() }, &own, refused(version)),
+            ("too old", HelloV1 { version_min: 2, version_max: 6, ..good.clone() }, &own, refused(version)),
             (
                 "other cluster",
                 HelloV1 { cluster_id: 8, ..good.clone() },
                 &own,
-                refused(Refusal::OtherCluster { cluster_id: 0 }),
+                refused(Refusal::OtherCluster),
             ),
             (
                 "other node",
@@ -365,11 +337,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_refusal_by_an_outdated_peer_points_to_backup_and_restore() {
+        // As sent by commit 5c7bca9.
+        let response = codec::decode("hello answer", &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0]).unwrap();
+        let HelloAnswerV1::Refused(refusal) = response else { panic!("{response:?}") };
+        let message = refusal.to_string();
+        assert!(
+            message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
+            "{message}"
+        );
+    }
+
     /// Every later version must still be able to read these.
     #[test]
     fn golden_bytes() {
         let hello = HelloV1::new(Lane::Forward, 1 << 8, 1, "a", 2);
-        let mut expected = b"\x01HEARTHPR\x02\0\x06\0\x02\0\0\0\0\x01".to_vec();
+        let mut expected = b"\x01HEARTHPR\x08\0\x08\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
         assert_eq!(codec::encode("hello", &hello).unwrap(), expected);

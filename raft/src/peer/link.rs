@@ -286,7 +286,7 @@ impl Live {
     }
 
     fn start(connection: Connection) -> Self {
-        let Connection { mut reader, mut writer, process, version, .. } = connection;
+        let Connection { mut reader, mut writer, version, .. } = connection;
         let waiting = Arc::new(Waiting::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES);
 
@@ -296,7 +296,7 @@ impl Live {
                 let frame = tokio::select! {
                     biased;
                     frame = queue.recv() => frame,
-                    _ = alive.tick(), if process.is_some() => Some(ALIVE),
+                    _ = alive.tick() => Some(ALIVE),
                 };
                 let Some(frame) = frame else { break };
                 // Whoever is about to send as well goes first: one system call, and one wake-up of the

@@ -44,7 +44,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::command::level::LEVEL_FIRST;
+use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::ids::VoteV1;
 use crate::consensus::member::Member;
 use crate::consensus::types::StoredMembership;
@@ -89,6 +89,9 @@ pub(crate) struct Processes {
     shortened: Mutex<HashMap<u64, ProcessV1>>,
     /// The member that found out the same about this process.
     shortened_by: watch::Sender<Option<u64>>,
+    /// The last node that called this address for a cluster that this process is not in, and the
+    /// ID of the member that it expected.
+    pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
 }
 
 /// The addresses of a process, `host:port`; empty when it did not say.
@@ -101,15 +104,14 @@ pub(crate) struct Places {
 /// Held by a connection from a member.
 pub(crate) struct Line {
     known: watch::Receiver<Option<ProcessV1>>,
-    process: Option<ProcessV1>,
+    process: ProcessV1,
 }
 
 impl Line {
     /// Resolves when another process speaks for the member.
     pub(crate) async fn taken_over(mut self) {
-        let Some(process) = self.process else { return std::future::pending().await };
         // The sender is gone only with the store.
-        drop(self.known.wait_for(|known| *known != Some(process)).await);
+        drop(self.known.wait_for(|known| *known != Some(self.process)).await);
     }
 }
 
@@ -130,6 +132,7 @@ impl Processes {
             silent: Mutex::default(),
             shortened: Mutex::default(),
             shortened_by: watch::Sender::new(None),
+            foreign_caller: watch::Sender::new(None),
         })
     }
 
@@ -157,12 +160,9 @@ impl Processes {
             self.note_refusal(hello.to, entered.as_ref().err());
         }
         entered?;
-        if hello.lane != Lane::Found {
-            let process = connection.process.as_ref();
-            self.learn(hello.to, process.map(|there| there.process));
-            if let Some(there) = process {
-                self.note_places(hello.to, there);
-            }
+        if let Some(there) = &connection.process {
+            self.learn(hello.to, there.process);
+            self.note_places(hello.to, there);
         }
         Ok(connection)
     }
@@ -303,7 +303,7 @@ impl Processes {
 
     /// Whether the member `id` may not know `level`.
     pub(crate) fn is_behind(&self, level: u16, id: u64) -> bool {
-        self.level_max(id).unwrap_or(LEVEL_FIRST) < level
+        self.level_max(id).unwrap_or(LEVEL_OLDEST) < level
     }
 
     fn with<T>(&self, id: u64, f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T) -> T {
@@ -322,8 +322,8 @@ impl Processes {
     }
 
     /// `process` speaks for the member `id` from here on. Connections from another one end.
-    fn learn(&self, id: u64, process: Option<ProcessV1>) {
-        self.with(id, |known| known.send_if_modified(|known| std::mem::replace(known, process) != process));
+    fn learn(&self, id: u64, process: ProcessV1) {
+        self.with(id, |known| known.send_if_modified(|known| known.replace(process) != Some(process)));
     }
 
     /// Whether `process`, which calls as `member`, is the one that speaks for it.
@@ -334,16 +334,14 @@ impl Processes {
         &self,
         id: u64,
         member: &Member,
-        introduction: Option<&IntroductionV1>,
+        introduction: &IntroductionV1,
         probe: &HelloV1,
     ) -> io::Result<Result<Line, Refusal>> {
-        let process = introduction.map(|introduction| introduction.process);
-        if process.is_some() && lock(&self.shortened).get(&id).copied() == process {
+        let process = introduction.process;
+        if lock(&self.shortened).get(&id) == Some(&process) {
             return Ok(Err(Refusal::Blank { name: member.name.clone() }));
         }
-        if let Some(process) = process
-            && self.with(id, |known| *known.borrow() != Some(process))
-        {
+        if self.with(id, |known| *known.borrow() != Some(process)) {
             let probed =
                 tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security())).await;
             let is_silent =
@@ -359,8 +357,8 @@ impl Processes {
                 Ok(Err(_)) | Err(_) if silent_for.is_some_and(|time| time < SILENCE_MAX) => {
                     return Err(io::Error::other("another process of this member may only stand still"));
                 }
-                Ok(Err(_)) | Err(_) if introduction.is_some_and(|caller| has_moved(caller, member)) => {
-                    tracing::info!(%member, to = introduction.map(|caller| &caller.peer), "a member has moved");
+                Ok(Err(_)) | Err(_) if has_moved(introduction, member) => {
+                    tracing::info!(%member, to = introduction.peer, "a member has moved");
                 }
                 Ok(Err(_)) | Err(_) => {
                     if self.refused.is_due(format!("{member} does not answer")) {
@@ -368,11 +366,9 @@ impl Processes {
                     }
                 }
             }
-            self.learn(id, Some(process));
+            self.learn(id, process);
         }
-        if let Some(introduction) = introduction {
-            self.note_places(id, introduction);
-        }
+        self.note_places(id, introduction);
         let line = self.with(id, |known| {
             (known.receiver_count() < CONNECTIONS_MAX).then(|| Line { known: known.subscribe(), process })
         });

@@ -12,17 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::codec::CodecError;
 use crate::command::reply::Reply;
 use crate::consensus::ids::{LogIdV1, VoteV1};
-use crate::consensus::memberships::{MemberV1, StoredMembershipV1, StoredMembershipV2};
+use crate::consensus::memberships::{MemberAddressV1, StoredMembershipV2};
 use crate::consensus::outcome::{WriteRefusal, Written};
 use crate::consensus::payload::{payload_from_parts, payload_parts};
 use crate::consensus::types::{Entry, SnapshotMeta, TypeConfig};
 use crate::membership::change::{ChangeRequest, Changed};
 use crate::membership::join::{Join, JoinAnswer};
 use crate::membership::refusal::ChangeRefusal;
-use crate::peer::hello::{
-    PROTOCOL_VERSIONS, VERSION_OF_PLACES, VERSION_OF_PROCESSES, VERSION_OF_SECONDED_RENEWALS,
-    VERSION_OF_SESSIONS, VERSION_OF_TRACES,
-};
+use crate::peer::hello::VERSION_OLDEST;
 use crate::state::marks::Digest;
 use crate::time::clock::ClockV1;
 
@@ -50,7 +47,7 @@ pub(crate) enum RequestV1<'a> {
     SnapshotBegin {
         vote: VoteV1,
         last_log_id: Option<LogIdV1>,
-        membership: StoredMembershipV1,
+        membership: StoredMembershipV2,
     },
     SnapshotChunk {
         #[serde(with = "serde_bytes")]
@@ -62,13 +59,7 @@ pub(crate) enum RequestV1<'a> {
     HeldVote,
     /// What time it is by the cluster's clock.
     Clock,
-    /// As `SnapshotBegin`, when that cannot say all of the membership.
-    SnapshotBeginV2 {
-        vote: VoteV1,
-        last_log_id: Option<LogIdV1>,
-        membership: StoredMembershipV2,
-    },
-    /// A change of the members, for the leader. To members of level 2 only.
+    /// A change of the members, for the leader.
     Change(ChangeRequest),
     /// On the found lane: a node that has no identity wants to be a member.
     Join(Join),
@@ -87,22 +78,17 @@ pub(crate) enum RequestV1<'a> {
         index: u64,
         agreed: DigestV1,
     },
-    /// For the leader: the clients of these sessions are there. To members of level 3 only.
+    /// Renews sessions on the leader. The sender read its vote, `held`, after the renewals began.
     RenewSessions {
+        held: VoteV1,
         ids: Vec<u64>,
     },
-    /// [`RequestV1::Write`] of a request that is traced. To members of a release that knows it only.
+    /// [`RequestV1::Write`] of a request that is traced.
     WriteTraced {
         #[serde(with = "serde_bytes")]
         command: &'a [u8],
         trace_id: u128,
         span_id: u64,
-    },
-    /// [`RequestV1::RenewSessions`], for renewals that began before the asking node looked which vote it holds, and that is
-    /// this one.
-    RenewSessionsSeconded {
-        held: VoteV1,
-        ids: Vec<u64>,
     },
 }
 
@@ -133,8 +119,7 @@ pub(crate) enum ResponseV1 {
     StateDiffers,
     /// Those of them that have ended; `None` when the node does not lead.
     RenewSessions(Option<Vec<u64>>),
-    /// The last one on the forward lane: the node stops, and has not taken on what it has not answered. An earlier release
-    /// does not know it, and ends the connection, which is what follows.
+    /// The last one on the forward lane: the node stops, and has not taken on what it has not answered.
     Stopped,
 }
 
@@ -223,15 +208,14 @@ pub(crate) enum WriteRefusalV1 {
         /// What must be, in bytes.
         free_min: u64,
     },
-    /// Not proposed: there is no room for the answer to one more write with an idempotency key. Only sent to who asked
-    /// with [`Idempotency::KEYS_UNBOUNDED`](crate::command::op::Idempotency::KEYS_UNBOUNDED): others do not know it.
+    /// Not proposed: there is no room for the answer to one more write with an idempotency key.
     AnswersFull {
         /// How many are kept.
         answers: u64,
         /// Milliseconds until the oldest is forgotten.
         ends_in_ms: u64,
     },
-    /// Not proposed: the members cannot apply it, or a limit is exceeded. Known from protocol version 3 on.
+    /// Not proposed: the members cannot apply it, or a limit is exceeded.
     Invalid {
         /// What is wrong, such as `then[3].key`.
         field: String,
@@ -277,20 +261,6 @@ impl From<WriteRefusalV1> for WriteRefusal {
             WriteRefusalV1::AnswersFull { answers, ends_in_ms } => Self::AnswersFull { answers, ends_in_ms },
             WriteRefusalV1::Invalid { field, reason } => Self::Invalid { field, reason },
         }
-    }
-}
-
-/// `refusal` as a caller reads it that speaks `version`: one that it does not know would break the connection, and
-/// with it the answers that others wait for.
-///
-/// Of what version 2 knows, only an unknown outcome carries a text, and is not tried again by itself when the write has no
-/// idempotency key. To say "overloaded" would have clients send for ever what can never be applied.
-pub(crate) fn refusal_in(version: u16, refusal: WriteRefusalV1) -> WriteRefusalV1 {
-    match refusal {
-        WriteRefusalV1::Invalid { field, reason } if version < VERSION_OF_PROCESSES => {
-            WriteRefusalV1::OutcomeUnknown(format!("not applied, because it is not valid: {field}: {reason}"))
-        }
-        known => known,
     }
 }
 
@@ -354,7 +324,7 @@ pub(crate) struct FoundV1 {
     /// The cluster that it was invited to, by its disk.
     pub(crate) cluster_id: Option<u128>,
     /// The initial members by id, which is the rank of their name.
-    pub(crate) members: Vec<(u64, MemberV1)>,
+    pub(crate) members: Vec<(u64, MemberAddressV1)>,
 }
 
 /// How a node stands, and what the founder makes of who asks.
@@ -374,6 +344,8 @@ pub(crate) enum FoundAnswerV1 {
     Lost { cluster_id: u128 },
     /// It belongs to a cluster that was formed with other members than the asking node has. The id is 0, as above.
     FormedWith { cluster_id: u128, members: String },
+    /// It created its cluster by a restore or recovery, and empty nodes should join it.
+    Restored,
 }
 
 impl FoundAnswerV1 {
@@ -453,16 +425,14 @@ impl RequestV1<'_> {
             | Self::SnapshotEnd
             | Self::Found(_)
             | Self::HeldVote
-            | Self::Clock => *PROTOCOL_VERSIONS.start(),
-            Self::SnapshotBeginV2 { .. }
+            | Self::Clock
             | Self::Change(_)
             | Self::Join(_)
             | Self::Ask { .. }
             | Self::StateHash { .. }
-            | Self::StateDiffers { .. } => VERSION_OF_PLACES,
-            Self::RenewSessions { .. } => VERSION_OF_SESSIONS,
-            Self::WriteTraced { .. } => VERSION_OF_TRACES,
-            Self::RenewSessionsSeconded { .. } => VERSION_OF_SECONDED_RENEWALS,
+            | Self::StateDiffers { .. }
+            | Self::RenewSessions { .. }
+            | Self::WriteTraced { .. } => VERSION_OLDEST,
         }
     }
 

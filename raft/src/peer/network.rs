@@ -490,7 +490,7 @@ impl Session {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let Connection { reader, mut writer, process, .. } = connection;
+        let Connection { reader, mut writer, .. } = connection;
         let (sent, unanswered) = mpsc::channel(PIPELINE);
         let write = tokio::spawn(async move {
             let mut alive = frame::alive_interval();
@@ -498,7 +498,7 @@ impl Session {
                 let request = tokio::select! {
                     biased;
                     request = input.next() => request,
-                    _ = alive.tick(), if process.is_some() => {
+                    _ = alive.tick() => {
                         // A failed write is noticed as below.
                         drop(writer.write_all(&ALIVE).await);
                         continue;

@@ -12,9 +12,6 @@ use crate::peer::message::{RequestV1, ResponseV1};
 
 /// Connects to `address`, says `hello`, asks, and gives the answer, and the version that the other node speaks.
 ///
-/// A node of an earlier version closes a connection on which it is asked what it does not know: here that
-/// hits nothing else.
-///
 /// # Errors
 /// [`CallError`] when there is no connection, or no answer, within [`HELLO_TIMEOUT`] each.
 pub(crate) async fn ask(

@@ -92,11 +92,8 @@ impl Peers {
     ) -> Result<bool, CallError> {
         // Who is in quarantine says so, whatever mark it is asked for.
         let question = RequestV1::StateHash { index: 0 };
-        match self.link(Lane::Vital, id, address).call(&question, timeout).await {
-            // An earlier release knows no quarantine.
-            Err(CallError::TooOld(_)) => Ok(true),
-            answer => Ok(!matches!(answer?, ResponseV1::StateHash(StateHashV1::Quarantined { .. }))),
-        }
+        let response = self.link(Lane::Vital, id, address).call(&question, timeout).await?;
+        Ok(!matches!(response, ResponseV1::StateHash(StateHashV1::Quarantined { .. })))
     }
 
     /// A member that has changed begins anew.

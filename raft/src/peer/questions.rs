@@ -1,8 +1,7 @@
 //! What members ask each other that is not Raft's business: log lines, a diagnosis.
 //!
 //! **Protocol.** Each frame on the lane `ask` is a question under a topic; its answer is bytes, or a reason why there is
-//! none. Neither means anything here: the node registers who answers, see [`Store::answer_members`]. Processes of a
-//! lower level than 2 do not know the lane, and are not asked.
+//! none. Neither means anything here: the node registers who answers, see [`Store::answer_members`].
 //!
 //! **Bounds.** A question has 64 KiB at most and an answer as much as a record. [`AT_ONCE`] questions of one connection are
 //! worked on at once; what comes beyond waits in the kernel. The connection is apart from all others, so that no answer,

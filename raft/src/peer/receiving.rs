@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::codec;
 use crate::consensus::types::{TypeConfig, Vote};
-use crate::peer::frame::{self, ALIVE, FrameReader, SILENCE_MAX, invalid};
+use crate::peer::frame::{self, ALIVE, FrameReader, invalid};
 use crate::peer::greet::Caller;
 use crate::peer::message::{RequestV1, ResponseV1, snapshot_meta};
 use crate::peer::metrics::Share;
@@ -29,15 +29,13 @@ const CHUNKS_QUEUED: usize = 4;
 impl Service {
     pub(super) async fn receive_snapshot(self: Arc<Self>, caller: Caller) -> io::Result<()> {
         let Caller { hello, mut reader, mut writer, .. } = caller;
-        // An older build sends nothing but the snapshot, and that without pauses.
-        reader.end_silence(SILENCE_MAX);
         let response = {
             let mut installing = pin!(self.install(hello.from, &mut reader));
             let mut alive = frame::alive_interval();
             loop {
                 tokio::select! {
                     installed = &mut installing => break installed,
-                    _ = alive.tick(), if hello.has_process() => {
+                    _ = alive.tick() => {
                         // A sender that has gone is noticed by the reading side.
                         drop(writer.write_all(&ALIVE).await);
                     }
@@ -60,12 +58,10 @@ impl Service {
         reader: &mut FrameReader<Input>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         let begin = reader.next().await?.ok_or_else(ended)?;
-        let (vote, last_log_id, membership) = match codec::decode("request", &begin.body)? {
-            RequestV1::SnapshotBegin { vote, last_log_id, membership } => {
-                (vote, last_log_id, membership.into())
-            }
-            RequestV1::SnapshotBeginV2 { vote, last_log_id, membership } => (vote, last_log_id, membership),
-            _ => return Err(invalid("a snapshot begins with SnapshotBegin")),
+        let RequestV1::SnapshotBegin { vote, last_log_id, membership } =
+            codec::decode("request", &begin.body)?
+        else {
+            return Err(invalid("a snapshot begins with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
         let held = self.local.read_index.held_vote();

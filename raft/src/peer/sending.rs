@@ -34,16 +34,10 @@ pub(crate) async fn send_snapshot(
     let meta = view.meta();
     let (vote_v1, last_log_id) = (vote.into(), meta.last_log_id.map(Into::into));
     let membership = StoredMembershipV2::from(&meta.last_membership);
-    let begin = match membership.first() {
-        Some(membership) => RequestV1::SnapshotBegin { vote: vote_v1, last_log_id, membership },
-        None => RequestV1::SnapshotBeginV2 { vote: vote_v1, last_log_id, membership },
-    };
-    let Connection { reader, writer, process, .. } = connection;
+    let begin = RequestV1::SnapshotBegin { vote: vote_v1, last_log_id, membership };
+    let Connection { reader, writer, .. } = connection;
     // Installing takes as long as the other disk needs; meanwhile that node says that it is alive.
-    let says_it_is_alive = process.is_some();
-    if says_it_is_alive {
-        reader.end_silence(SILENCE_MAX);
-    }
+    reader.end_silence(SILENCE_MAX);
     let sending = async {
         send(writer, &begin).await?;
         // Two chunks are ready at most while one is on the way: memory stays bounded, and a slow peer
@@ -58,7 +52,7 @@ pub(crate) async fn send_snapshot(
             let bytes: Option<Vec<u8>> = tokio::select! {
                 biased;
                 bytes = encoded.recv() => bytes,
-                _ = alive.tick(), if says_it_is_alive => {
+                _ = alive.tick() => {
                     send_frame(writer, &ALIVE).await?;
                     continue;
                 }

@@ -37,7 +37,7 @@ use crate::peer::frame::{self, Frame, invalid};
 use crate::peer::greet::{Answering, Caller, greet, say_refused};
 use crate::peer::hello::{AdmissionV1, HELLO_TIMEOUT, HelloV1, Lane, Own, Refusal};
 use crate::peer::members::{self, Line, Processes};
-use crate::peer::message::{RequestV1, ResponseV1, refusal_in, transfer_request};
+use crate::peer::message::{RequestV1, ResponseV1, transfer_request};
 use crate::peer::metrics::PeerMetrics;
 use crate::peer::net::{TcpListener, TcpStream};
 use crate::peer::questions::Questions;
@@ -192,7 +192,7 @@ impl Service {
     async fn admit(&self, caller: &mut Caller) -> io::Result<Result<Line, Refusal>> {
         let process = caller.process().await?;
         let (id, own) = (caller.hello.from, &self.identity);
-        let newer = process.as_ref().filter(|caller| caller.membership > self.membership_index());
+        let newer = Some(&process).filter(|caller| caller.membership > self.membership_index());
         let newcomer = || newer.map(|newer| Member::new(caller.hello.from_name.clone(), newer.peer.clone()));
         let Some(member) = self.member(id).or_else(newcomer) else {
             return Ok(Err(Refusal::NotMember { name: own.name.clone() }));
@@ -205,7 +205,7 @@ impl Service {
             return Ok(Err(Refusal::Copy { address: member.peer }));
         }
         let probe = members::probe(own.cluster_id, own.node_id, &own.name, id);
-        self.processes.admit(id, &member, process.as_ref(), &probe).await
+        self.processes.admit(id, &member, &process, &probe).await
     }
 
     /// Whether there is a member `id` in that list. Each message of a leader asks.
@@ -280,7 +280,6 @@ impl Service {
     /// When this node stops, what it has taken on is answered, and the end is said behind that: whoever asked later asks
     /// the next leader.
     async fn take_writes(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let version = caller.hello.version();
         let Caller { mut reader, mut writer, .. } = caller;
         let mut stopping = self.stopping.subscribe();
         let stops = stopping.clone();
@@ -321,8 +320,7 @@ impl Service {
                 let place = places.take(&frame).await?;
                 let (answers, id) = (answers.clone(), frame.id);
                 let answer = move |outcome: Outcome| {
-                    let outcome =
-                        outcome.map(Into::into).map_err(|refusal| refusal_in(version, refusal.into()));
+                    let outcome = outcome.map(Into::into).map_err(Into::into);
                     match frame::encode("response", id, &ResponseV1::Write(outcome)) {
                         // The connection may be gone; then the other node calls the outcome unknown.
                         Ok(answer) => drop(answers.send((answer, place))),
@@ -437,11 +435,8 @@ impl Service {
                 self.local.doubt_state(index, agreed.into()).map_err(io::Error::other)?;
                 ResponseV1::StateDiffers
             }
-            RequestV1::RenewSessionsSeconded { held, ids } => {
+            RequestV1::RenewSessions { held, ids } => {
                 ResponseV1::RenewSessions(self.local.renew_sessions(&ids, Some((from, held))).await)
-            }
-            RequestV1::RenewSessions { ids } => {
-                ResponseV1::RenewSessions(self.local.renew_sessions(&ids, None).await)
             }
             RequestV1::Found(_)
             | RequestV1::Ask { .. }
@@ -449,7 +444,6 @@ impl Service {
             | RequestV1::WriteTraced { .. }
             | RequestV1::Join(_)
             | RequestV1::SnapshotBegin { .. }
-            | RequestV1::SnapshotBeginV2 { .. }
             | RequestV1::SnapshotChunk { .. }
             | RequestV1::SnapshotEnd => ResponseV1::Failed(
                 "founding, writes, snapshots and what is not Raft's business have lanes of their own"

@@ -6,6 +6,7 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::peer::net::TcpStream;
+use crate::sys;
 
 /// Sent bytes that stay unacknowledged this long break the connection. A host that vanished sends no
 /// reset; without this the kernel would retry for a quarter of an hour.
@@ -23,6 +24,6 @@ pub(crate) fn prepare(stream: &TcpStream, unread_max: Duration) -> io::Result<()
     let Some(stream) = stream.socket() else { return Ok(()) };
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(unread_max))?;
+    sys::set_unacknowledged_timeout(&socket, unread_max)?;
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))
 }

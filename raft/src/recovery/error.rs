@@ -19,9 +19,7 @@ pub enum RecoveryError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// Something is in the way of a backup.
-    #[error(
-        "data_dir {path} is not empty, it has {found:?}: a backup is restored into a new or empty directory"
-    )]
+    #[error("data_dir {path} is not empty: it contains {found:?}. Restore into a new or empty directory")]
     NotEmpty {
         /// The directory.
         path: String,
@@ -46,6 +44,19 @@ pub enum RecoveryError {
         /// What the others said.
         reason: String,
     },
+    /// The leader rejected a request to rejoin.
+    #[error("cannot rejoin: {reason}. Nothing in {path} was changed")]
+    Rejected {
+        /// The data directory.
+        path: String,
+        /// The leader's reason.
+        reason: String,
+    },
+    /// The new revisions cannot be derived from the time.
+    #[error(
+        "the system clock shows a date before 2026, so revisions could repeat. Set the clock and try again"
+    )]
+    ClockNotSet,
     /// The state does not fit on the disk.
     #[error("data_dir {path}: {free_bytes} bytes are free, and the data needs about {needed_bytes}")]
     NoRoom {

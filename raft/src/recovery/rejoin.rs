@@ -5,7 +5,8 @@
 //! aside, and the place is written down in its stead. From there on any start goes on joining, see
 //! [`crate::membership`].
 //!
-//! A node that was removed comes back in the same way, as a new member: nobody is replaced, unless that is told.
+//! A node that was removed comes back in the same way, as a new member. Rejoining ignores the `replace`
+//! setting, which describes the first join, and the leader never lets it replace a member that responds.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +27,7 @@ use crate::state::metrics::StateMetrics;
 use crate::state::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
-use crate::store::{at_rest, shortened};
+use crate::store::{at_rest, shortened, superseded};
 use crate::time::note::Note;
 
 /// How long the cluster may take to make a place: a new leader may have to be elected first.
@@ -42,19 +43,28 @@ const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let data_dir = &options.data_dir;
     renewal::settle(data_dir)?;
-    let in_own_place = || Some(options.replace.clone().unwrap_or_else(|| options.name.clone()));
+    if let Some(replace) = &options.replace {
+        tracing::info!(
+            replace,
+            "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
+        );
+    }
+    let in_own_place = || Some(options.name.clone());
     let (known, damage, replaces) = match read_identity(data_dir) {
         Ok(Some(identity)) if identity.name != options.name => {
             // Refused in its own words.
             DataDir::open(data_dir, &options.name)?;
             return Ok(());
         }
+        Ok(Some(_)) if superseded::check(data_dir).is_err() => {
+            (None, format!("{}: an existing cluster supersedes this one", data_dir.display()), in_own_place())
+        }
         Ok(Some(identity)) => match damage(data_dir, &identity).await? {
             Some(damage) => (Some(identity), damage, in_own_place()),
             None if is_removed(options, &identity).await? => {
                 let removed = "the cluster has removed this node".to_owned();
                 // Another member may have its name by now, and is not to go.
-                (Some(identity), removed, options.replace.clone())
+                (Some(identity), removed, None)
             }
             None => {
                 tracing::info!("rejoin: the data is intact, and this node starts as always");
@@ -74,28 +84,30 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     };
     let dir = Arc::new(dir);
     let joining = joining(options, Arc::clone(&dir), known.as_ref(), replaces);
-    let place = match joining.addresses.is_empty() {
-        true => Err("it knows no other member: name some with --join".to_owned()),
-        false => joining.find_place(PLACE_TIMEOUT).await,
+    let path = || data_dir.display().to_string();
+    let rejected = |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
+    if joining.addresses.is_empty() {
+        return Err(rejected(
+            "no other member is known. Add --join with the peer address of a running member",
+        ));
+    }
+    let place = match joining.find_place(PLACE_TIMEOUT).await {
+        Ok(Ok(place)) => place,
+        Ok(Err(refusal)) => return Err(rejected(&refusal.to_string())),
+        Err(reason) => return Err(RecoveryError::NobodyElse { path: path(), damage, reason }),
     };
-    let place = place.and_then(|place| match &known {
-        Some(known) if known.cluster_id != place.cluster_id => {
-            Err("another cluster answered: correct join and initial_cluster".to_owned())
-        }
-        _ => Ok(place),
-    });
-    let place = place.map_err(|reason| RecoveryError::NobodyElse {
-        path: data_dir.display().to_string(),
-        damage,
-        reason,
-    })?;
+    if known.is_some_and(|known| known.cluster_id != place.cluster_id) {
+        return Err(rejected(
+            "another cluster responded. Correct join and initial_cluster, or, if the cluster was restored or \
+             recovered, delete the contents of data_dir and restart",
+        ));
+    }
     let written = || -> io::Result<_> {
         let renewal = Renewal::begin(dir)?;
         marker::write_atomically(&renewal.path().join(IDENTITY), place.to_json().as_bytes())?;
         renewal.commit()
     };
-    let path = data_dir.display().to_string();
-    let aside = written().map_err(|source| RecoveryError::Io { path, source })?;
+    let aside = written().map_err(|source| RecoveryError::Io { path: path(), source })?;
     let aside = aside.map(|aside| aside.display().to_string());
     tracing::warn!(
         id = place.node_id,

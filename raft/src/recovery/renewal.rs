@@ -17,10 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::disk::data_dir::{CLOCK, DataDir, DataDirError, IDENTITY, LOG, QUARANTINE, SHORTENED, STATE};
+use crate::disk::data_dir::{
+    CLOCK, DataDir, DataDirError, IDENTITY, LOG, QUARANTINE, SHORTENED, STATE, SUPERSEDED, read_identity,
+};
 
 /// All that makes a node. The identity goes first and comes last.
-const PARTS: [&str; 7] = [IDENTITY, LOG, "log-newest", STATE, CLOCK, QUARANTINE, SHORTENED];
+const PARTS: [&str; 8] = [IDENTITY, LOG, "log-newest", STATE, CLOCK, QUARANTINE, SHORTENED, SUPERSEDED];
 pub(crate) const UNFINISHED: &str = "new.part";
 const NEW: &str = "new-";
 const PLACING: &str = "placing-";
@@ -81,8 +83,15 @@ impl Drop for Renewal {
 pub(crate) fn settle(dir: &Path) -> Result<(), DataDirError> {
     let in_dir = |source| DataDirError::Io { path: dir.display().to_string(), source };
     let unfinished = dir.join(UNFINISHED);
-    if underway(dir).map_err(in_dir)?.is_none() && !unfinished.exists() {
+    let pending = underway(dir).map_err(in_dir)?.map(|(path, _)| path);
+    if pending.is_none() && !unfinished.exists() {
         return Ok(());
+    }
+    // An outdated directory must stay untouched. Other errors may be the damage that the renewal repairs.
+    for path in std::iter::once(dir).chain(pending.as_deref()) {
+        if let Err(outdated @ DataDirError::Outdated { .. }) = read_identity(path) {
+            return Err(outdated);
+        }
     }
     let _lock = DataDir::lock(dir)?;
     place(dir).map_err(in_dir)?;

@@ -1,54 +1,41 @@
-//! A backup becomes a cluster of one.
+//! Restores a backup as a single-member cluster.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use smol_str::SmolStr;
-
-use crate::command::op::OWN_KEYS;
-use crate::disk::data_dir::{DataDir, LOCK, is_of_the_volume};
-use crate::recovery::alone::{self, Founded};
+use crate::consensus::member::Member;
+use crate::disk::data_dir::{BOOTSTRAP, DataDir, DataDirError, LOCK, LOG, STATE, is_of_the_volume};
 use crate::recovery::error::RecoveryError;
+use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
 use crate::recovery::renewal::UNFINISHED;
-use crate::snapshot::backup::{BackupFile, BackupHeader};
-use crate::state::contents::State;
-use crate::state::event::{Change, Changes};
-use crate::state::record::Record;
+use crate::snapshot::backup::BackupReader;
+use crate::store::at_rest;
+use crate::store::errors::OpenError;
 
-/// Makes, of the backup at `backup`, the data directory `data_dir` of a node called `name`, which is the only member of a
-/// new cluster. The others are told to reach it at `peer`, `host:port`, until it starts and says so itself. Blocks for the
-/// disk: for a process that does nothing else.
+/// Files that a node creates while it waits for a cluster, and that an interrupted restore leaves.
+const BLANK_FILES: [&str; 7] = [LOCK, LOG, "log-newest", STATE, "ballast", BOOTSTRAP, UNFINISHED];
+
+/// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on I/O.
 ///
 /// # Errors
-/// [`RecoveryError`], among others when the directory is not empty, or when the backup is not what was written.
+/// The directory is not empty, the backup is invalid, or the disk fails. The whole backup is verified
+/// before anything is written.
 pub async fn restore(
-    backup: &Path,
+    backup: BackupReader<impl Read>,
     data_dir: &Path,
-    name: &str,
-    peer: &str,
-) -> Result<(Founded, BackupHeader), RecoveryError> {
+    member: Member,
+    tokens: TokenPolicy,
+) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
-    let (mut state, header) = BackupFile::open(backup)?.read()?;
-    forget_own_keys(&mut state);
-    let (dir, _) = DataDir::open(data_dir, name)?;
-    // Nobody has taken it meanwhile.
+    let state = backup.read()?;
+    let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
+    // Again, now that the directory is locked.
     check_empty(data_dir)?;
-    Ok((alone::found(Arc::new(dir), name, peer, state).await?, header))
+    remove_blank_store(&dir).await?;
+    new_cluster::create(dir, member, state, tokens).await
 }
 
-/// Takes away what is the store's own: tokens that were revoked since would count again. And what belongs to sessions, whose
-/// clients know nothing of the new cluster.
-fn forget_own_keys(state: &mut State) {
-    let is_old = |key: &str, record: &Record| key.starts_with(OWN_KEYS) || record.session().is_some();
-    let own: Vec<SmolStr> =
-        state.keys.iter().filter(|(key, record)| is_old(key, record)).map(|(key, _)| key.clone()).collect();
-    for key in own {
-        state.remove(&mut Changes::default(), &key, Change::Deleted);
-    }
-}
-
-/// Refuses a directory in which there is anything but what a restore may have left that was cut short.
 fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
     let path = || dir.display().to_string();
     let in_dir = |source| RecoveryError::Io { path: path(), source };
@@ -58,9 +45,24 @@ fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
     };
     for entry in entries {
         let found = entry.map_err(in_dir)?.file_name().to_string_lossy().into_owned();
-        if !is_of_the_volume(&found) && found != LOCK && found != UNFINISHED {
+        if !is_of_the_volume(&found) && !BLANK_FILES.contains(&found.as_str()) {
             return Err(RecoveryError::NotEmpty { path: path(), found });
         }
     }
     Ok(())
+}
+
+/// Removes the log and state of a node that never joined a cluster, and rejects any others.
+async fn remove_blank_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
+    let (path, shown) = (|name: &str| dir.path().join(name), || dir.path().display().to_string());
+    let Some(found) = [LOG, STATE].into_iter().find(|name| path(name).exists()) else { return Ok(()) };
+    match at_rest::create(Arc::clone(dir)).await {
+        Err(OpenError::DataDir(DataDirError::IdentityMissing { .. }) | OpenError::Damaged(_)) => {
+            return Err(RecoveryError::NotEmpty { path: shown(), found: found.to_owned() });
+        }
+        created => created?,
+    }
+    std::fs::remove_file(path("log-newest"))
+        .and_then(|()| [LOG, STATE].into_iter().try_for_each(|name| std::fs::remove_dir_all(path(name))))
+        .map_err(|source| RecoveryError::Io { path: shown(), source })
 }

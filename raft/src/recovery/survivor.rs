@@ -11,11 +11,13 @@ use std::sync::Arc;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 
+use crate::command::op::OWN_KEYS;
 use crate::consensus::ids::LogIdV1;
+use crate::consensus::member::Member;
 use crate::consensus::types::LogId;
 use crate::disk::data_dir::{DataDir, Identity, read_identity};
-use crate::recovery::alone::{self, Founded};
 use crate::recovery::error::RecoveryError;
+use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
 use crate::recovery::renewal;
 use crate::state::contents::State;
 use crate::state::event::Changes;
@@ -99,21 +101,21 @@ impl Survivor {
             last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             committed_index: index(committed.max(view.last_applied)),
             clock_ms: state.clock_ms,
-            keys: state.keys.len() as u64,
+            keys: (state.keys.len() - state.with_prefix(OWN_KEYS).count()) as u64,
             data_bytes: state.data_bytes,
         };
         Ok(Self { remains, dir, identity, state })
     }
 
-    /// Makes it the only member of a new cluster, under its name and with all that it has. What was in its directory is
-    /// kept there, see [`Founded::aside`]. Blocks for the disk.
+    /// Makes the node the only member of a new cluster. Its previous data is kept in
+    /// [`NewCluster::aside`]. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`RecoveryError`], among others when there is no room.
-    pub async fn recover(self) -> Result<Founded, RecoveryError> {
+    pub async fn recover(self, tokens: TokenPolicy) -> Result<NewCluster, RecoveryError> {
         let Self { dir, identity, state, .. } = self;
         let own = state.membership.membership().get_node(&identity.node_id).cloned().unwrap_or_default();
-        alone::found(dir, &identity.name, &own.peer, state).await
+        new_cluster::create(dir, Member::new(identity.name, own.peer), state, tokens).await
     }
 }
 
@@ -128,7 +130,8 @@ mod tests {
     async fn who_was_recovered_needs_no_recovery() {
         let dir = TempDir::new().unwrap();
         let own = Arc::new(DataDir::open(dir.path(), "n1").unwrap().0);
-        let founded = alone::found(own, "n1", "h:1", State::default()).await.unwrap();
+        let member = Member::new("n1", "h:1");
+        let founded = new_cluster::create(own, member, State::default(), TokenPolicy::Drop).await.unwrap();
         let survivor = Survivor::examine(dir.path()).await.unwrap();
         let Remains { cluster_id, voters, leads_alone, .. } = &survivor.remains;
         assert_eq!((*cluster_id, voters.as_slice()), (founded.cluster_id, &["n1".to_owned()][..]));

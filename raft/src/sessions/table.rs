@@ -1,7 +1,6 @@
 //! The sessions that a leader knows, and when they are due.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,8 +18,8 @@ pub(crate) struct Sessions(Mutex<Option<Table>>);
 struct Table {
     now: Duration,
     sessions: HashMap<u64, Live>,
-    /// An entry for each session, at its end or before.
-    due: BinaryHeap<Reverse<(Duration, u64)>>,
+    /// The deadline and ID of each session.
+    deadlines: BTreeSet<(Duration, u64)>,
 }
 
 struct Live {
@@ -38,14 +37,13 @@ impl Table {
 
     fn renew(&mut self, id: u64, ttl: Duration) -> bool {
         let ends_at = self.whole(ttl);
-        match self.sessions.get_mut(&id) {
+        match self.sessions.get(&id) {
             Some(Live { is_ending: true, .. }) => return false,
-            Some(live) => live.ends_at = ends_at,
-            None => {
-                self.sessions.insert(id, Live { ttl, ends_at, is_ending: false });
-                self.due.push(Reverse((ends_at, id)));
-            }
+            Some(live) => _ = self.deadlines.remove(&(live.ends_at, id)),
+            None => {}
         }
+        self.sessions.insert(id, Live { ttl, ends_at, is_ending: false });
+        self.deadlines.insert((ends_at, id));
         true
     }
 }
@@ -56,13 +54,14 @@ impl Sessions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This node leads, and these are all sessions with their times to live.
-    pub(crate) fn begin(&self, sessions: impl Iterator<Item = (u64, Duration)>) {
-        let mut table = Table::default();
-        for (id, ttl) in sessions {
-            table.renew(id, ttl);
-        }
-        *self.lock() = Some(table);
+    /// Starts an empty table when this node becomes the leader.
+    pub(crate) fn begin(&self) {
+        *self.lock() = Some(Table::default());
+    }
+
+    /// Returns whether this node tracks the sessions.
+    pub(crate) fn is_active(&self) -> bool {
+        self.lock().is_some()
     }
 
     /// This node does not lead any more, or does not know all sessions.
@@ -97,50 +96,50 @@ impl Sessions {
         }
     }
 
-    /// It has ended.
+    /// Forgets a session that has ended.
     pub(crate) fn ended(&self, id: u64) {
-        if let Some(table) = &mut *self.lock() {
-            table.sessions.remove(&id);
-        }
-    }
-
-    /// Its end, which was proposed, will never be applied.
-    pub(crate) fn lives_on(&self, id: u64) {
         if let Some(table) = &mut *self.lock()
-            && let Some(live) = table.sessions.get_mut(&id)
+            && let Some(live) = table.sessions.remove(&id)
         {
-            live.is_ending = false;
-            table.due.push(Reverse((table.now, id)));
+            table.deadlines.remove(&(live.ends_at, id));
         }
     }
 
-    /// All sessions have their whole time anew, but for those that are about to end.
+    /// Returns the IDs of all tracked sessions.
+    pub(crate) fn ids(&self) -> Vec<u64> {
+        self.lock().iter().flat_map(|table| &table.deadlines).map(|(_, id)| *id).collect()
+    }
+
+    /// Renews all sessions whose end was not proposed.
     pub(crate) fn renew_all(&self) {
         if let Some(table) = &mut *self.lock() {
-            let ends_at = table.whole(Duration::ZERO);
-            table.sessions.values_mut().for_each(|live| live.ends_at = ends_at + live.ttl);
+            let all: Vec<_> = table.sessions.iter().map(|(id, live)| (*id, live.ttl)).collect();
+            for (id, ttl) in all {
+                table.renew(id, ttl);
+            }
         }
     }
 
-    /// `passed` after the last look: gives up to `most` sessions whose clients were silent for too long. Their ends have to be
-    /// proposed.
-    pub(crate) fn take_due(&self, passed: Duration, most: usize) -> Vec<u64> {
+    /// Advances the table's clock by `elapsed`, but at most by [`STEP_MAX`].
+    pub(crate) fn advance(&self, elapsed: Duration) {
+        if let Some(table) = &mut *self.lock() {
+            table.now += elapsed.min(STEP_MAX);
+        }
+    }
+
+    /// Returns up to `count_max` expired sessions, which can then no longer be renewed. They are returned again
+    /// until [`Sessions::ended`] is called.
+    ///
+    /// The newest and the oldest alternate, so that a session does not wait for a backlog that expired before it.
+    pub(crate) fn take_due(&self, count_max: usize) -> Vec<u64> {
         let mut ending = Vec::new();
         let Some(table) = &mut *self.lock() else { return ending };
-        table.now += passed.min(STEP_MAX);
-        while ending.len() < most
-            && let Some(&Reverse((at, id))) = table.due.peek()
-            && at <= table.now
-        {
-            table.due.pop();
-            match table.sessions.get_mut(&id) {
-                Some(live) if live.ends_at > table.now => table.due.push(Reverse((live.ends_at, id))),
-                Some(live) if !live.is_ending => {
-                    live.is_ending = true;
-                    ending.push(id);
-                }
-                Some(_) | None => {}
-            }
+        let mut due = table.deadlines.range(..=(table.now, u64::MAX));
+        while ending.len() < count_max {
+            let next = if ending.len() % 2 == 0 { due.next_back() } else { due.next() };
+            let Some(&(_, id)) = next else { break };
+            table.sessions.entry(id).and_modify(|live| live.is_ending = true);
+            ending.push(id);
         }
         ending
     }
@@ -154,17 +153,24 @@ mod tests {
 
     fn begun() -> Sessions {
         let sessions = Sessions::default();
-        sessions.begin([(1, SECOND), (2, 3 * SECOND)].into_iter());
+        sessions.begin();
+        sessions.opened(1, SECOND);
+        sessions.opened(2, 3 * SECOND);
         sessions
     }
 
     /// The sessions that end, with how long that took, when they are looked at for so long.
     fn due(sessions: &Sessions, during: Duration) -> Vec<(u128, u64)> {
-        let ticks = during.as_millis() / TICK.as_millis();
-        let at = |tick: u128| (tick + 1) * TICK.as_millis();
-        (0..ticks)
-            .flat_map(|tick| sessions.take_due(TICK, 10).into_iter().map(move |id| (at(tick), id)))
-            .collect()
+        let mut known = sessions.take_due(10);
+        let mut expired = Vec::new();
+        for tick in 1..=during.as_millis() / TICK.as_millis() {
+            sessions.advance(TICK);
+            let now = sessions.take_due(10);
+            expired
+                .extend(now.iter().filter(|id| !known.contains(id)).map(|id| (tick * TICK.as_millis(), *id)));
+            known = now;
+        }
+        expired
     }
 
     fn renew(sessions: &Sessions, id: u64, ttl: Option<Duration>) -> Option<bool> {
@@ -200,28 +206,25 @@ mod tests {
     fn a_proposal_that_came_to_nothing_is_made_again() {
         let sessions = begun();
         assert_eq!(due(&sessions, 2 * SECOND), [(1200, 1)]);
-        sessions.lives_on(1);
-        assert_eq!(due(&sessions, SECOND), [(100, 1)]);
-        sessions.lives_on(1);
-        assert_eq!(renew(&sessions, 1, Some(SECOND)), Some(true));
-        assert_eq!(due(&sessions, SECOND), [(200, 2)]);
+        assert_eq!(sessions.take_due(10), [1]);
+        sessions.ended(1);
+        assert!(sessions.take_due(10).is_empty());
     }
 
     #[test]
     fn a_stopped_process_does_not_age_them() {
         let sessions = begun();
-        assert!(sessions.take_due(Duration::from_secs(3600), 10).is_empty());
+        sessions.advance(Duration::from_secs(3600));
         assert_eq!(due(&sessions, 2 * SECOND), [(1000, 1)]);
         sessions.renew_all();
         assert_eq!(due(&sessions, 4 * SECOND), [(3200, 2)], "but one that is about to end");
     }
 
     #[test]
-    fn many_end_bit_by_bit() {
-        let sessions = Sessions::default();
-        sessions.begin((0..25).map(|id| (id, SECOND)));
-        let ended: Vec<usize> =
-            (0..15).map(|_| sessions.take_due(TICK, 10).len()).filter(|ended| *ended > 0).collect();
-        assert_eq!(ended, [10, 10, 5]);
+    fn a_backlog_does_not_delay_a_later_session() {
+        let sessions = begun();
+        (100..1000).for_each(|id| sessions.opened(id, 2 * SECOND));
+        (0..32).for_each(|_| sessions.advance(TICK));
+        assert_eq!(sessions.take_due(4), [2, 1, 999, 100]);
     }
 }

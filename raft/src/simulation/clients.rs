@@ -148,7 +148,7 @@ async fn count(name: &str, begun: Duration, store: &Store, world: &World) -> Opt
     let add = TxnOp::Add { key: counter.clone(), by: 1 };
     let op = Op::Txn(Txn { conditions: Vec::new(), then: vec![add], or_else: Vec::new() });
     let key = format!("{name}#{}", tally.done + 1).parse().unwrap();
-    let written = result(store.write_once(&op, &key, begun - since).await).ok()?;
+    let written = result(store.write_once(&Default::default(), &op, &key, begun - since).await).ok()?;
     let Reply::Txn(reply) = written.reply else { panic!("{:?}", written.reply) };
     let [TxnResult::Added(sum)] = reply.results[..] else { panic!("{:?}", reply.results) };
     tally = Tally { done: tally.done + 1, open_since: None };

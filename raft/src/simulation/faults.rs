@@ -62,7 +62,9 @@ impl Faults {
                         Cut::OneWay => sim.partition_oneway(pair.0, pair.1),
                         Cut::Held => sim.hold(pair.0, pair.1),
                     }
-                    self.cut.insert(pair, (cut, now + ms(10, 4000)));
+                    // Some partitions outlast the time for which a watch may be stale.
+                    self.cut
+                        .insert(pair, (cut, now + if happens(25) { ms(5000, 8000) } else { ms(10, 4000) }));
                 }
             }
         }

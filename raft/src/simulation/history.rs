@@ -30,6 +30,14 @@ pub(super) enum What {
     Renewed { session: u64, until: Duration, lives: bool },
     /// Gives the sums, and the revision.
     AddedTogether { result: Result<([i64; 3], u64), Refusal> },
+    /// Cancelled a wait. `granted` is the state of its queue entry afterwards, while the session was still open.
+    AbandonedWait { token: u64, was_granted: bool, cancelled: bool, granted: Option<bool> },
+    /// Revoked an API token.
+    Revoked { id: String, revision: u64 },
+    /// Wrote with an API token.
+    UsedToken { id: String, revision: u64 },
+    /// An open watcher has received every event up to this revision.
+    Watching { position: u64 },
 }
 
 impl What {
@@ -37,8 +45,14 @@ impl What {
     pub(super) fn revision(&self) -> u64 {
         match self {
             Self::Put { result, .. } | Self::PutFor { result, .. } => result.unwrap_or(0),
-            Self::Read { revision, .. } | Self::Counted { revision, .. } => *revision,
-            Self::SentTogether | Self::Renewed { .. } => 0,
+            Self::Read { revision, .. }
+            | Self::Counted { revision, .. }
+            | Self::Revoked { revision, .. }
+            | Self::UsedToken { revision, .. } => *revision,
+            Self::SentTogether
+            | Self::Renewed { .. }
+            | Self::AbandonedWait { .. }
+            | Self::Watching { .. } => 0,
             Self::AddedTogether { result } => result.map_or(0, |(_, revision)| revision),
         }
     }

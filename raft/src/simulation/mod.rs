@@ -10,12 +10,12 @@
 //!
 //! **What is not.** There are no threads: work in the background is done at once, between two moments. The log's disk takes
 //! its time, and loses what was not synced; the state at rest is written in one moment, because sled has threads of its
-//! own. Power losses there are what the program `power_loss` is for. The connections between nodes have no TLS.
+//! own. Power losses there are what `chaos power-loss` is for. The connections between nodes have no TLS.
 //!
 //! `HEARTH_SIMULATIONS` says how many seeds are tried, and `HEARTH_TEST_SEED` the first of them. To see what the nodes of one log:
 //!
 //! ```text
-//! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 cargo test -p hearth-raft --lib simulation::one -- --ignored --nocapture
+//! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 cargo test --workspace --lib no_seed_breaks -- --nocapture
 //! ```
 
 pub(crate) mod chance;
@@ -24,8 +24,9 @@ mod faults;
 mod history;
 mod invariants;
 mod log;
+mod misbehaving;
 pub(crate) mod net;
-mod node;
+pub(crate) mod node;
 pub(crate) mod runtime;
 mod scripts;
 mod world;
@@ -144,43 +145,67 @@ fn a_connection_that_only_swallows_questions_is_given_up() {
     assert!(more > 10, "{more} reads through {follower}, {before} before that");
 }
 
-/// Which seed [`one`] has.
+/// Random faults rarely isolate a running node for longer than a watch may be stale.
+#[test]
+fn an_isolated_node_breaks_no_invariant() {
+    let (mut sim, world, _disks) = begin(seed(), World::new());
+    let watching = format!(" {} Watching", NODES[2]);
+    while !world.trace.borrow().iter().any(|line| line.contains(&watching)) {
+        sim.step().unwrap();
+    }
+    sim.partition(NODES[2], NODES[0]);
+    sim.partition(NODES[2], NODES[1]);
+    let until = sim.elapsed() + Duration::from_secs(9);
+    while sim.elapsed() < until {
+        sim.step().unwrap();
+    }
+    assert_eq!(world.violation.take(), None);
+}
+
+/// The seed that a child process simulates.
 const SEED: &str = "HEARTH_SIMULATION";
-/// Whether it prints what the nodes log.
+/// If this variable is set, the child process prints the logs of the nodes.
 const LOG: &str = "HEARTH_SIMULATION_LOG";
 
-/// In a process of its own: what tokio draws depends on how many runtimes there have been.
-#[test]
-#[ignore = "the tests below call it"]
-fn one() {
+fn print_trace(seed: u64) {
     if std::env::var_os(LOG).is_some() {
         tracing::subscriber::set_global_default(log::Log::default()).unwrap();
     }
-    match run(std::env::var(SEED).unwrap().parse().unwrap()) {
+    match run(seed) {
         Ok(trace) => println!("{}", trace.join("\n")),
         Err(violation) => panic!("{violation}"),
     }
 }
 
-/// What [`one`] prints, and whether no invariant was broken.
+/// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
+/// because tokio's random choices depend on how many runtimes the process has created.
 fn simulated(seed: u64) -> (String, bool) {
-    alone("simulation::one", SEED, &seed.to_string())
+    alone("simulation::no_seed_breaks_an_invariant", SEED, &seed.to_string())
 }
 
 /// What `test` prints in a process of its own, where `variable` is `value`, and whether it succeeds.
 fn alone(test: &str, variable: &str, value: &str) -> (String, bool) {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--include-ignored", "--nocapture", "--test-threads=1"])
+        .args(["--exact", test, "--nocapture", "--test-threads=1"])
         .env(variable, value)
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
     let text = [output.stdout, output.stderr].concat();
-    (String::from_utf8(text).unwrap(), output.status.success())
+    let text = String::from_utf8(text).unwrap();
+    assert!(text.contains("running 1 test"), "no test is named {test}: {text}");
+    (text, output.status.success())
 }
 
 #[test]
 fn no_seed_breaks_an_invariant() {
+    match std::env::var(SEED) {
+        Ok(seed) => print_trace(seed.parse().unwrap()),
+        Err(_) => simulate_each_seed_in_a_child(),
+    }
+}
+
+fn simulate_each_seed_in_a_child() {
     let count = std::env::var("HEARTH_SIMULATIONS").map_or(10, |count| count.parse().unwrap());
     let (first, next) = (seed(), AtomicU64::new(0));
     let (events, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));

@@ -11,8 +11,8 @@ use prometheus::Registry;
 use crate::consensus::member::{Member, Role};
 use crate::membership::leading::MemberOptions;
 use crate::peer::net::TcpListener;
-use crate::simulation::clients;
 use crate::simulation::world::{NODES, World, serve};
+use crate::simulation::{clients, misbehaving};
 use crate::store::Store;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
@@ -45,16 +45,21 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
 async fn use_store(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
     match world.is_scripted {
         true => serve(name, store, world).await,
-        false => clients::run(name, store, world).await,
+        false => {
+            futures_util::future::join(clients::run(name, store, world), misbehaving::run(name, store, world))
+                .await
+                .0
+        }
     }
 }
 
-fn options(name: &str, disk: &Path) -> StoreOptions {
+pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
     StoreOptions {
         name: name.to_owned(),
         data_dir: disk.to_owned(),
         initial_cluster: NODES.iter().map(|name| Member::new(*name, format!("{name}:{PORT}"))).collect(),
         peer_advertise: format!("{name}:{PORT}"),
+        bootstrap: Default::default(),
         peer_security: None,
         join: Vec::new(),
         replace: None,
@@ -85,6 +90,7 @@ fn options(name: &str, disk: &Path) -> StoreOptions {
         verify_interval: Duration::ZERO,
         history_events: 1000,
         history_bytes: 1 << 20,
+        backlog_bytes: 0,
         tracer: None,
     }
 }

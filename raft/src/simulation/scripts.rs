@@ -145,7 +145,16 @@ impl Runner for Script {
                     let (op, once) = (put(key, value), once.clone());
                     answers.push(told(self.ask(node, move |store| async move {
                         match once {
-                            Some(id) => store.write_once(&op, &id.parse().unwrap(), Duration::ZERO).await,
+                            Some(id) => {
+                                store
+                                    .write_once(
+                                        &Default::default(),
+                                        &op,
+                                        &id.parse().unwrap(),
+                                        Duration::ZERO,
+                                    )
+                                    .await
+                            }
                             None => store.write(&op).await,
                         }
                     })?));
@@ -218,17 +227,19 @@ fn value(view: &crate::state::contents::View, key: &str) -> String {
     view.keys.get(key).map_or("nothing".into(), |record| String::from_utf8_lossy(record.value()).into_owned())
 }
 
-/// Which script [`script`] runs.
+/// The path of the script that a child process runs.
 const SCRIPT: &str = "HEARTH_SCRIPT";
 
+/// Executes itself once per script, because a simulation is deterministic only in a new process.
 #[test]
-#[ignore = "the test below calls it"]
-fn script() {
-    goldenscript::run(&mut Script::new(), std::env::var(SCRIPT).unwrap()).unwrap();
+fn golden_scripts() {
+    match std::env::var(SCRIPT) {
+        Ok(path) => goldenscript::run(&mut Script::new(), path).unwrap(),
+        Err(_) => run_each_in_a_child(),
+    }
 }
 
-#[test]
-fn what_comes_of_the_scripts_is_written_there() {
+fn run_each_in_a_child() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let scripts =
         ["consensus/read_index.txt", "consensus/rounds.txt", "log/recovery.txt", "state/idempotency.txt"];
@@ -236,7 +247,8 @@ fn what_comes_of_the_scripts_is_written_there() {
         .iter()
         .map(|script| source.join(script))
         .filter_map(|script: PathBuf| {
-            let output = super::alone("simulation::scripts::script", SCRIPT, script.to_str().unwrap());
+            let output =
+                super::alone("simulation::scripts::golden_scripts", SCRIPT, script.to_str().unwrap());
             (!output.1).then_some(output.0)
         })
         .collect();

@@ -30,6 +30,8 @@ pub(super) struct World {
     pub(super) leases: RefCell<BTreeMap<String, Lease>>,
     /// Keys that go away by themselves.
     pub(super) short_lived: RefCell<Vec<String>>,
+    /// The ID of the newest token.
+    pub(super) token: RefCell<String>,
     pub(super) is_over: Cell<bool>,
     /// Whether a script says what clients do, and what it wants of each node.
     pub(super) is_scripted: bool,
@@ -49,6 +51,7 @@ impl World {
             tallies: RefCell::default(),
             leases: RefCell::default(),
             short_lived: RefCell::default(),
+            token: RefCell::default(),
             is_over: Cell::new(false),
             is_scripted: false,
             asks: RefCell::default(),

@@ -23,7 +23,7 @@ mod contents;
 
 use std::fs::{self, File};
 use std::future::Future;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// It is something else.
-    #[error("{path} is no backup of Hearth's")]
+    #[error("{path} is not a Hearth backup")]
     Foreign {
         /// The file.
         path: String,
@@ -99,13 +99,13 @@ pub enum BackupError {
         found: u32,
     },
     /// Its end is missing.
-    #[error("{path} is truncated: its last line is missing")]
+    #[error("{path} is truncated: the final checksum is missing. Use another copy or an older backup")]
     Truncated {
         /// The file.
         path: String,
     },
     /// It is not what was written.
-    #[error("{path} is damaged: {reason}")]
+    #[error("{path} is damaged: {reason}. Use another copy or an older backup")]
     Damaged {
         /// The file.
         path: String,
@@ -173,7 +173,7 @@ impl Backup {
             file.sync_all()
         });
         written.map_err(in_file(unfinished))?;
-        BackupFile::open(unfinished)?.check()?;
+        BackupReader::open(unfinished)?.check()?;
         let named = fs::rename(unfinished, path).and_then(|()| match path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
             _ => File::open(".")?.sync_all(),
@@ -182,88 +182,82 @@ impl Backup {
     }
 
     fn write_now(&self, out: &mut impl Write) -> io::Result<()> {
-        let mut out = Summed { inner: out, sum: Xxh3::new() };
+        let mut out = Summed::new(out);
         let header = serde_json::to_string(&self.header)?;
         out.write_all(format!("{TITLE}{FORMAT}\n{header}\n").as_bytes())?;
         contents::write(&self.view, &mut out)?;
-        let Summed { inner: out, sum } = out;
+        let Summed { inner: out, sum, .. } = out;
         out.write_all(last_line(&sum).as_bytes())?;
         out.flush()
     }
 }
 
-/// A backup that is being read.
-#[derive(Debug)]
-pub(crate) struct BackupFile {
-    path: PathBuf,
-    pub(crate) header: BackupHeader,
-    /// Up to the last line.
-    rest: BufReader<Summed<io::Take<File>>>,
-    last_line: [u8; SUM_BYTES],
+/// Reads and verifies a backup in one pass, so the input may be a pipe or a download.
+pub struct BackupReader<R> {
+    /// The path or URL, for errors.
+    source: String,
+    /// The backup's description of itself. It is verified only when the rest has been read.
+    pub header: BackupHeader,
+    input: Summed<BufReader<R>>,
 }
 
-impl BackupFile {
-    /// Opens the backup at `path`, and reads what it says of itself.
+impl BackupReader<File> {
+    /// Opens the file at `path` and reads its header.
     ///
     /// # Errors
-    /// [`BackupError`].
-    pub(crate) fn open(path: &Path) -> Result<Self, BackupError> {
-        let shown = || path.display().to_string();
-        let mut file = File::open(path).map_err(in_file(path))?;
-        let mut line = String::new();
-        let read = BufReader::new((&mut file).take(LINE_BYTES_MAX)).read_line(&mut line);
-        let format = match read {
-            Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(in_file(path)(error)),
-            _ => line.strip_prefix(TITLE).and_then(|format| format.trim_end().parse::<u32>().ok()),
-        };
-        match format.ok_or_else(|| BackupError::Foreign { path: shown() })? {
-            FORMAT => {}
-            found => return Err(BackupError::Newer { path: shown(), found }),
-        }
-        let bytes = file.seek(SeekFrom::End(0)).map_err(in_file(path))?;
-        let truncated = || BackupError::Truncated { path: shown() };
-        let end = bytes.checked_sub(SUM_BYTES as u64).ok_or_else(truncated)?;
-        let mut last_line = [0; SUM_BYTES];
-        let read = file.seek(SeekFrom::Start(end)).and_then(|_| file.read_exact(&mut last_line));
-        read.and_then(|()| file.rewind()).map_err(in_file(path))?;
-        if !last_line.starts_with(SUM_TITLE.as_bytes()) {
-            return Err(truncated());
-        }
-
-        let mut rest = BufReader::with_capacity(1 << 18, Summed { inner: file.take(end), sum: Xxh3::new() });
-        let mut lines = [String::new(), String::new()];
-        for line in &mut lines {
-            (&mut rest).take(LINE_BYTES_MAX).read_line(line).map_err(unreadable(path))?;
-        }
-        let header = serde_json::from_str(&lines[1]).map_err(|error| unreadable(path)(error.into()))?;
-        Ok(Self { path: path.to_owned(), header, rest, last_line })
+    /// As [`BackupReader::new`].
+    pub fn open(path: &Path) -> Result<Self, BackupError> {
+        Self::new(File::open(path).map_err(in_file(path))?, path.display().to_string())
     }
+}
 
-    /// Reads all of it, in the memory of one item.
+impl<R: Read> BackupReader<R> {
+    /// Reads the header from `input`. Errors call the backup `source`.
     ///
     /// # Errors
-    /// [`BackupError`] when it is not what was written.
-    pub(crate) fn check(mut self) -> Result<BackupHeader, BackupError> {
-        contents::check(&mut self.rest).map_err(unreadable(&self.path))?;
-        self.finish()
+    /// The input fails, is not a backup, or has a newer format.
+    pub fn new(input: R, source: String) -> Result<Self, BackupError> {
+        let mut input = Summed::new(BufReader::with_capacity(1 << 18, input));
+        let title = input.read_line().map_err(|error| input.explain(&source, error))?;
+        let format =
+            str::from_utf8(&title).ok().and_then(|line| line.strip_prefix(TITLE)?.trim_end().parse().ok());
+        match format {
+            Some(FORMAT) => {}
+            Some(found) => return Err(BackupError::Newer { path: source, found }),
+            None => return Err(BackupError::Foreign { path: source }),
+        }
+        let header = input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
+        let header = header.map_err(|error| input.explain(&source, error))?;
+        Ok(Self { source, header, input })
     }
 
-    /// Its state, without members.
+    /// Verifies the rest of the backup, holding one item in memory at a time.
     ///
     /// # Errors
-    /// [`BackupError`] when it is not what was written.
-    pub(crate) fn read(mut self) -> Result<(State, BackupHeader), BackupError> {
-        let state = contents::read(&mut self.rest).map_err(unreadable(&self.path))?;
-        Ok((state, self.finish()?))
+    /// The input fails, or the backup is truncated or corrupt.
+    pub fn check(self) -> Result<(), BackupError> {
+        self.read_with(|input| contents::check(input))
     }
 
-    fn finish(mut self) -> Result<BackupHeader, BackupError> {
-        let behind = io::copy(&mut self.rest, &mut io::sink()).map_err(unreadable(&self.path))?;
-        if behind != 0 || last_line(&self.rest.get_ref().sum).as_bytes() != self.last_line {
-            let reason = "its checksum does not match".to_owned();
-            return Err(BackupError::Damaged { path: self.path.display().to_string(), reason });
-        }
-        Ok(self.header)
+    /// Returns the state, without members. Errors are those of [`BackupReader::check`].
+    pub(crate) fn read(self) -> Result<State, BackupError> {
+        self.read_with(|input| contents::read(input))
+    }
+
+    fn read_with<T>(
+        self,
+        read_items: impl FnOnce(&mut Summed<BufReader<R>>) -> io::Result<T>,
+    ) -> Result<T, BackupError> {
+        let Self { source, mut input, .. } = self;
+        let result = read_items(&mut input).and_then(|items| {
+            let (expected, mut found) = (last_line(&input.sum), [0; SUM_BYTES]);
+            input.read_exact(&mut found)?;
+            if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum does not match"));
+            }
+            Ok(items)
+        });
+        result.map_err(|error| input.explain(&source, error))
     }
 }
 
@@ -271,11 +265,35 @@ impl BackupFile {
 struct Summed<T> {
     inner: T,
     sum: Xxh3,
+    /// Whether a read reached the end of the input.
+    is_at_end: bool,
 }
 
-impl<T: std::fmt::Debug> std::fmt::Debug for Summed<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.inner.fmt(f)
+impl<T> Summed<T> {
+    fn new(inner: T) -> Self {
+        Self { inner, sum: Xxh3::new(), is_at_end: false }
+    }
+}
+
+impl<R: BufRead> Summed<R> {
+    fn read_line(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        (&mut self.inner).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+        self.sum.update(&line);
+        self.is_at_end = !line.ends_with(b"\n") && (line.len() as u64) < LINE_BYTES_MAX;
+        Ok(line)
+    }
+
+    /// Classifies an error that occurred while reading `source`.
+    fn explain(&self, source: &str, error: io::Error) -> BackupError {
+        let path = source.to_owned();
+        match error.kind() {
+            _ if self.is_at_end => BackupError::Truncated { path },
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                BackupError::Damaged { path, reason: error.to_string() }
+            }
+            _ => BackupError::Io { path, source: error },
+        }
     }
 }
 
@@ -295,6 +313,7 @@ impl<R: Read> Read for Summed<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(into)?;
         self.sum.update(&into[..read]);
+        self.is_at_end = read == 0 && !into.is_empty();
         Ok(read)
     }
 }
@@ -314,15 +333,6 @@ fn with_ending(path: &Path, ending: &str) -> PathBuf {
 fn in_file(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.display().to_string();
     move |source| BackupError::Io { path, source }
-}
-
-/// What an error means that came while the content was read.
-fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
-    let path = path.display().to_string();
-    move |error| match error.raw_os_error() {
-        Some(_) => BackupError::Io { path, source: error },
-        None => BackupError::Damaged { path, reason: error.to_string() },
-    }
 }
 
 #[cfg(test)]
@@ -346,7 +356,9 @@ mod tests {
 
     fn read(path: &Path, bytes: &[u8]) -> Result<(State, BackupHeader), BackupError> {
         fs::write(path, bytes).unwrap();
-        BackupFile::open(path)?.read()
+        let reader = BackupReader::open(path)?;
+        let header = reader.header.clone();
+        Ok((reader.read()?, header))
     }
 
     #[test]
@@ -359,7 +371,7 @@ mod tests {
         assert_eq!((state.hash, state.last_applied), (original.hash, original.last_applied));
         assert_eq!(state.keys, original.keys);
         assert_eq!(state.answers.len(), original.answers.len());
-        assert_eq!(BackupFile::open(&path).unwrap().check().unwrap(), header);
+        BackupReader::open(&path).unwrap().check().unwrap();
     }
 
     #[test]
@@ -373,7 +385,7 @@ mod tests {
             let mut damaged = good.clone();
             damaged[at] ^= 1 << (at % 7);
             assert!(read(&path, &damaged).is_err(), "flipped at {at}");
-            assert!(BackupFile::open(&path).and_then(BackupFile::check).is_err(), "not found at {at}");
+            assert!(BackupReader::open(&path).and_then(BackupReader::check).is_err(), "not found at {at}");
         }
     }
 
@@ -385,12 +397,14 @@ mod tests {
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
         for (bytes, part) in [
-            (&b""[..], "is no backup of Hearth's"),
-            (b"\xff\x00\x12", "is no backup of Hearth's"),
+            (&b""[..], "is not a Hearth backup"),
+            (b"\xff\x00\x12", "is not a Hearth backup"),
             (&newer, "has the backup format 7, and this version reads up to 1"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),
+            (&good[..40], "is truncated"),
             (&flipped, "is damaged: offset "),
+            (&[&good[..], b"x"].concat(), "is damaged: its checksum"),
         ] {
             let error = read(&path, bytes).unwrap_err().to_string();
             assert!(error.contains(part) && error.contains(path.to_str().unwrap()), "{error}");
@@ -402,7 +416,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("b");
         sample().save(path.clone()).await.unwrap();
-        assert_eq!(BackupFile::open(&path).unwrap().check().unwrap(), sample().header);
+        assert_eq!(read(&path, &fs::read(&path).unwrap()).unwrap().1, sample().header);
         let nowhere = dir.path().join("b").join("c");
         assert!(sample().save(nowhere).await.unwrap_err().to_string().contains("b/c.part"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);

@@ -1,7 +1,7 @@
 //! A state as a stream of items: what a snapshot, a journal and a base have in common.
 //!
-//! Layout: 8 bytes that say which of them it is, then [`frames`], each with an item. The first is [`ItemV1::Meta`]
-//! or [`ItemV1::MetaV2`], which only a base lacks, the last [`ItemV1::End`] with the number of items and a checksum over all of them, so that a stream that stops early, or
+//! Layout: 8 bytes that say which of them it is, then [`frames`], each with an item. The first is [`ItemV1::Meta`],
+//! which only a base lacks, the last [`ItemV1::End`] with the number of items and a checksum over all of them, so that a stream that stops early, or
 //! lacks or repeats a frame, is refused.
 //!
 //! Items of a whole state come in the order of their [`Position`]s, in a journal within each kind.
@@ -13,10 +13,10 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, CodecError};
+use crate::codec;
 use crate::command::reply::Reply;
 use crate::consensus::ids::LogIdV1;
-use crate::consensus::memberships::{StoredMembershipV1, StoredMembershipV2};
+use crate::consensus::memberships::StoredMembershipV2;
 use crate::snapshot::frames;
 use crate::state::ages::AgeList;
 use crate::state::answers::{Answer, Remembered};
@@ -28,40 +28,15 @@ const AGES_PER_ITEM: usize = 64 * 1024;
 
 /// What is true of the whole state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Meta<M> {
+pub(crate) struct MetaV2 {
     pub(crate) last_applied: Option<LogIdV1>,
-    pub(crate) membership: M,
+    pub(crate) membership: StoredMembershipV2,
     pub(crate) clock_ms: u64,
     pub(crate) keys: u64,
     pub(crate) names: u64,
     pub(crate) answers: u64,
     pub(crate) data_bytes: u64,
     pub(crate) hash: u64,
-}
-
-pub(crate) type MetaV1 = Meta<StoredMembershipV1>;
-pub(crate) type MetaV2 = Meta<StoredMembershipV2>;
-
-impl<M> Meta<M> {
-    fn with<N>(self, membership: impl FnOnce(M) -> N) -> Meta<N> {
-        let Self { last_applied, membership: own, clock_ms, keys, names, answers, data_bytes, hash } = self;
-        let membership = membership(own);
-        Meta { last_applied, membership, clock_ms, keys, names, answers, data_bytes, hash }
-    }
-}
-
-impl From<MetaV1> for MetaV2 {
-    fn from(first: MetaV1) -> Self {
-        first.with(Into::into)
-    }
-}
-
-impl MetaV2 {
-    /// The same in version 1, when that says all of it: an earlier release can read that.
-    pub(crate) fn first(&self) -> Option<MetaV1> {
-        let membership = self.membership.first()?;
-        Some(self.clone().with(|_| membership))
-    }
 }
 
 impl From<&State> for MetaV2 {
@@ -105,8 +80,8 @@ impl From<AnswerV1> for Remembered {
 /// One part of a state, or of what became of it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ItemV1<'a> {
-    /// The first item, as long as version 1 says all of the membership.
-    Meta(MetaV1),
+    /// The first item. In a backup its membership is empty, so backups do not depend on the layout of a member.
+    Meta(MetaV2),
     /// What a key has.
     Key {
         key: &'a str,
@@ -136,8 +111,6 @@ pub(crate) enum ItemV1<'a> {
     AgesRemoved { name: &'a str },
     /// Only in journals: nothing is remembered under this key any more.
     AnswerRemoved { key: &'a str },
-    /// The first item.
-    MetaV2(MetaV2),
 }
 
 /// What an item is about.
@@ -157,8 +130,7 @@ pub(crate) const START: Position<'static> = (KindV1::Key, "");
 impl<'a> ItemV1<'a> {
     /// The first item of a stream about `state`.
     pub(crate) fn first(state: &State) -> Self {
-        let meta = MetaV2::from(state);
-        meta.first().map_or_else(|| Self::MetaV2(meta.clone()), Self::Meta)
+        Self::Meta(state.into())
     }
 
     /// `None` for the first and the last item.
@@ -167,7 +139,7 @@ impl<'a> ItemV1<'a> {
             Self::Key { key, .. } | Self::KeyRemoved { key } => Some((KindV1::Key, key)),
             Self::Ages { name, .. } | Self::AgesRemoved { name } => Some((KindV1::Ages, name)),
             Self::Answer { key, .. } | Self::AnswerRemoved { key } => Some((KindV1::Answer, key)),
-            Self::Meta(_) | Self::MetaV2(_) | Self::End { .. } => None,
+            Self::Meta(_) | Self::End { .. } => None,
         }
     }
 }
@@ -251,7 +223,7 @@ pub(crate) fn put_ages(name: &str, list: &AgeList, start: usize, items: &mut imp
 /// Which stream it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stream {
-    /// To another node, which may be older.
+    /// To another node.
     Snapshot,
     /// A file of what changed.
     Journal,
@@ -264,18 +236,10 @@ pub(crate) enum Stream {
 impl Stream {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            Self::Snapshot => b"HEARTHS\x01",
-            Self::Journal => b"HEARTHJ\x02",
+            Self::Snapshot => b"HEARTHS\x02",
+            Self::Journal => b"HEARTHJ\x03",
             Self::Base => b"HEARTHB\x01",
             Self::Backup => b"HEARTHK\x01",
-        }
-    }
-
-    /// With a value of 256 bytes the second layout takes 24 bytes less.
-    fn encode(self, item: &ItemV1<'_>) -> Result<Vec<u8>, CodecError> {
-        match self {
-            Self::Snapshot => codec::encode("item", item),
-            Self::Journal | Self::Base | Self::Backup => codec::encode_v2("item", item),
         }
     }
 }
@@ -283,7 +247,6 @@ impl Stream {
 /// Writes a stream.
 pub(crate) struct ItemWriter<W> {
     out: W,
-    stream: Stream,
     items: u64,
     checksum: crc32fast::Hasher,
 }
@@ -292,7 +255,7 @@ impl<W: Write> ItemWriter<W> {
     /// Begins a stream.
     pub(crate) fn begin(mut out: W, stream: Stream) -> io::Result<Self> {
         out.write_all(stream.magic())?;
-        Ok(Self { out, stream, items: 0, checksum: crc32fast::Hasher::new() })
+        Ok(Self { out, items: 0, checksum: crc32fast::Hasher::new() })
     }
 
     /// What it is written to.
@@ -310,7 +273,7 @@ impl<W: Write> ItemWriter<W> {
 
 impl<W: Write> Items for ItemWriter<W> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
-        let body = self.stream.encode(item)?;
+        let body = codec::encode_v2("item", item)?;
         frames::write(&mut self.out, &[&body])?;
         self.items += 1;
         self.checksum.update(&body);
@@ -336,7 +299,10 @@ impl<R: Read> ItemReader<R> {
         let mut magic = [0; 8];
         input.read_exact(&mut magic).map_err(|error| frames::cut(0, error))?;
         if &magic != stream.magic() {
-            return Err(frames::damaged(0, "it does not begin like one, or a newer Hearth wrote it"));
+            return Err(frames::damaged(
+                0,
+                "it does not begin like one, or another version of Hearth wrote it",
+            ));
         }
         let (offset, checksum) = (magic.len() as u64, crc32fast::Hasher::new());
         Ok(Self { input, offset, items: 0, checksum, body: Vec::new() })
@@ -349,8 +315,7 @@ impl<R: Read> ItemReader<R> {
     pub(crate) fn meta(&mut self) -> io::Result<MetaV2> {
         let at = self.offset;
         match self.read()? {
-            ItemV1::Meta(meta) => Ok(meta.into()),
-            ItemV1::MetaV2(meta) => Ok(meta),
+            ItemV1::Meta(meta) => Ok(meta),
             _ => Err(frames::damaged(at, "an item at the wrong place")),
         }
     }
@@ -371,7 +336,7 @@ impl<R: Read> ItemReader<R> {
                     }
                 }
             }
-            ItemV1::Meta(_) | ItemV1::MetaV2(_) => Err(frames::damaged(at, "an item at the wrong place")),
+            ItemV1::Meta(_) => Err(frames::damaged(at, "an item at the wrong place")),
             item => Ok(Some(item)),
         }
     }
@@ -382,7 +347,6 @@ impl<R: Read> ItemReader<R> {
         self.offset += frames::bytes(&self.body);
         self.items += 1;
         self.checksum.update(&self.body);
-        codec::decode_v1_or_v2::<ItemV1<'_>, _>("item", &self.body)
-            .map_err(|error| frames::damaged(at, error))
+        codec::decode_v2("item", &self.body).map_err(|error| frames::damaged(at, error))
     }
 }

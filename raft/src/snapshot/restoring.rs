@@ -80,6 +80,7 @@ impl Restoring {
         self.state.ages.extend(other.ages);
         self.state.expiries.extend(other.expiries);
         self.state.answers.extend(other.answers);
+        self.state.session_usage.merge(other.session_usage);
         self.state.data_bytes += other.data_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
@@ -107,7 +108,7 @@ impl Restoring {
             ItemV1::KeyRemoved { key } => self.state.forget_key(key),
             ItemV1::AgesRemoved { name } => self.state.forget_ages(name),
             ItemV1::AnswerRemoved { key } => self.state.forget_answer(key),
-            ItemV1::Meta(_) | ItemV1::MetaV2(_) | ItemV1::End { .. } => {
+            ItemV1::Meta(_) | ItemV1::End { .. } => {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "an item that changes nothing"));
             }
         }
@@ -192,6 +193,7 @@ impl State {
         // Only what comes: a long list comes in many parts.
         let hash = hash::of_ages(name, created_revision, list.len(), ages.iter().copied());
         self.hash = self.hash.wrapping_add(hash);
+        list.hash = list.hash.wrapping_add(hash);
         list.extend(ages, revision);
         self.ages.insert(name.into(), list);
     }

@@ -10,13 +10,19 @@ use crate::snapshot::items::{self, ItemReader, ItemV1, ItemWriter, Items, MetaV2
 use crate::snapshot::restoring::Restoring;
 use crate::state::contents::State;
 
-/// Bytes that a key, or a list of ages, takes beside what it counts towards [`State::data_bytes`].
-const ITEM_BYTES: u64 = 54;
+/// Approximate overhead of a key or an age list, excluding its two revisions.
+const ITEM_BYTES: u64 = 14;
 
 /// About how many bytes [`write`] will write.
 pub(crate) fn bytes_about(state: &State) -> u64 {
     let items = (state.keys.len() + state.ages.len()) as u64;
-    state.data_bytes + ITEM_BYTES * items + state.answers.memory_bytes()
+    // The sizes of bincode's variable-length integers.
+    let revision_bytes = match state.revision() {
+        0..=0xffff => 3,
+        0x1_0000..=0xffff_ffff => 5,
+        _ => 9,
+    };
+    state.data_bytes + (ITEM_BYTES + 2 * revision_bytes) * items + state.answers.memory_bytes()
 }
 
 /// Writes `state` to `out`.
@@ -56,7 +62,7 @@ mod tests {
     use super::*;
     use crate::state::tests::{Nowhere, put, sample_state, state_after};
 
-    const MAGIC: &[u8; 8] = b"HEARTHS\x01";
+    const MAGIC: &[u8; 8] = b"HEARTHS\x02";
 
     fn bytes(state: &State) -> Vec<u8> {
         let mut out = Vec::new();

@@ -10,17 +10,19 @@ pub struct AgeList {
     ages: Vector<u8>,
     created_revision: u64,
     revision: u64,
+    /// The list's part of the state hash, so that deleting a list does not hash every age.
+    pub(crate) hash: u64,
 }
 
 impl AgeList {
     /// A list that begins with `age`, written by the entry at log index `revision`.
-    pub(crate) fn new(age: u8, revision: u64) -> Self {
-        Self { ages: Vector::unit(age), created_revision: revision, revision }
+    pub(crate) fn new(age: u8, revision: u64, hash: u64) -> Self {
+        Self { ages: Vector::unit(age), created_revision: revision, revision, hash }
     }
 
     /// A list of which nothing is there yet: [`AgeList::extend`] follows.
     pub(crate) fn restored(created_revision: u64) -> Self {
-        Self { ages: Vector::new(), created_revision, revision: created_revision }
+        Self { ages: Vector::new(), created_revision, revision: created_revision, hash: 0 }
     }
 
     /// Appends ages that lay at rest, the last of which was written by the entry at log index `revision`.
@@ -49,7 +51,7 @@ impl AgeList {
     }
 
     /// The ages from position `start` on.
-    pub(crate) fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
+    pub fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
         self.ages.focus().narrow(start.min(self.ages.len())..).into_iter().copied()
     }
 

@@ -8,14 +8,12 @@ use imbl::OrdSet;
 use triomphe::ThinArc;
 
 use crate::codec::{self, CodecError};
-use crate::command::reply::{Reply, TxnResult};
+use crate::command::reply::Reply;
+use crate::state::usage::Usage;
 
 /// Memory that an answer takes beside its key and its reply, with its places in both sets: with a million keys of 32 or
 /// 36 characters and jemalloc's sizes it is 137 in all.
 pub(crate) const ANSWER_BYTES: u64 = 98;
-
-/// The average of those bytes over as many answers as may be kept; beyond it the oldest leave.
-pub(crate) const RESULT_BYTES_AVERAGE: u64 = 256;
 
 /// The answer to a write with an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,36 +35,31 @@ pub(crate) struct Answer(ThinArc<Head, u8>);
 
 /// What an [`Answer`] begins with. The key follows, and then the reply in layout version 2.
 #[derive(Debug)]
-pub(crate) struct Head {
+struct Head {
     /// Not a number, which would have to lie at a multiple of 16.
     fingerprint: [u8; 16],
     revision: u64,
     expires_at_ms: u64,
     key_bytes: u32,
-    /// Of the values that it holds.
-    pub(super) result_bytes: u32,
 }
 
 impl Answer {
     pub(super) fn new(key: &str, answer: &Remembered) -> Result<Self, CodecError> {
         let reply = codec::encode_v2("answer", &answer.reply)?;
-        let length = |bytes: u64| {
-            u32::try_from(bytes).map_err(|_| CodecError::Malformed {
-                what: "answer",
-                source: Box::new(bincode::ErrorKind::SizeLimit),
-            })
-        };
+        let key_bytes = u32::try_from(key.len()).map_err(|_| CodecError::Malformed {
+            what: "answer",
+            source: Box::new(bincode::ErrorKind::SizeLimit),
+        })?;
         let head = Head {
             fingerprint: answer.fingerprint.to_le_bytes(),
             revision: answer.revision,
             expires_at_ms: answer.expires_at_ms,
-            key_bytes: length(key.len() as u64)?,
-            result_bytes: length(result_bytes(&answer.reply))?,
+            key_bytes,
         };
         Ok(Self(ThinArc::from_header_and_slice(head, &[key.as_bytes(), &reply].concat())))
     }
 
-    pub(super) fn head(&self) -> &Head {
+    fn head(&self) -> &Head {
         &self.0.header.header
     }
 
@@ -93,8 +86,8 @@ impl Answer {
         self.head().expires_at_ms
     }
 
-    pub(super) fn reply(&self) -> Result<Reply, CodecError> {
-        codec::decode_v1_or_v2::<Reply, Reply>("answer", self.parts().1)
+    pub(crate) fn reply(&self) -> Result<Reply, CodecError> {
+        codec::decode_v2("answer", self.parts().1)
     }
 
     /// All of it but the key.
@@ -171,10 +164,9 @@ impl Eq for ByRevision {}
 pub(crate) struct RememberedAnswers {
     pub(super) by_key: OrdSet<Answer>,
     pub(super) by_revision: OrdSet<ByRevision>,
-    /// The memory that they take.
-    pub(super) memory_bytes: u64,
-    /// Bytes of the values that are kept.
-    pub(super) result_bytes: u64,
+    pub(crate) key_usage: Usage,
+    /// Memory, in bytes.
+    pub(crate) byte_usage: Usage,
 }
 
 impl RememberedAnswers {
@@ -182,8 +174,8 @@ impl RememberedAnswers {
     pub(crate) fn extend(&mut self, others: Self) {
         self.by_key.extend(others.by_key);
         self.by_revision.extend(others.by_revision);
-        self.memory_bytes += others.memory_bytes;
-        self.result_bytes += others.result_bytes;
+        self.key_usage.merge(others.key_usage);
+        self.byte_usage.merge(others.byte_usage);
     }
 
     /// How many there are.
@@ -193,11 +185,10 @@ impl RememberedAnswers {
 
     /// The memory that they take, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.memory_bytes
+        self.byte_usage.total()
     }
 
     /// All of them, in the order of their keys.
-    #[cfg(test)]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Answer> {
         self.by_key.iter()
     }
@@ -222,20 +213,4 @@ impl RememberedAnswers {
     pub(crate) fn oldest_expires_at_ms(&self) -> Option<u64> {
         self.by_revision.get_min().map(|oldest| oldest.0.expires_at_ms())
     }
-
-    /// Whether the oldest has to leave before its time. Never the only one: that is the newest.
-    pub(super) fn is_beyond(&self, keys_max: u64) -> bool {
-        let answers = self.len() as u64;
-        let result_bytes_max = keys_max.saturating_mul(RESULT_BYTES_AVERAGE);
-        answers > 1 && (answers > keys_max || self.result_bytes > result_bytes_max)
-    }
-}
-
-pub(crate) fn result_bytes(reply: &Reply) -> u64 {
-    let Reply::Txn(txn) = reply else { return 0 };
-    let bytes = |result: &TxnResult| match result {
-        TxnResult::Got(Some(got)) => (got.value.len() + got.content_type.len()) as u64,
-        _ => 16,
-    };
-    txn.results.iter().map(bytes).sum()
 }

@@ -1,6 +1,6 @@
 //! What each operation does to the state.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
@@ -8,20 +8,26 @@ use openraft::EntryPayload;
 use smol_str::SmolStr;
 
 use crate::codec::CodecError;
-use crate::command::op::{Expect, Op, PREFIX_KEYS_MAX, Txn, TxnOp};
-use crate::command::reply::{Applied, Reply, SessionRefusal};
+use crate::command::context::WriteContext;
+use crate::command::op::{CACHED_READ_BYTES_MAX, Expect, Op, PREFIX_KEYS_MAX, Txn, TxnOp};
+use crate::command::reply::{Applied, Rejection, Reply, SessionRefusal};
+use crate::command::{Command, Decoded};
 use crate::consensus::types::{Entry, StoredMembership};
 use crate::mutation;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
+use crate::state::locks::LockRequest;
 use crate::state::record::{Metadata, Record};
-use crate::state::{hash, txn};
+use crate::state::{hash, sessions};
 
 /// Answers whose time is up that one `Expire` forgets at most.
 const ANSWERS_EXPIRED_MAX: usize = 1024;
 /// Bytes of the key under which a session or a place at a lock is, about.
 const OWN_ROW_BYTES: usize = 64;
+/// A command grows the data by at most its own size plus this: the digits and media types of a
+/// transaction's counters, or the key and row header of an internal record.
+const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
 /// Answers under idempotency keys leave with later ones; only when none come for so long after their
 /// time is up is there something to expire.
 const ANSWERS_OVERDUE_MS: u64 = 10_000;
@@ -41,23 +47,87 @@ impl State {
                 self.membership = Arc::new(StoredMembership::new(Some(log_id), membership));
                 Reply::Nothing.into()
             }
-            EntryPayload::Normal(command) => {
-                let command = command.decode()?;
-                self.clock_ms = self.clock_ms.max(command.clock_ms);
-                match &command.idempotency {
-                    None => self.apply_op(changes, command.op, txn::RESULT_BYTES_MAX).into(),
-                    Some(idempotency) => self.apply_once(changes, idempotency, command.op)?,
-                }
-            }
+            EntryPayload::Normal(command) => self.apply_command(changes, &command)?,
         };
         self.last_applied = Some(log_id);
         self.unsaved.bound(self.keys.len() + self.ages.len() + self.answers.len());
         Ok(applied)
     }
 
-    /// Applies `op` as the entry that `changes` is at. The values that a transaction reads may have
-    /// `result_bytes_max` together.
-    pub(crate) fn apply_op(&mut self, changes: &mut Changes, op: Op, result_bytes_max: u64) -> Reply {
+    /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies it.
+    fn apply_command(&mut self, changes: &mut Changes, command: &Command) -> Result<Applied, CodecError> {
+        let Decoded { clock_ms, data_bytes_max, mut context, idempotency, op } = command.decode()?;
+        self.clock_ms = self.clock_ms.max(clock_ms);
+        changes.ordinary_writes += u64::from(!context.bulk);
+        if let Some(principal) = &context.principal
+            && let Err(rejection) = self.authorize(principal, &op)
+        {
+            return Ok(Reply::Rejected(rejection).into());
+        }
+        if let Some(idempotency) = &idempotency {
+            if let Some(replayed) = self.replay(idempotency)? {
+                return Ok(replayed);
+            }
+            context.read_bytes_max = context.read_bytes_max.min(CACHED_READ_BYTES_MAX);
+        }
+        let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
+        let reply =
+            if context.fences.iter().any(|fence| self.holds_lock(&fence.lock, fence.token) != Some(true)) {
+                Reply::SessionRefused(SessionRefusal::NotHeld)
+            } else if self.data_bytes + growth_bytes_max > data_bytes_max && self.puts(&op) {
+                self.apply_within_quota(changes, op, &context, data_bytes_max)
+            } else {
+                self.apply_op(changes, op, &context)
+            };
+        match &idempotency {
+            Some(idempotency) if !matches!(reply, Reply::Rejected(_)) => {
+                self.cache_reply(idempotency, changes.revision(), reply)
+            }
+            _ => Ok(reply.into()),
+        }
+    }
+
+    /// Applies `op` unless it grows the data beyond the quota.
+    fn apply_within_quota(
+        &mut self,
+        changes: &mut Changes,
+        op: Op,
+        context: &WriteContext,
+        data_bytes_max: u64,
+    ) -> Reply {
+        // After the quota was lowered, a write that does not grow the data still succeeds.
+        let allowed_bytes = self.data_bytes.max(data_bytes_max);
+        self.atomically(changes, |state, changes| {
+            let reply = state.apply_op(changes, op, context);
+            if state.data_bytes > allowed_bytes {
+                return Err(Reply::Rejected(Rejection::QuotaExceeded(data_bytes_max)));
+            }
+            Ok(reply)
+        })
+    }
+
+    /// Runs `apply`, and rolls its changes back if it fails.
+    pub(super) fn atomically(
+        &mut self,
+        changes: &mut Changes,
+        apply: impl FnOnce(&mut Self, &mut Changes) -> Result<Reply, Reply>,
+    ) -> Reply {
+        // The maps are persistent, so only the nodes that change are copied.
+        let (before, changes_before) = (self.clone(), changes.list.len());
+        match apply(self, changes) {
+            Ok(reply) => reply,
+            Err(reply) => {
+                // The touched keys stay dirty: checkpointing an unchanged key is harmless.
+                *self = Self { unsaved: std::mem::take(&mut self.unsaved), ..before };
+                changes.list.truncate(changes_before);
+                reply
+            }
+        }
+    }
+
+    /// Applies `op` at the revision of `changes`.
+    pub(super) fn apply_op(&mut self, changes: &mut Changes, op: Op, context: &WriteContext) -> Reply {
+        let principal = context.principal.as_ref();
         match op {
             Op::Put { key, value, content_type } => {
                 Reply::Written { created: self.put(changes, key, &value, &content_type, None) }
@@ -85,20 +155,38 @@ impl State {
                     Err(failed) => failed,
                 }
             }
-            Op::Txn(txn) => self.apply_txn(changes, txn, result_bytes_max),
+            Op::Txn(txn) => self.apply_txn(changes, txn, context.read_bytes_max),
             Op::Expire { keys_max } => self.expire(changes, keys_max),
             Op::PutInSession { key, value, content_type, session, only_if } => {
                 match self.check(self.revision_of_key(&key), &only_if) {
-                    Ok(()) => self.put_in_session(changes, key, &value, &content_type, session),
+                    Ok(()) => self
+                        .put_in_session(changes, key, &value, &content_type, session)
+                        .map_or_else(Reply::SessionRefused, |created| Reply::Written { created }),
                     Err(failed) => failed,
                 }
             }
-            Op::OpenSession { ttl_ms, about } => self.open_session(changes, ttl_ms, &about),
-            Op::EndSession { session, expired } => self.end_session(changes, session, expired),
-            Op::TakePlace { lock, session, permits, value, wait } => {
-                self.take_place(changes, &lock, session, permits, &value, wait)
+            Op::OpenSession { ttl_ms, about } => {
+                self.open_session(changes, principal.map_or("", |principal| &principal.name), ttl_ms, &about)
             }
-            Op::LeavePlace { lock, session, revision } => self.leave_place(changes, &lock, session, revision),
+            Op::EndSession { session, expired } => self.end_session(changes, session, expired),
+            Op::AcquireLock { lock, session, permits, value, wait } => {
+                let token_id = principal.and_then(|principal| principal.token_id.as_deref()).unwrap_or("");
+                let request = LockRequest { session, permits, value: &value, token_id };
+                self.acquire_lock(changes, &lock, request, wait).unwrap_or_else(Reply::SessionRefused)
+            }
+            Op::ReleaseLock { lock, session } => self.release_lock(changes, &lock, session),
+            Op::CancelWait { lock, session, revision } => self.cancel_wait(changes, &lock, session, revision),
+            Op::Add { key, by, only_if } => {
+                if let Err(failed) = self.check(self.revision_of_key(&key), &only_if) {
+                    return failed;
+                }
+                let refused = |reason| Reply::TxnRefused { succeeded: true, operation: 0, reason };
+                self.add(changes, &key, by).map_or_else(refused, Reply::Added)
+            }
+            Op::CreateToken { id, name, ttl_ms, data } => {
+                self.create_token(changes, &id, &name, ttl_ms, &data)
+            }
+            Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
         }
     }
 
@@ -116,7 +204,7 @@ impl State {
     pub(crate) fn forget_ages(&mut self, name: &str) {
         if let Some(old) = self.ages.remove(name) {
             self.data_bytes -= (name.len() + old.len()) as u64;
-            self.hash = self.hash.wrapping_sub(hash::of_list(name, &old));
+            self.hash = self.hash.wrapping_sub(old.hash);
             self.unsaved.note_ages(name, Some(&old));
         }
     }
@@ -201,6 +289,9 @@ impl State {
     pub(crate) fn count(&mut self, key: &str, record: &Record) {
         self.data_bytes += record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash);
+        if let Some(owner) = sessions::owner_of(key, record) {
+            self.session_usage.add(owner, 1);
+        }
         if let Some(expires_at_ms) = record.expires_at_ms {
             self.expiries.insert((expires_at_ms, key.into()));
         }
@@ -210,17 +301,19 @@ impl State {
     pub(crate) fn uncount(&mut self, key: &str, record: &Record) {
         self.data_bytes -= record_bytes(key, record);
         self.hash = self.hash.wrapping_sub(record.hash);
+        if let Some(owner) = sessions::owner_of(key, record) {
+            self.session_usage.subtract(owner, 1);
+        }
         if let Some(expires_at_ms) = record.expires_at_ms {
             self.expiries.remove(&(expires_at_ms, SmolStr::from(key)));
         }
     }
 
     fn delete_prefix(&mut self, changes: &mut Changes, prefix: &str) -> Reply {
-        let keys: Vec<SmolStr> =
-            self.with_prefix(prefix).take(PREFIX_KEYS_MAX + 1).map(|(key, _)| key.clone()).collect();
-        if keys.len() > PREFIX_KEYS_MAX {
+        if self.count_prefix(prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
             return Reply::PrefixTooLarge { keys_max: PREFIX_KEYS_MAX as u64 };
         }
+        let keys: Vec<SmolStr> = self.with_prefix(prefix).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             self.remove(changes, key, Change::Deleted);
         }
@@ -231,22 +324,28 @@ impl State {
         self.data_bytes += 1;
         if let Some(list) = self.ages.get_mut(name.as_str()) {
             let of_name = hash::of_name(&name, list.created_revision());
-            self.hash = self.hash.wrapping_add(hash::of_age(of_name, list.len(), age));
+            let hash = hash::of_age(of_name, list.len(), age);
+            self.hash = self.hash.wrapping_add(hash);
+            list.hash = list.hash.wrapping_add(hash);
             self.unsaved.note_ages(&name, Some(list));
             list.push(age, revision);
             return Reply::Written { created: false };
         }
         self.data_bytes += name.len() as u64;
-        self.hash = self.hash.wrapping_add(hash::of_age(hash::of_name(&name, revision), 0, age));
+        let hash = hash::of_age(hash::of_name(&name, revision), 0, age);
+        self.hash = self.hash.wrapping_add(hash);
         self.unsaved.note_ages(&name, None);
-        self.ages.insert(name.into(), AgeList::new(age, revision));
+        self.ages.insert(name.into(), AgeList::new(age, revision, hash));
         Reply::Written { created: true }
     }
 
-    /// Removes keys whose time is up by the cluster's clock, the longest overdue first.
+    /// Removes up to `keys_max` expired keys: half of them the oldest, and half the newest, so that a key does
+    /// not wait for a backlog that expired before it.
     fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
-        let keys: Vec<SmolStr> =
-            self.due(self.clock_ms).take(keys_max as usize).map(|(_, key)| key.clone()).collect();
+        let oldest = self.due(self.clock_ms).take(keys_max.div_ceil(2) as usize);
+        let newest = self.due(self.clock_ms).rev().take(keys_max as usize / 2);
+        let due: BTreeSet<_> = oldest.chain(newest).collect();
+        let keys: Vec<SmolStr> = due.into_iter().map(|(_, key)| key.clone()).collect();
         for key in &keys {
             self.remove(changes, key, Change::Expired);
         }
@@ -255,8 +354,8 @@ impl State {
     }
 
     /// The keys whose time is up at `clock_ms`, the longest overdue first.
-    pub(crate) fn due(&self, clock_ms: u64) -> impl Iterator<Item = &(NonZeroU64, SmolStr)> {
-        self.expiries.iter().take_while(move |(expires_at_ms, _)| expires_at_ms.get() <= clock_ms)
+    pub(crate) fn due(&self, clock_ms: u64) -> impl DoubleEndedIterator<Item = &(NonZeroU64, SmolStr)> {
+        self.expiries.range(..(NonZeroU64::MIN.saturating_add(clock_ms), SmolStr::default()))
     }
 
     /// When there will be something for [`Op::Expire`] to do, in the time of [`State::clock_ms`];
@@ -276,9 +375,12 @@ impl State {
             Op::PutInSession { key, value, content_type, .. } => {
                 self.growth_of_put(key, value.len(), content_type)
             }
-            Op::OpenSession { about: value, .. } | Op::TakePlace { value, .. } => {
-                signed(OWN_ROW_BYTES + value.len())
-            }
+            Op::Add { key, .. } => self.growth_of_add(key),
+            // A retry must be able to learn that the lock was granted.
+            Op::AcquireLock { lock, session, .. } if self.entry_of(lock, *session).is_some() => 0,
+            Op::OpenSession { about: value, .. }
+            | Op::AcquireLock { value, .. }
+            | Op::CreateToken { data: value, .. } => signed(OWN_ROW_BYTES + value.len()),
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
             Op::AgeAppend { name, .. } => signed(name.len() + 1),
             Op::Txn(txn) => self.growth_of_txn(txn),
@@ -288,7 +390,9 @@ impl State {
             | Op::AgeDelete { .. }
             | Op::AgeDeleteIf { .. }
             | Op::EndSession { .. }
-            | Op::LeavePlace { .. }
+            | Op::ReleaseLock { .. }
+            | Op::CancelWait { .. }
+            | Op::RevokeToken { .. }
             | Op::Expire { .. } => 0,
         }
     }
@@ -300,7 +404,9 @@ impl State {
             | Op::PutWith { .. }
             | Op::PutInSession { .. }
             | Op::OpenSession { .. }
-            | Op::TakePlace { .. }
+            | Op::AcquireLock { .. }
+            | Op::Add { .. }
+            | Op::CreateToken { .. }
             | Op::AgeAppend { .. } => true,
             Op::Txn(txn) => {
                 let puts = |op: &TxnOp| matches!(op, TxnOp::Put { .. } | TxnOp::Add { .. });
@@ -312,7 +418,9 @@ impl State {
             | Op::AgeDelete { .. }
             | Op::AgeDeleteIf { .. }
             | Op::EndSession { .. }
-            | Op::LeavePlace { .. }
+            | Op::ReleaseLock { .. }
+            | Op::CancelWait { .. }
+            | Op::RevokeToken { .. }
             | Op::Expire { .. } => false,
         }
     }

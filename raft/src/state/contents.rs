@@ -11,6 +11,7 @@ use crate::state::ages::AgeList;
 use crate::state::answers::RememberedAnswers;
 use crate::state::record::Record;
 use crate::state::unsaved::Unsaved;
+use crate::state::usage::Usage;
 
 /// A frozen state; cheap to clone, safe to keep.
 pub type View = Arc<State>;
@@ -25,6 +26,8 @@ pub struct State {
     pub ages: OrdMap<SmolStr, AgeList>,
     /// The keys that have a time to live, by the end of it. Follows from `keys`.
     pub(crate) expiries: OrdSet<(NonZeroU64, SmolStr)>,
+    /// Number of sessions. Derived from `keys`.
+    pub(crate) session_usage: Usage,
     /// What was answered under idempotency keys.
     pub(crate) answers: RememberedAnswers,
     /// Bytes of keys, values, content types, names and ages: what `storage.data_bytes_max` bounds.

@@ -8,10 +8,7 @@ use smol_str::SmolStr;
 use crate::command::op::OWN_KEYS;
 use crate::state::record::Record;
 
-/// What the keys of sessions begin with. Of the store's own keys only these and [`LOCKS`] are noted, for who watches them by
-/// name.
-pub(crate) const SESSIONS: &str = "\u{0}hearth/session/";
-/// What the keys of places at locks begin with.
+/// The prefix of the internal keys that hold lock entries. No other internal keys can be watched.
 pub(crate) const LOCKS: &str = "\u{0}hearth/lock/";
 
 /// What became of a key.
@@ -28,6 +25,14 @@ pub enum Change {
     Deleted,
     /// Its time to live was up.
     Expired,
+}
+
+impl Change {
+    /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not retain such a
+    /// value, but fetch it with [`Watcher::record`](crate::state::watch::Watcher::record) when it needs it.
+    pub fn is_large(&self) -> bool {
+        matches!(self, Self::Put { record, .. } if record.value().len() > 64 * 1024)
+    }
 }
 
 /// One change of one key.
@@ -126,6 +131,8 @@ pub(crate) struct Changed {
 pub(crate) struct Changes {
     revision: u64,
     pub(crate) list: Vec<Changed>,
+    /// Number of commands applied so far that were not part of a bulk request.
+    pub(crate) ordinary_writes: u64,
 }
 
 impl Changes {
@@ -141,7 +148,7 @@ impl Changes {
 
     /// Notes it for watchers, unless it is none of their business.
     pub(crate) fn note(&mut self, key: SmolStr, change: Change) {
-        if key.starts_with(OWN_KEYS) && ![SESSIONS, LOCKS].iter().any(|watched| key.starts_with(watched)) {
+        if key.starts_with(OWN_KEYS) && !key.starts_with(LOCKS) {
             return;
         }
         self.list.push(Changed { revision: self.revision, key, change });

@@ -7,17 +7,18 @@
 //! **Invariants.**
 //! - Of a revision that is behind `floor` every event is here, and of the others none is: entries leave
 //!   as a whole.
-//! - The newest entry stays whatever its size, so that whoever keeps up misses nothing. What bounds the
-//!   list is thus the larger of its limits and one entry: at most [`PREFIX_KEYS_MAX`] keys without values.
-//!
-//! [`PREFIX_KEYS_MAX`]: crate::command::op::PREFIX_KEYS_MAX
+//! - The newest entry stays whatever its size.
+//! - An event that an open watcher has yet to read stays beyond the limits, within
+//!   [`HistoryLimits::backlog_bytes_max`]. One large write therefore does not overflow a watcher that keeps up.
 
-use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
 use smol_str::SmolStr;
 
 use crate::command::op::OWN_KEYS;
 use crate::state::event::{Change, Changed, Event, EventId};
+use crate::state::record::Record;
 
 /// Events that are looked at in one go, under the lock: some 20 µs.
 const SCAN_EVENTS: usize = 1024;
@@ -32,6 +33,8 @@ pub(crate) struct HistoryLimits {
     pub(crate) events_max: usize,
     /// Bytes of them, as if no value were shared with the state.
     pub(crate) bytes_max: u64,
+    /// Maximum additional size, for events that open watchers have yet to read.
+    pub(crate) backlog_bytes_max: u64,
 }
 
 /// How much of the past there is.
@@ -91,6 +94,8 @@ fn bytes(key: &str, change: &Change) -> u64 {
 pub(crate) struct History {
     limits: HistoryLimits,
     events: VecDeque<Kept>,
+    /// Number of watchers by the number of the next event that they need.
+    pins: BTreeMap<u64, usize>,
     bytes: u64,
     first: u64,
     /// The newest revision of which something has left, or with which this began: the oldest that can be
@@ -149,12 +154,25 @@ pub(crate) enum Read {
 impl History {
     /// Begins behind log index `revision`.
     pub(crate) fn new(limits: HistoryLimits, revision: u64) -> Self {
-        Self { limits, events: VecDeque::new(), bytes: 0, first: 0, floor: revision, revision }
+        Self {
+            limits,
+            events: VecDeque::new(),
+            pins: BTreeMap::new(),
+            bytes: 0,
+            first: 0,
+            floor: revision,
+            revision,
+        }
     }
 
     /// How much of the past there is.
     pub(crate) fn depth(&self) -> Depth {
         Depth { events: self.events.len(), bytes: self.bytes, oldest: self.floor }
+    }
+
+    /// Returns the newest revision that was recorded.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// The number that the next event will have.
@@ -183,14 +201,40 @@ impl History {
             self.events.push_back(Kept { revision, position, key, change });
         }
         self.revision = revision;
+        // Return the memory of a backlog that was read.
+        let needed = self.events.len().max(self.limits.events_max);
+        if self.events.capacity() / 4 >= needed {
+            self.events.shrink_to(needed);
+        }
+    }
+
+    /// Retains the events from `number` on for a watcher, until the matching [`History::unpin`].
+    pub(crate) fn pin(&mut self, number: u64) {
+        *self.pins.entry(number).or_default() += 1;
+    }
+
+    pub(crate) fn unpin(&mut self, number: u64) {
+        if let Entry::Occupied(mut watchers) = self.pins.entry(number) {
+            *watchers.get_mut() -= 1;
+            if *watchers.get() == 0 {
+                watchers.remove();
+            }
+        }
+    }
+
+    /// Returns the oldest revision that a watcher needs. Watchers that have overflowed do not count.
+    fn pinned_revision(&self) -> Option<u64> {
+        let (number, _) = self.pins.range(self.first..).next()?;
+        Some(self.events.get(usize::try_from(number - self.first).ok()?)?.revision)
     }
 
     /// Removes the oldest entries until there is room for one more event of `newest`, and never that entry.
     fn make_room(&mut self, newest: u64, bytes: u64) {
-        let HistoryLimits { events_max, bytes_max } = self.limits;
+        let HistoryLimits { events_max, bytes_max, backlog_bytes_max } = self.limits;
         while self.events.len() >= events_max || self.bytes + bytes > bytes_max {
             let Some(oldest) = self.events.front().map(|event| event.revision) else { return };
-            if oldest == newest {
+            let backlog_fits = backlog_bytes_max > (self.bytes + bytes).saturating_sub(bytes_max);
+            if oldest == newest || backlog_fits && self.pinned_revision() == Some(oldest) {
                 return;
             }
             while let Some(event) = self.events.pop_front_if(|event| event.revision == oldest) {
@@ -255,6 +299,35 @@ impl History {
             cursor.give(held.into_last(), events);
         }
         Read::End
+    }
+
+    /// Ends a read that returned `events`, and returns the number of the oldest event that the watcher still needs.
+    pub(crate) fn suspend(&self, cursor: &mut Cursor, events: &VecDeque<Event>) -> u64 {
+        // The reader may now stall, so its cursor must not retain a large value. It reads that event again.
+        if let Some(held) = cursor.held.take_if(|held| !events.is_empty() && held.change.is_large()) {
+            cursor.next = self.number_of(held.id());
+        }
+        match events.iter().find(|event| event.change.is_large()) {
+            Some(large) => self.number_of(EventId::within(large.id.revision(), 1)),
+            None => cursor.held.as_ref().map_or(cursor.next, |held| self.number_of(held.id())),
+        }
+    }
+
+    fn number_of(&self, id: EventId) -> u64 {
+        self.first + self.events.partition_point(|event| event.id() < id) as u64
+    }
+
+    /// Returns the record that the event `id` put under `key`, unless the event was evicted.
+    pub(crate) fn record_of(&self, id: EventId, key: &str) -> Option<&Record> {
+        let earlier = self.events.range(..self.events.partition_point(|event| event.id() <= id)).rev();
+        match &earlier
+            .take_while(|event| event.revision == id.revision())
+            .find(|event| event.key == key)?
+            .change
+        {
+            Change::Put { record, .. } => Some(record),
+            Change::Deleted | Change::Expired => None,
+        }
     }
 
     /// Nothing from what the watcher was given up to the end of the history concerns it.

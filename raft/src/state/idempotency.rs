@@ -7,48 +7,48 @@
 //! **What bounds it.** The leader, which refuses writes with idempotency keys before it proposes them when there is no
 //! room for their answers ([`crate::consensus::answer_room`]). Applying one never drops another's answer before its time, and
 //! needs no bound: beyond that of the leader lie the answers to what was in flight when it was reached.
-//!
-//! The first versions had no such check. Their commands say how many answers may be kept, and the oldest leave early
-//! when there are more. That is how they are applied still: a command must do the same on every node, of whichever
-//! version.
 
 use crate::codec::CodecError;
-use crate::command::op::{Idempotency, Op};
+use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::command::reply::{Applied, Reply};
 use crate::mutation;
 use crate::state::answers::{Answer, ByRevision, Remembered};
 use crate::state::contents::State;
-use crate::state::event::Changes;
 use crate::state::hash;
 
 /// Answers that one command forgets at most, so that no command takes long; more than the one that it
 /// adds, so that a table which became too large shrinks.
 const FORGOTTEN_MAX: usize = 64;
-/// Bytes of all values that a transaction with an idempotency key reads: they are kept.
-const RESULT_BYTES_MAX: u64 = 16 * 1024;
 
 impl State {
-    /// Applies `op` unless an answer to it is known.
+    /// Returns whether a reply is cached under the idempotency key `key` of `principal`.
+    pub fn has_cached_reply(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
+        self.answers.knows(&key.scoped_to(principal), self.clock_ms)
+    }
+
+    /// Returns the reply to a command whose idempotency key was used before.
     ///
     /// # Errors
-    /// [`CodecError`] when the answer cannot be kept, or read again; the node must stop then.
-    pub(crate) fn apply_once(
+    /// [`CodecError`] if the cached reply is corrupt. The node must then stop.
+    pub(super) fn replay(&self, idempotency: &Idempotency) -> Result<Option<Applied>, CodecError> {
+        let cached = self.answers.get(&idempotency.key).filter(|_| !mutation::is("applied-again"));
+        Ok(match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
+            None => None,
+            Some(cached) if cached.fingerprint() != idempotency.fingerprint => Some(Reply::KeyReused.into()),
+            Some(cached) => Some(Applied { reply: cached.reply()?, replay_of: Some(cached.revision()) }),
+        })
+    }
+
+    /// Caches the reply to the command at `revision`, and returns it.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the reply cannot be encoded. The node must then stop.
+    pub(super) fn cache_reply(
         &mut self,
-        changes: &mut Changes,
         idempotency: &Idempotency,
-        op: Op,
+        revision: u64,
+        reply: Reply,
     ) -> Result<Applied, CodecError> {
-        if let Some(known) = self.answers.get(&idempotency.key)
-            && known.expires_at_ms() > self.clock_ms
-            && !mutation::is("applied-again")
-        {
-            return Ok(match known.fingerprint() == idempotency.fingerprint {
-                true => Applied { reply: known.reply()?, replay_of: Some(known.revision()) },
-                false => Reply::KeyReused.into(),
-            });
-        }
-        let revision = changes.revision();
-        let reply = self.apply_op(changes, op, RESULT_BYTES_MAX);
         // One whose time is up.
         self.forget_answer(&idempotency.key);
         let answer = Remembered {
@@ -59,12 +59,7 @@ impl State {
         };
         let kept = self.restore_answer(&idempotency.key, &answer)?;
         self.unsaved.note_answer(kept);
-        for _ in 0..FORGOTTEN_MAX {
-            if !self.answers.is_beyond(idempotency.keys_max) && !self.oldest_answer_is_due() {
-                break;
-            }
-            self.forget_oldest_answer();
-        }
+        self.forget_answers(FORGOTTEN_MAX);
         Ok(answer.reply.into())
     }
 
@@ -85,8 +80,9 @@ impl State {
     pub(crate) fn restore_answer(&mut self, key: &str, answer: &Remembered) -> Result<Answer, CodecError> {
         let answer = Answer::new(key, answer)?;
         self.hash = self.hash.wrapping_add(hash::of_answer(&answer));
-        self.answers.result_bytes += u64::from(answer.head().result_bytes);
-        self.answers.memory_bytes += answer.memory_bytes();
+        let (principal, _) = IdempotencyKey::split_scope(key);
+        self.answers.key_usage.add(principal, 1);
+        self.answers.byte_usage.add(principal, answer.memory_bytes());
         self.answers.by_revision.insert(ByRevision(answer.clone()));
         self.answers.by_key.insert(answer.clone());
         Ok(answer)
@@ -106,8 +102,9 @@ impl State {
     /// Takes back what [`State::restore_answer`] did, if there is an answer under `key`.
     pub(crate) fn forget_answer(&mut self, key: &str) {
         let Some(answer) = self.answers.by_key.remove(key.as_bytes()) else { return };
-        self.answers.result_bytes -= u64::from(answer.head().result_bytes);
-        self.answers.memory_bytes -= answer.memory_bytes();
+        let (principal, _) = IdempotencyKey::split_scope(key);
+        self.answers.key_usage.subtract(principal, 1);
+        self.answers.byte_usage.subtract(principal, answer.memory_bytes());
         self.hash = self.hash.wrapping_sub(hash::of_answer(&answer));
         self.unsaved.note_forgotten(&answer);
         self.answers.by_revision.remove(&ByRevision(answer));

@@ -56,6 +56,7 @@ struct Shared {
     /// The same, for who waits.
     applied_index: watch::Sender<u64>,
     applied_bytes: AtomicU64,
+    ordinary_writes: AtomicU64,
     data_bytes: AtomicU64,
     answers: AtomicU64,
     answers_bytes: AtomicU64,
@@ -82,6 +83,7 @@ impl Published {
             applied: AtomicU64::new(applied),
             applied_index,
             applied_bytes: AtomicU64::new(0),
+            ordinary_writes: AtomicU64::new(0),
             started: AtomicBool::new(false),
             marks: Marks::default(),
             quarantine: Quarantine::new(),
@@ -106,6 +108,11 @@ impl Published {
     /// Bytes of commands applied since the start.
     pub(crate) fn applied_bytes(&self) -> u64 {
         self.0.applied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// [`Changes::ordinary_writes`] after the last entry that was applied.
+    pub(crate) fn ordinary_writes(&self) -> u64 {
+        self.0.ordinary_writes.load(Ordering::Relaxed)
     }
 
     /// [`State::data_bytes`] after the last entry that was applied.
@@ -277,6 +284,7 @@ impl StateMachine {
                     replies.push((responder, reply));
                 }
             }
+            self.published.0.ordinary_writes.store(self.changes.ordinary_writes, Ordering::Relaxed);
             self.published.applied(&state);
             self.metrics.observe(&state);
             if let Some((stages, begun)) = traced {

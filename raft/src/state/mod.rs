@@ -23,21 +23,25 @@
 pub(crate) mod ages;
 pub(crate) mod answers;
 mod apply;
+pub(crate) mod auth;
 pub(crate) mod contents;
 pub(crate) mod event;
 pub(crate) mod frozen;
 pub(crate) mod hash;
 pub(crate) mod history;
 mod idempotency;
+pub(crate) mod locks;
 pub(crate) mod machine;
 pub(crate) mod marks;
 pub(crate) mod metrics;
 pub(crate) mod quarantine;
 pub(crate) mod record;
+mod row;
 mod scan;
 pub(crate) mod sessions;
 mod txn;
 mod unsaved;
+mod usage;
 pub(crate) mod watch;
 
 #[cfg(test)]

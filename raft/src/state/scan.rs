@@ -15,7 +15,14 @@ impl State {
             .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Those of them that come after `after`.
+    /// Counts the keys that begin with `prefix`, stopping at `count_max`. It neither compares nor copies them.
+    pub fn count_prefix(&self, prefix: &str, count_max: usize) -> usize {
+        let end = successor(prefix);
+        let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        self.keys.range::<_, str>((Bound::Included(prefix), end)).take(count_max).count()
+    }
+
+    /// The keys that begin with `prefix` and sort after `after`.
     pub fn with_prefix_after<'a>(
         &'a self,
         prefix: &'a str,
@@ -94,6 +101,7 @@ mod tests {
             let reversed: Vec<&str> = all.iter().rev().copied().collect();
             assert_eq!(names(state.with_prefix(prefix)), all, "{prefix:?}");
             assert_eq!(names(state.with_prefix_reversed(prefix)), reversed, "{prefix:?}");
+            assert_eq!(state.count_prefix(prefix, 4), all.len().min(4), "{prefix:?}");
             for bound in bounds {
                 let after: Vec<&str> = all.iter().copied().filter(|key| *key > bound).collect();
                 assert_eq!(

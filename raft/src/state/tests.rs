@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::command::Command;
+use crate::command::context::{Fence, Principal, WriteContext};
 use crate::command::op::{Condition, Expect, Op, Test, Txn, TxnOp};
 use crate::command::reply::{Applied, Reply};
 use crate::consensus::member::{Member, Role};
@@ -36,6 +37,22 @@ pub(crate) fn apply_at(state: &mut State, index: u64, clock_ms: u64, command: Co
     let payload = EntryPayload::Normal(command.stamped(clock_ms));
     let entry = Entry { log_id: LogId::new_term_index(1, index), payload };
     state.apply(entry, &mut Changes::default()).unwrap()
+}
+
+/// Returns the context of a restricted principal whose token has `name` as both its name and its ID.
+pub(crate) fn context_of(name: &str) -> WriteContext {
+    let principal = Principal { name: name.into(), token_id: Some(name.into()), restricted: true };
+    WriteContext { principal: Some(principal), ..WriteContext::default() }
+}
+
+/// Creates the token of [`context_of`]. A `ttl_ms` of 0 never expires.
+pub(crate) fn create_token(name: &str, ttl_ms: u64) -> Op {
+    Op::CreateToken {
+        id: name.into(),
+        name: name.into(),
+        ttl_ms: NonZeroU64::new(ttl_ms),
+        data: Bytes::new(),
+    }
 }
 
 pub(crate) fn put(key: &str, value: &[u8]) -> Op {
@@ -90,6 +107,10 @@ pub(crate) fn content(state: &State) -> Vec<String> {
             list.revision()
         ));
     }
+    lines.push(format!(
+        "{:?} {:?} {:?}",
+        state.session_usage, state.answers.key_usage, state.answers.byte_usage
+    ));
     lines.extend(state.expiries.iter().map(|expiry| format!("{expiry:?}")));
     lines.extend(state.answers.iter().map(|answer| format!("{answer:?}")));
     lines
@@ -195,22 +216,27 @@ fn every_txn() -> Txn {
     Txn {
         conditions: vec![test(Test::Expect(Expect::Exists)), test(Test::Value(value.clone()))],
         then: vec![
-            TxnOp::Put { key: key.clone(), value, content_type: "t".into(), ttl_ms: NonZeroU64::new(258) },
+            TxnOp::Put {
+                key: key.clone(),
+                value,
+                content_type: "t".into(),
+                ttl_ms: NonZeroU64::new(258),
+                session: None,
+            },
             TxnOp::Delete { key: key.clone() },
         ],
         or_else: vec![TxnOp::Get { key: key.clone() }, TxnOp::Add { key, by: -258 }],
     }
 }
 
-/// One with all that the first level cannot say.
-fn membership_of_level_2() -> Membership {
+/// A membership in which every field is set.
+fn full_membership() -> Membership {
     let member = Member {
         http: "h:2".into(),
         role: Role::Learner,
         replaces: Some(258),
         awaited: true,
         public_key: vec![1],
-        level: 2,
         ..Member::new("n1", "h:1")
     };
     Membership::new(vec![[1].into()], BTreeMap::from([(1, member)])).unwrap()
@@ -219,9 +245,8 @@ fn membership_of_level_2() -> Membership {
 /// Everything that is written to disk by this crate itself, but for what has its bytes beside it.
 #[test]
 fn golden_bytes_at_rest() {
-    use crate::checkpoint::former::{AgesV1, KeyV1, KeyV2};
-    use crate::codec::{encode, encode_v2};
-    use crate::consensus::memberships::{self, StoredMembershipV2};
+    use crate::codec::encode_v2;
+    use crate::consensus::memberships;
     use crate::golden;
     use crate::snapshot::items::{AnswerV1, MetaV2};
     use crate::state::answers::Remembered;
@@ -262,8 +287,8 @@ fn golden_bytes_at_rest() {
         ("open session", Op::OpenSession { ttl_ms: 1000, about: Bytes::from_static(b"{}") }),
         ("end session", Op::EndSession { session: 258, expired: true }),
         (
-            "take place",
-            Op::TakePlace {
+            "acquire lock",
+            Op::AcquireLock {
                 lock: "l".into(),
                 session: 258,
                 permits: 1,
@@ -271,10 +296,15 @@ fn golden_bytes_at_rest() {
                 wait: true,
             },
         ),
-        ("leave place", Op::LeavePlace { lock: "l".into(), session: 258, revision: Some(259) }),
+        ("release lock", Op::ReleaseLock { lock: "l".into(), session: 258 }),
+        ("cancel wait", Op::CancelWait { lock: "l".into(), session: 258, revision: 259 }),
+        ("add", Op::Add { key: "a".into(), by: -258, only_if: expectations() }),
+        ("create token", create_token("t", 258)),
+        ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
     ];
     let key = "k".parse().unwrap();
-    let once = Command::encode_once(&put("a", b"v"), &key, Duration::from_millis(258), 3).unwrap();
+    let context = WriteContext { fences: vec![Fence { lock: "l".into(), token: 258 }], ..context_of("t") };
+    let once = Command::encode_once(&context, &put("a", b"v"), &key, Duration::from_millis(258)).unwrap();
     line("command once", once.stamped(258).bytes().to_vec());
     for (name, op) in ops {
         // Without a wildcard: a new operation does not compile until it is in the list above.
@@ -283,33 +313,18 @@ fn golden_bytes_at_rest() {
             Op::PutWith { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
             Op::Txn(_) | Op::Expire { .. } | Op::AgeDeleteIf { .. } => {}
             Op::PutInSession { .. } | Op::OpenSession { .. } | Op::EndSession { .. } => {}
-            Op::TakePlace { .. } | Op::LeavePlace { .. } => {}
+            Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
+            Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
         }
         line(&format!("command {name}"), Command::encode(&op).unwrap().stamped(258).bytes().to_vec());
     }
-    line("membership", memberships::encode(state.membership.membership()).unwrap());
     let mut later = state.clone();
-    later.membership = Arc::new(StoredMembership::new(state.last_applied, membership_of_level_2()));
-    line("membership v2", memberships::encode(later.membership.membership()).unwrap());
-    line("meta row v2", encode_v2("meta row", &MetaV2::from(&later)).unwrap());
-    let stored = StoredMembershipV2::from(&*state.membership).first().unwrap();
-    line("stored membership", encode("membership", &stored).unwrap());
-    line("meta row", encode("meta row", &MetaV2::from(&state).first().unwrap()).unwrap());
-    let ages = AgesV1 { created_revision: 1, revision: 258, len: 3 };
-    line("ages row", encode("ages row", &ages).unwrap());
-    let key = KeyV1 {
-        revision: 2,
-        created_revision: 1,
-        expires_at_ms: NonZeroU64::new(258),
-        content_type: "t",
-        value_bytes: 1,
-        inline: b"x",
-    };
-    line("key row", encode("key row", &key).unwrap());
-    line("key row v2", encode_v2("key row", &KeyV2::from(key)).unwrap());
+    later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
+    line("membership", memberships::encode(later.membership.membership()).unwrap());
+    line("meta row", encode_v2("meta row", &MetaV2::from(&later)).unwrap());
     let reply = Reply::Written { created: true };
     let answer = Remembered { fingerprint: 1, revision: 2, expires_at_ms: 3, reply };
-    line("answer row", encode("answer row", &AnswerV1::from(&answer)).unwrap());
+    line("answer row", encode_v2("answer row", &AnswerV1::from(&answer)).unwrap());
     let mut stream = Vec::new();
     let small = state_after([put("a", b"1"), age("n", 9)]);
     transfer::write(&small, &mut stream).unwrap();

@@ -9,9 +9,6 @@ use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::record::Metadata;
 
-/// Bytes of all values that one transaction reads. Part of what applying means: it may only be
-/// changed together with a format.
-pub(super) const RESULT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The longest decimal integer of 64 bits, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
 /// The media type of a counter that an addition created.
@@ -25,28 +22,22 @@ impl State {
         if mutation::is("half-transaction") && ops.len() > 2 {
             ops.swap_remove(0);
         }
-        // Frozen, as a view is: costs nothing but copies of what changes.
-        let (before, changes_before) = (self.clone(), changes.list.len());
-        let mut results = Vec::with_capacity(ops.len());
-        let mut read_bytes = 0;
-        for (operation, op) in (0..).zip(ops) {
-            let result = self.apply_txn_op(changes, op);
-            if let Ok(TxnResult::Got(Some(got))) = &result {
-                read_bytes += got.value.len() as u64;
-            }
-            let too_large = TxnRefusal::ResultTooLarge { bytes_max: result_bytes_max };
-            match result {
-                Ok(result) if read_bytes <= result_bytes_max => results.push(result),
-                refused => {
-                    // What it touched stays noted: more than has to be written is no harm.
-                    *self = Self { unsaved: std::mem::take(&mut self.unsaved), ..before };
-                    changes.list.truncate(changes_before);
-                    let reason = refused.err().unwrap_or(too_large);
-                    return Reply::TxnRefused { succeeded, operation, reason };
+        self.atomically(changes, |state, changes| {
+            let mut results = Vec::with_capacity(ops.len());
+            let mut read_bytes = 0;
+            for (operation, op) in (0..).zip(ops) {
+                let refused = |reason| Reply::TxnRefused { succeeded, operation, reason };
+                let result = state.apply_txn_op(changes, op).map_err(refused)?;
+                if let TxnResult::Got(Some(got)) = &result {
+                    read_bytes += got.value.len() as u64;
                 }
+                if read_bytes > result_bytes_max {
+                    return Err(refused(TxnRefusal::ResultTooLarge { bytes_max: result_bytes_max }));
+                }
+                results.push(result);
             }
-        }
-        Reply::Txn(Box::new(TxnReply { succeeded, results }))
+            Ok(Reply::Txn(Box::new(TxnReply { succeeded, results })))
+        })
     }
 
     /// Whether every condition of `txn` holds.
@@ -62,7 +53,11 @@ impl State {
 
     fn apply_txn_op(&mut self, changes: &mut Changes, op: TxnOp) -> Result<TxnResult, TxnRefusal> {
         Ok(match op {
-            TxnOp::Put { key, value, content_type, ttl_ms } => {
+            TxnOp::Put { key, value, content_type, session: Some(session), .. } => {
+                let created = self.put_in_session(changes, key.into(), &value, &content_type, session);
+                TxnResult::Put { created: created.map_err(|refusal| TxnRefusal::Session(session, refusal))? }
+            }
+            TxnOp::Put { key, value, content_type, ttl_ms, session: None } => {
                 TxnResult::Put { created: self.put(changes, key.into(), &value, &content_type, ttl_ms) }
             }
             TxnOp::Delete { key } => {
@@ -79,7 +74,7 @@ impl State {
         })
     }
 
-    fn add(&mut self, changes: &mut Changes, key: &str, by: i64) -> Result<i64, TxnRefusal> {
+    pub(super) fn add(&mut self, changes: &mut Changes, key: &str, by: i64) -> Result<i64, TxnRefusal> {
         let revision = changes.revision();
         let number = match self.keys.get(key) {
             Some(old) => integer(old.value()).ok_or(TxnRefusal::NotAnInteger)?,
@@ -101,9 +96,16 @@ impl State {
     pub(super) fn growth_of_txn_op(&self, op: &TxnOp) -> i64 {
         match op {
             TxnOp::Put { key, value, content_type, .. } => self.growth_of_put(key, value.len(), content_type),
-            TxnOp::Add { key, .. } if self.keys.contains_key(key.as_str()) => 0,
-            TxnOp::Add { key, .. } => self.growth_of_put(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE),
+            TxnOp::Add { key, .. } => self.growth_of_add(key),
             TxnOp::Delete { .. } | TxnOp::Get { .. } => 0,
+        }
+    }
+
+    pub(super) fn growth_of_add(&self, key: &str) -> i64 {
+        if self.keys.contains_key(key) {
+            0
+        } else {
+            self.growth_of_put(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE)
         }
     }
 }

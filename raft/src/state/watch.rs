@@ -22,6 +22,7 @@ use smol_str::SmolStr;
 use crate::mutation;
 use crate::state::event::{Changes, Event, EventId};
 use crate::state::history::{Cursor, Depth, History, HistoryLimits, Read};
+use crate::state::record::Record;
 
 /// Watchers that are woken in one go.
 const WAKE_AT_ONCE: usize = 64;
@@ -37,16 +38,16 @@ struct Shared {
     /// Where each watcher stands, by its number.
     watchers: HashMap<u64, WatcherState>,
     next_watcher: u64,
+    /// Watchers with a lower number were interrupted because the node was stale.
+    first_current_watcher: u64,
     ended: bool,
 }
 
 enum WatcherState {
-    Reading,
+    /// It needs the events from this number on.
+    Reading(u64),
     /// It has read everything, and is in [`Waiting`] at `place`.
-    Waiting {
-        waker: Waker,
-        place: usize,
-    },
+    Waiting { waker: Waker, place: usize },
     /// Since it began to wait, the event with this number was the first that concerns it.
     Woken(u64),
 }
@@ -112,17 +113,32 @@ impl Waiting {
 }
 
 impl Shared {
+    /// Replaces or removes the state of a watcher, moves its pin accordingly, and returns the old state.
+    fn set_state(&mut self, watcher: u64, state: Option<WatcherState>) -> Option<WatcherState> {
+        if let Some(WatcherState::Reading(number) | WatcherState::Woken(number)) = state {
+            self.history.pin(number);
+        }
+        let old = match state {
+            Some(state) => self.watchers.insert(watcher, state),
+            None => self.watchers.remove(&watcher),
+        };
+        if let Some(WatcherState::Reading(number) | WatcherState::Woken(number)) = old {
+            self.history.unpin(number);
+        }
+        old
+    }
+
     /// Takes all who wait for a change of `key`, which is event `number`.
     fn wake_matching(&mut self, key: &str, number: u64, woken: &mut Woken) {
-        let Self { waiting, watchers, .. } = self;
-        waiting.take_matching(key, |watcher| woken.take(watchers, watcher, number));
+        let Self { waiting, watchers, history, .. } = self;
+        waiting.take_matching(key, |watcher| woken.take(watchers, history, watcher, number));
     }
 
     /// Takes all who wait.
     fn wake_all(&mut self) -> Woken {
         let (mut woken, number) = (Woken::default(), self.history.end());
         for watcher in std::mem::take(&mut self.waiting).by_prefix.into_values().flatten() {
-            woken.take(&mut self.watchers, watcher, number);
+            woken.take(&mut self.watchers, &mut self.history, watcher, number);
         }
         woken
     }
@@ -134,7 +150,14 @@ impl Shared {
 pub(crate) struct Woken(Vec<Waker>);
 
 impl Woken {
-    fn take(&mut self, watchers: &mut HashMap<u64, WatcherState>, watcher: u64, number: u64) {
+    fn take(
+        &mut self,
+        watchers: &mut HashMap<u64, WatcherState>,
+        history: &mut History,
+        watcher: u64,
+        number: u64,
+    ) {
+        history.pin(number);
         if let Some(WatcherState::Waiting { waker, .. }) =
             watchers.insert(watcher, WatcherState::Woken(number))
         {
@@ -165,6 +188,7 @@ impl Watches {
             waiting: Waiting::default(),
             watchers: HashMap::new(),
             next_watcher: 0,
+            first_current_watcher: 0,
             ended: false,
         })))
     }
@@ -217,14 +241,33 @@ impl Watches {
         woken.wake();
     }
 
-    /// A watcher of the keys that begin with `prefix`, from `after` on; else the oldest revision that can be
-    /// resumed after.
-    pub(crate) fn watch(self: &Arc<Self>, prefix: &str, after: EventId) -> Result<Watcher, u64> {
+    /// Ends the open watchers with [`Watched::Stale`]. Later ones are not affected.
+    pub(crate) fn interrupt(&self) {
+        let woken = {
+            let mut shared = self.lock();
+            shared.first_current_watcher = shared.next_watcher;
+            shared.wake_all()
+        };
+        woken.wake();
+    }
+
+    /// Returns whether a watcher may be open that [`Watches::interrupt`] would affect.
+    pub(crate) fn has_watchers(&self) -> bool {
+        let shared = self.lock();
+        !shared.watchers.is_empty() && shared.first_current_watcher < shared.next_watcher
+    }
+
+    /// Watches the keys that begin with `prefix`, after the event `after` or from now on.
+    ///
+    /// # Errors
+    /// The oldest revision that a watch can resume after, if `after` is older.
+    pub(crate) fn watch(self: &Arc<Self>, prefix: &str, after: Option<EventId>) -> Result<Watcher, u64> {
         let mut shared = self.lock();
-        let cursor = shared.history.cursor(after)?;
+        let mut cursor = shared.history.cursor(after.unwrap_or(EventId::whole(shared.history.revision())))?;
         let number = shared.next_watcher;
         shared.next_watcher += 1;
-        shared.watchers.insert(number, WatcherState::Reading);
+        let state = WatcherState::Reading(shared.history.suspend(&mut cursor, &VecDeque::new()));
+        shared.set_state(number, Some(state));
         Ok(Watcher { watches: Arc::clone(self), number, prefix: prefix.into(), cursor })
     }
 }
@@ -236,8 +279,10 @@ pub enum Watched {
     Events,
     /// Some events, perhaps, and then no more: it was so slow that the history has passed over it.
     Overflow,
-    /// No more: the store is closing.
+    /// No more events: the store is closing or quarantined.
     Stopped,
+    /// No more events: this node could not confirm that it is current.
+    Stale,
 }
 
 /// Reads the changes of the keys that begin with its prefix.
@@ -265,13 +310,16 @@ impl Watcher {
         if shared.ended {
             return Poll::Ready(Watched::Stopped);
         }
+        if self.number < shared.first_current_watcher {
+            return Poll::Ready(Watched::Stale);
+        }
         match shared.watchers.get_mut(&self.number) {
             Some(WatcherState::Waiting { waker, .. }) => {
                 waker.clone_from(cx.waker());
                 return Poll::Pending;
             }
             Some(WatcherState::Woken(at)) => self.cursor.skip_to(*at),
-            Some(WatcherState::Reading) | None => {}
+            Some(WatcherState::Reading(_)) | None => {}
         }
         let state = match shared.history.read(&mut self.cursor, &self.prefix, events_max, events) {
             Read::Lost => return Poll::Ready(Watched::Overflow),
@@ -280,16 +328,27 @@ impl Watcher {
                     // Others want the lock too.
                     cx.waker().wake_by_ref();
                 }
-                WatcherState::Reading
+                WatcherState::Reading(shared.history.suspend(&mut self.cursor, events))
             }
             Read::End if events.is_empty() => {
                 let place = shared.waiting.add(&self.prefix, self.number);
                 WatcherState::Waiting { waker: cx.waker().clone(), place }
             }
-            Read::End => WatcherState::Reading,
+            Read::End => WatcherState::Reading(shared.history.suspend(&mut self.cursor, events)),
         };
-        shared.watchers.insert(self.number, state);
+        shared.set_state(self.number, Some(state));
         if events.is_empty() { Poll::Pending } else { Poll::Ready(Watched::Events) }
+    }
+
+    /// Returns the record of a large put from the last [`Watcher::poll_events`], unless the watcher has overflowed.
+    pub fn record(&self, id: EventId, key: &str) -> Option<Record> {
+        self.watches.lock().history.record_of(id, key).cloned()
+    }
+
+    /// Waits for events and discards them, for callers that read the state instead.
+    pub async fn changed(&mut self) -> Watched {
+        let mut events = VecDeque::new();
+        std::future::poll_fn(|cx| self.poll_events(cx, usize::MAX, &mut events)).await
     }
 
     /// What to resume after: the last event that was given, or, while nothing else happened to its keys, the
@@ -307,7 +366,7 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         let mut shared = self.watches.lock();
         let shared = &mut *shared;
-        let Some(WatcherState::Waiting { place, .. }) = shared.watchers.remove(&self.number) else { return };
+        let Some(WatcherState::Waiting { place, .. }) = shared.set_state(self.number, None) else { return };
         let moved = shared.waiting.remove(&self.prefix, place);
         if let Some(moved) = moved
             && let Some(WatcherState::Waiting { place: of_moved, .. }) = shared.watchers.get_mut(&moved)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::command::reply::Rejection;
 use crate::disk::data_dir::DataDirError;
 use crate::membership::initial::BootstrapError;
 use crate::peer::hello::Refusal;
@@ -28,6 +29,16 @@ pub enum OpenError {
         cluster_id: u128,
         /// The peers that belong to another one.
         others: String,
+    },
+    /// This node bootstrapped a cluster although it was a member of an existing one.
+    #[error(
+        "this node bootstrapped a cluster of its own, but {caller} belongs to another cluster that has a member at this address. If this node lost its disk, start it once with --rejoin --join HOST:PORT, the peer address of a running member; its current data is moved to aside-TIME in data_dir. If the other cluster was discarded, stop its nodes and delete {marker}"
+    )]
+    Superseded {
+        /// The file that blocks startup.
+        marker: String,
+        /// The name and IP address of the node that called.
+        caller: String,
     },
     /// This node runs already, with the original of its data directory or a copy.
     #[error("data_dir {path}: refused by {by}: {refusal}")]
@@ -73,12 +84,9 @@ pub enum WriteError {
     /// The leader works on as many writes as it may. It was not applied.
     #[error("the leader has as many writes in flight as it may")]
     Overloaded,
-    /// The data limit. It was not applied.
-    #[error("the store holds as much as storage.data_bytes_max, {data_bytes_max} bytes, allows")]
-    StorageFull {
-        /// The limit, in bytes.
-        data_bytes_max: u64,
-    },
+    /// The replicated state does not permit the write. It was not applied.
+    #[error(transparent)]
+    Rejected(Rejection),
     /// The leader's disk is nearly full. It was not applied.
     #[error(
         "the leader's disk has {free_bytes} bytes left, less than storage.disk_free_min, {disk_free_min}"
@@ -91,7 +99,7 @@ pub enum WriteError {
     },
     /// It has an idempotency key, and there is no room to keep its answer. It was not applied.
     #[error(
-        "the answers to {answers} writes with idempotency keys are kept, as many as idempotency.bytes_max or .keys_max allows; the oldest is forgotten in {ends_in:.0?}; without a key the write would be taken"
+        "the idempotency table ({answers} responses) or this principal's share of it is full. Retry in {ends_in:.0?}, omit the key, or raise idempotency.bytes_max or .keys_max"
     )]
     AnswersFull {
         /// How many answers are kept.
@@ -145,7 +153,7 @@ pub struct CloseError {
 }
 
 /// Why there is no watcher.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// This node's history does not go back that far.
     #[error("{after} is older than this node's history; the oldest revision to resume after is {oldest}")]
@@ -155,17 +163,9 @@ pub enum WatchError {
         /// The oldest revision that can be resumed after on this node.
         oldest: u64,
     },
-    /// This node did not get as far as the place asked for in time.
-    #[error("this node is at revision {applied}, and did not reach {wanted} in time")]
-    Behind {
-        /// The revision asked for.
-        wanted: u64,
-        /// What this node has.
-        applied: u64,
-    },
-    /// This node's data differs from that of the majority.
-    #[error("this node is out of service: {0}")]
-    Quarantined(Difference),
+    /// This node cannot serve reads.
+    #[error(transparent)]
+    Read(#[from] ReadError),
 }
 
 /// What it means that a small file beside log and state could not be read.

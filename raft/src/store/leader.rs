@@ -12,7 +12,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::command::level::LEVEL_OF_MEMBERS;
 use crate::consensus::local::Local;
 use crate::consensus::member::Member;
 use crate::consensus::outcome::{Outcome, WriteRefusal};
@@ -82,11 +81,7 @@ impl Routes {
                 span.note("hearth.leader", member.name.clone());
                 let TraceContext { trace_id, span_id } = span.context();
                 let traced = RequestV1::WriteTraced { command: command.bytes(), trace_id, span_id };
-                match link.call(&traced, timeout).await {
-                    // The trace ends here.
-                    Err(CallError::TooOld(_)) => link.call(&request, timeout).await,
-                    answer => answer,
-                }
+                link.call(&traced, timeout).await
             }
         };
         let (result, label) = match answer {
@@ -177,14 +172,6 @@ impl Routes {
         question: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, String> {
-        let is_behind = || self.peers.processes.is_behind(LEVEL_OF_MEMBERS, id);
-        // Followers hardly speak to each other: what a member knows is learnt when it is connected to.
-        if is_behind() {
-            self.report(id, member).await?;
-        }
-        if is_behind() {
-            return Err("it runs an older version, which cannot be asked for this: upgrade it".to_owned());
-        }
         let link = self.peers.link(Lane::Ask, id, &member.peer);
         match link.call(&RequestV1::Ask { topic, question }, timeout).await {
             Ok(ResponseV1::Answer(answer)) => Ok(answer),

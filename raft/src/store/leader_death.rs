@@ -280,7 +280,7 @@ fn is_other(known: Option<ProcessV1>, there: Option<ProcessV1>) -> bool {
 
 /// Holds the connection until it ends; answers whether the other side ended it.
 async fn was_ended(connection: Connection) -> bool {
-    let Connection { mut reader, mut writer, process, .. } = connection;
+    let Connection { mut reader, mut writer, .. } = connection;
     let mut alive = frame::alive_interval();
     loop {
         tokio::select! {
@@ -290,7 +290,7 @@ async fn was_ended(connection: Connection) -> bool {
                 Ok(None) => return true,
                 Err(error) => return is_end(&error),
             },
-            _ = alive.tick(), if process.is_some() => {
+            _ = alive.tick() => {
                 if let Err(error) = writer.write_all(&ALIVE).await {
                     return is_end(&error);
                 }

@@ -22,8 +22,10 @@ mod renewing;
 mod same_cluster;
 mod sessions;
 pub(crate) mod shortened;
+mod staleness;
 mod stall;
 pub(crate) mod status;
+pub(crate) mod superseded;
 mod tasks;
 mod timekeeping;
 mod verify;
@@ -43,8 +45,10 @@ use tokio::time::Instant;
 use crate::checkpoint::Checkpoints;
 use crate::codec::CodecError;
 use crate::command::Command;
+use crate::command::context::WriteContext;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::Op;
+use crate::command::reply::{Rejection, Reply};
 use crate::consensus::member::Member;
 use crate::consensus::outcome::{WriteRefusal, Written};
 use crate::disk::data_dir::{DataDir, Identity};
@@ -71,6 +75,13 @@ use crate::threads::blocking::blocking;
 
 /// How long a store that closes waits until the writes of other nodes are answered.
 const ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether a command is sent again after an unknown outcome.
+#[derive(PartialEq)]
+enum Delivery {
+    AtMostOnce,
+    Idempotent,
+}
 
 /// The replicated store of one node.
 pub struct Store {
@@ -196,6 +207,8 @@ impl Store {
         if view.revision() >= revision {
             return Ok(view);
         }
+        // A view keeps overwritten values in memory.
+        drop(view);
         let reached = self.published.view_at(revision);
         tokio::time::timeout(self.options.request_timeout, reached)
             .await
@@ -207,13 +220,28 @@ impl Store {
     /// # Errors
     /// [`WriteError`]; all but [`WriteError::OutcomeUnknown`] mean that nothing was applied.
     pub async fn write(&self, op: &Op) -> Result<Written, WriteError> {
-        self.submit(|| Command::encode(op), self.options.request_timeout).await
+        self.write_with(&WriteContext::default(), op).await
+    }
+
+    /// Writes on behalf of a principal, or under fences.
+    ///
+    /// # Errors
+    /// The errors of [`Store::write`].
+    pub async fn write_with(&self, context: &WriteContext, op: &Op) -> Result<Written, WriteError> {
+        self.submit(|| Command::encode_with(context, op), Delivery::AtMostOnce, self.options.request_timeout)
+            .await
+    }
+
+    /// Returns the number of commands applied since the start that were not [`WriteContext::bulk`].
+    pub fn ordinary_writes(&self) -> u64 {
+        self.published.ordinary_writes()
     }
 
     /// Encodes the command for each attempt: the leader writes the time into it, which copies what somebody else has too.
     async fn submit(
         &self,
         encode: impl Fn() -> Result<Command, CodecError>,
+        delivery: Delivery,
         timeout: Duration,
     ) -> Result<Written, WriteError> {
         let begun = Instant::now();
@@ -222,29 +250,28 @@ impl Store {
         let mut unknown = None;
         loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
-            let is_once = command.is_once();
-            let refusal = match self.routes.write_once(command, deadline).await {
+            let error = match self.routes.write_once(command, deadline).await {
+                Ok(Written { reply: Reply::Rejected(rejection), .. }) => {
+                    Some(WriteError::Rejected(rejection))
+                }
                 Ok(written) => return Ok(written),
-                Err(refusal) => refusal,
-            };
-            let error = match refusal {
-                WriteRefusal::NotLeader(_) => None,
-                WriteRefusal::OutcomeUnknown(reason) if is_once => {
+                Err(WriteRefusal::NotLeader(_)) => None,
+                Err(WriteRefusal::OutcomeUnknown(reason)) if delivery == Delivery::Idempotent => {
                     unknown = Some(reason);
                     None
                 }
-                WriteRefusal::OutcomeUnknown(reason) => Some(WriteError::OutcomeUnknown { reason }),
-                WriteRefusal::Invalid { field, reason } => {
+                Err(WriteRefusal::OutcomeUnknown(reason)) => Some(WriteError::OutcomeUnknown { reason }),
+                Err(WriteRefusal::Invalid { field, reason }) => {
                     Some(WriteError::Invalid(format!("{field}: {reason}")))
                 }
-                WriteRefusal::Overloaded => Some(WriteError::Overloaded),
-                WriteRefusal::StorageFull { data_bytes_max } => {
-                    Some(WriteError::StorageFull { data_bytes_max })
+                Err(WriteRefusal::Overloaded) => Some(WriteError::Overloaded),
+                Err(WriteRefusal::StorageFull { data_bytes_max }) => {
+                    Some(WriteError::Rejected(Rejection::QuotaExceeded(data_bytes_max)))
                 }
-                WriteRefusal::DiskLow { free_bytes, free_min } => {
+                Err(WriteRefusal::DiskLow { free_bytes, free_min }) => {
                     Some(WriteError::DiskLow { free_bytes, disk_free_min: free_min })
                 }
-                WriteRefusal::AnswersFull { answers, ends_in_ms } => {
+                Err(WriteRefusal::AnswersFull { answers, ends_in_ms }) => {
                     let ends_in = Duration::from_millis(ends_in_ms);
                     Some(WriteError::AnswersFull { answers, ends_in })
                 }

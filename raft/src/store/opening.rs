@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use prometheus::Registry;
 use tokio::sync::watch;
 
@@ -11,12 +12,12 @@ use crate::consensus::elections::{Elections, Obstacle};
 use crate::consensus::local::{Limits, Local};
 use crate::consensus::metrics::StoreMetrics;
 use crate::consensus::read_index::ReadIndex;
-use crate::disk::data_dir::{CLOCK, DataDir, Identity, LOG, QUARANTINE};
+use crate::disk::data_dir::{BOOTSTRAP, CLOCK, DataDir, DataDirError, Identity, LOG, QUARANTINE};
 use crate::disk::room::Disk;
 use crate::log::underway::Stall;
 use crate::membership::bootstrap::{self, Blank};
 use crate::membership::founding::Founding;
-use crate::membership::initial::ranked;
+use crate::membership::initial::{BootstrapError, BootstrapPolicy, ranked};
 use crate::membership::join::Join;
 use crate::membership::joining::Joining;
 use crate::membership::leading::Leading;
@@ -46,7 +47,10 @@ use crate::store::reads::Reads;
 use crate::store::sessions::Renewals;
 use crate::store::verifying::metrics::VerifyMetrics;
 use crate::store::verifying::quarantine::{Keeper, keep};
-use crate::store::{Store, expiry, same_cluster, sessions, shortened, stall, tasks, timekeeping, verifying};
+use crate::store::{
+    Store, expiry, same_cluster, sessions, shortened, staleness, stall, superseded, tasks, timekeeping,
+    verifying,
+};
 use crate::time::clock::Clock;
 use crate::time::note::Note;
 
@@ -59,7 +63,48 @@ impl Store {
     ///
     /// # Errors
     /// [`OpenError`]; nothing is changed on disk before the directory was found to be this node's.
-    pub async fn open(
+    pub fn open(
+        options: StoreOptions,
+        listener: TcpListener,
+        registry: &Registry,
+    ) -> BoxFuture<'_, Result<Self, OpenError>> {
+        // The body of an `async fn` is compiled in every crate that awaits it, and this one instantiates
+        // all of openraft. Boxing it compiles it once, here.
+        Box::pin(Self::load_and_start(options, listener, registry))
+    }
+
+    /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup instead.
+    ///
+    /// Returns `false` if the node already has a cluster, is to join one, or is not the initial member
+    /// that bootstraps. A manual bootstrap policy does not apply.
+    ///
+    /// # Errors
+    /// As [`Store::open`], in particular if a cluster exists that this node was a member of.
+    pub async fn await_bootstrap(options: &StoreOptions, listener: &TcpListener) -> Result<bool, OpenError> {
+        match renewal::settle(&options.data_dir) {
+            // The caller repeats the interrupted restore.
+            Err(DataDirError::Unfinished { .. }) => {}
+            settled => settled?,
+        }
+        let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
+        if identity.is_some() || !options.join.is_empty() {
+            return Ok(false);
+        }
+        let places = Places { peer: options.peer_advertise.clone(), http: options.http_advertise.clone() };
+        let blank =
+            blank(options, Arc::new(dir), None, &Processes::new(places, options.peer_security.clone()))?;
+        if blank.members.first().is_none_or(|(_, founder)| founder.name != options.name) {
+            return Ok(false);
+        }
+        let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
+        match bootstrap::await_clearance(Blank { policy, ..blank }, listener).await {
+            Ok(()) => Ok(true),
+            Err(BootstrapError::Restored(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn load_and_start(
         options: StoreOptions,
         listener: TcpListener,
         registry: &Registry,
@@ -76,6 +121,7 @@ impl Store {
         let processes = Processes::new(places, options.peer_security.clone());
         if let Some(identity) = &identity {
             shortened::check(data_dir.path())?;
+            superseded::check(data_dir.path())?;
             let own = identity.own();
             // The others may be starting as well, and ask the same at this moment.
             tokio::select! {
@@ -97,6 +143,10 @@ impl Store {
                 begin(&options, dir, invited, &processes, &listener).await?
             }
         };
+        match std::fs::remove_file(data_dir.path().join(BOOTSTRAP)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            removed => removed.map_err(OpenError::Storage)?,
+        }
 
         let state_metrics = StateMetrics::register(registry)?;
         let metrics = StoreMetrics::register(registry)?;
@@ -106,7 +156,11 @@ impl Store {
             at_rest::open(Arc::clone(&data_dir), registry, &state_metrics).await?;
         let checkpoints = Arc::new(checkpoints);
         let published = Published::new(view);
-        let history = HistoryLimits { events_max: options.history_events, bytes_max: options.history_bytes };
+        let history = HistoryLimits {
+            events_max: options.history_events,
+            bytes_max: options.history_bytes,
+            backlog_bytes_max: options.backlog_bytes,
+        };
         let watches = Watches::new(history, published.applied_index());
         let stages = options.tracer.clone().map(Stages::new);
         if let Some(stages) = &stages {
@@ -245,6 +299,14 @@ impl Store {
             options.data_dir.clone(),
             failing.clone(),
         )));
+        tasks.push(tokio::spawn(superseded::watch(
+            identity.clone(),
+            options.bootstrap,
+            Arc::clone(&routes.peers.processes),
+            published.clone(),
+            options.data_dir.clone(),
+            failing.clone(),
+        )));
         let written = log.clone();
         let log_failure = move || written.failure();
         tasks.push(tokio::spawn(tasks::watch_failure(raft.metrics(), log_failure, failing)));
@@ -252,7 +314,14 @@ impl Store {
         let (raft_running, reached) = (raft.clone(), published.clone());
         tasks.push(tokio::spawn(async move { tasks::catch_up(&raft_running, &reached, &catching_up).await }));
         tasks.push(tokio::spawn(expiry::expire(Arc::clone(&routes.local), routes.leadership.clone())));
-        tasks.push(tokio::spawn(sessions::keep(Arc::clone(&routes), Arc::clone(&watches))));
+        tasks.push(tokio::spawn(sessions::keep(Arc::clone(&routes))));
+        tasks.push(tokio::spawn(staleness::monitor(
+            Arc::clone(&watches),
+            Arc::clone(&reads),
+            Arc::clone(&routes),
+            Arc::clone(&leading),
+            options.election_timeout_max,
+        )));
         tasks.push(tokio::spawn(timekeeping::keep(Arc::clone(&routes), clock_note, noted)));
         let verifier =
             Arc::new(verifying::verifier(Arc::clone(&routes), verify_metrics, options.request_timeout));
@@ -295,23 +364,42 @@ async fn begin(
     processes: &Arc<Processes>,
     listener: &TcpListener,
 ) -> Result<Identity, OpenError> {
-    let (name, processes) = (options.name.clone(), Arc::clone(processes));
-    let has_place = invited.as_ref().is_some_and(Identity::is_of_a_later_member);
-    if !options.join.is_empty() || has_place {
-        let join = Join {
-            name,
-            peer: options.peer_advertise.clone(),
-            http: options.http_advertise.clone(),
-            role: options.members.role,
-            replaces: options.replace.clone(),
-            place: None,
-            level: LEVEL_LATEST,
-        };
-        let (addresses, place) = (options.join.clone(), invited.filter(|_| has_place));
-        return Ok(Joining { dir, join, addresses, place, processes }.finish(listener).await?);
+    let (place, invited_to) = match invited {
+        Some(invited) if invited.is_of_a_later_member() => (Some(invited), None),
+        invited => (None, invited.map(|invited| invited.cluster_id)),
+    };
+    let mut addresses = options.join.clone();
+    if addresses.is_empty() && place.is_none() {
+        match bootstrap::found(blank(options, Arc::clone(&dir), invited_to, processes)?, listener).await {
+            Err(BootstrapError::Restored(address)) => addresses.push(address),
+            result => return Ok(result?),
+        }
     }
-    let members = ranked(&name, &options.initial_cluster)?;
-    let invited_to = invited.map(|invited| invited.cluster_id);
-    let blank = Blank { dir, name, members, invited_to, word: Mutex::default(), processes };
-    Ok(bootstrap::found(blank, listener).await?)
+    let join = Join {
+        name: options.name.clone(),
+        peer: options.peer_advertise.clone(),
+        http: options.http_advertise.clone(),
+        role: options.members.role,
+        replaces: options.replace.clone(),
+        place: None,
+        level: LEVEL_LATEST,
+    };
+    Ok(Joining { dir, join, addresses, place, processes: Arc::clone(processes) }.finish(listener).await?)
+}
+
+fn blank(
+    options: &StoreOptions,
+    dir: Arc<DataDir>,
+    invited_to: Option<u128>,
+    processes: &Arc<Processes>,
+) -> Result<Blank, BootstrapError> {
+    Ok(Blank {
+        dir,
+        name: options.name.clone(),
+        members: ranked(&options.name, &options.initial_cluster)?,
+        invited_to,
+        word: Mutex::default(),
+        processes: Arc::clone(processes),
+        policy: options.bootstrap,
+    })
 }

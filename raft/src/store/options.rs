@@ -7,6 +7,7 @@ use std::time::Duration;
 use hearth_monitoring::traces::Tracer;
 
 use crate::consensus::member::Member;
+use crate::membership::initial::BootstrapPolicy;
 use crate::membership::leading::MemberOptions;
 use crate::peer::secure::PeerSecurity;
 
@@ -20,6 +21,8 @@ pub struct StoreOptions {
     /// The members that an empty node forms a cluster with, this one among them. Later it only says where they may be.
     /// Without any an empty node forms none.
     pub initial_cluster: Vec<Member>,
+    /// Further conditions for forming a cluster.
+    pub bootstrap: BootstrapPolicy,
     /// `host:port` where peers reach this node. It is replicated when it has changed.
     pub peer_advertise: String,
     /// How peers prove that they belong to the cluster. Without it everybody who reaches the peer port may join.
@@ -70,6 +73,8 @@ pub struct StoreOptions {
     pub history_events: usize,
     /// Bytes of those, values included.
     pub history_bytes: u64,
+    /// Maximum additional bytes of history, kept only while an open watcher has yet to read them.
+    pub backlog_bytes: u64,
     /// Takes the parts of requests that are traced.
     pub tracer: Option<Arc<Tracer>>,
 }

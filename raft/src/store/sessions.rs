@@ -1,26 +1,21 @@
 //! Sessions are renewed through the leader, and end when it says so; see [`crate::sessions`].
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 
 use crate::command::Command;
-use crate::command::op::Op;
+use crate::command::op::{Op, SESSION_KEYS_MAX};
+use crate::command::reply::Reply;
 use crate::consensus::local::Local;
-use crate::consensus::outcome::WriteRefusal;
 use crate::peer::hello::Lane;
-use crate::peer::link::CallError;
 use crate::peer::message::{RequestV1, ResponseV1};
 use crate::sessions::table::TICK;
-use crate::state::event::{Change, Event, EventId, SESSIONS};
-use crate::state::sessions;
-use crate::state::watch::{Watched, Watches};
 use crate::store::leader::{READ_INDEX_TIMEOUT, Routes};
 
 /// Renewals that one question to the leader has at most: their ids fit into a frame of the lane.
@@ -32,12 +27,14 @@ const GATHERED_FOR: Duration = Duration::from_millis(20);
 const GATHERED: usize = 16;
 /// Renewals that wait to be asked for; beyond it they wait to wait.
 const WAITING_MAX: usize = 64 * 1024;
-/// Ends of sessions that are proposed at one look. What follows comes at the next.
-const ENDED_AT_ONCE: usize = 256;
+/// Maximum number of sessions whose ends are proposed together.
+const ENDED_AT_ONCE: usize = 512;
+/// Maximum number of keys that those sessions have in total. At least two sessions always fit.
+const ENDED_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
 /// No time passes for sessions when no majority has answered the leader for so long.
 const UNHEARD_MAX: Duration = Duration::from_secs(1);
-/// Events that are read in one go.
-const EVENTS_AT_ONCE: usize = 256;
+/// Maximum number of sessions that are looked up while apply is blocked.
+const SCAN_SESSIONS: usize = 1024;
 
 /// Renewals of this node's clients, many with one question.
 pub(super) struct Renewals {
@@ -101,18 +98,9 @@ impl Routes {
             None => return None,
         };
         let link = self.peers.link(Lane::Vital, id, &member.peer);
-        let request =
-            RequestV1::RenewSessionsSeconded { held: self.local.read_index.held_vote(), ids: ids.clone() };
-        let answer = match link.call(&request, READ_INDEX_TIMEOUT).await {
-            Err(CallError::TooOld(_)) => {
-                link.call(&RequestV1::RenewSessions { ids: ids.clone() }, READ_INDEX_TIMEOUT).await
-            }
-            answer => answer,
-        };
-        match answer {
+        let request = RequestV1::RenewSessions { held: self.local.read_index.held_vote(), ids };
+        match link.call(&request, READ_INDEX_TIMEOUT).await {
             Ok(ResponseV1::RenewSessions(ended)) => ended,
-            // There are none before all members know them.
-            Err(CallError::TooOld(_)) => Some(ids),
             refused => {
                 tracing::debug!(leader = %member, ?refused, "sessions were not renewed");
                 None
@@ -122,70 +110,93 @@ impl Routes {
 }
 
 /// Has sessions end whose clients are silent, while this node leads.
-pub(super) async fn keep(routes: Arc<Routes>, watches: Arc<Watches>) {
+pub(super) async fn keep(routes: Arc<Routes>) {
     let mut leadership = routes.leadership.clone();
     while leadership.wait_for(|now| now.here).await.is_ok() {
         let term = leadership.borrow().term;
-        keep_while_leading(&routes, &watches, term).await;
+        keep_while_leading(&routes, term).await;
         routes.local.sessions.end();
         // It may lead still, and not be followed yet.
         tokio::time::sleep(TICK).await;
     }
 }
 
-async fn keep_while_leading(routes: &Routes, watches: &Arc<Watches>, term: u64) {
+async fn keep_while_leading(routes: &Routes, term: u64) {
     let local = &routes.local;
-    // All that leaders before this one have committed.
+    // Renewals must see every session that earlier leaders committed.
     let Ok(index) = local.read_index.get().await else { return };
-    let view = local.published.view_at(index).await;
-    let Ok(mut watcher) = watches.watch(SESSIONS, EventId::whole(view.revision())) else { return };
-    local.sessions.begin(view.sessions().map(|session| (session.id, Duration::from_millis(session.ttl_ms))));
-    drop(view);
+    local.published.view_at(index).await;
+    local.sessions.begin();
+    let mut leadership = routes.leadership.clone();
+    let ticked = Notify::new();
+    // Separate loops, so that slow commits do not slow down the sessions' clock.
+    tokio::select! {
+    biased;
+    _ = leadership.wait_for(|now| !now.here || now.term != term) => {}
+    () = track(local, &ticked) => {}
+    () = expire(local, &ticked) => {}
+    }
+}
+
+/// Keeps the table in step with the state, and advances its clock.
+async fn track(local: &Local, ticked: &Notify) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut looked, mut was_well) = (Instant::now(), true);
-    let mut events = VecDeque::new();
+    let (mut newest_id, mut last_tick, mut was_well) = (0, Instant::now(), true);
     loop {
-        tokio::select! {
-            watched = poll_fn(|cx| watcher.poll_events(cx, EVENTS_AT_ONCE, &mut events)) => {
-                if watched != Watched::Events {
-                    return;
-                }
-                events.drain(..).for_each(|event| note(local, &event));
+        tick.tick().await;
+        discover(local, &mut newest_id).await;
+        prune(local).await;
+        let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
+        match (was_well, is_well(local)) {
+            (_, false) => was_well = false,
+            (false, true) => {
+                was_well = true;
+                local.sessions.renew_all();
             }
-            _ = tick.tick() => {
-                {
-                    let now = routes.leadership.borrow();
-                    if !now.here || now.term != term {
-                        return;
-                    }
-                }
-                let passed = looked.elapsed();
-                looked = Instant::now();
-                match (was_well, is_well(local)) {
-                    (_, false) => was_well = false,
-                    (false, true) => {
-                        was_well = true;
-                        local.sessions.renew_all();
-                    }
-                    (true, true) => end_silent(local, passed),
-                }
+            (true, true) => {
+                local.sessions.advance(elapsed);
+                ticked.notify_one();
             }
         }
     }
 }
 
-fn note(local: &Local, event: &Event) {
-    match &event.change {
-        Change::Put { record, .. } => {
-            let session = sessions::session(record);
-            local.sessions.opened(session.id, Duration::from_millis(session.ttl_ms));
+/// Adds the sessions opened after `newest_id`. IDs are log indexes, so none can be missed.
+async fn discover(local: &Local, newest_id: &mut u64) {
+    loop {
+        let opened: Vec<(u64, u64)> = local.published.look(|state| {
+            state.sessions_after(*newest_id).take(SCAN_SESSIONS).map(|new| (new.id, new.ttl_ms)).collect()
+        });
+        for &(id, ttl_ms) in &opened {
+            local.sessions.opened(id, Duration::from_millis(ttl_ms));
+            *newest_id = id;
         }
-        Change::Deleted | Change::Expired => {
-            let id = event.key.strip_prefix(SESSIONS).and_then(|id| u64::from_str_radix(id, 16).ok());
-            id.into_iter().for_each(|id| local.sessions.ended(id));
+        if opened.len() < SCAN_SESSIONS {
+            return;
         }
+        tokio::task::yield_now().await;
     }
+}
+
+/// Forgets the sessions that clients have ended, once they make up half of the table.
+async fn prune(local: &Local) {
+    let open = local.published.look(|state| state.session_count());
+    if local.sessions.len() as u64 <= 2 * open {
+        return;
+    }
+    for ids in local.sessions.ids().chunks(SCAN_SESSIONS) {
+        forget_ended(local, ids);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Forgets those of `ids` that are no longer in the state, and returns the others.
+fn forget_ended(local: &Local, ids: &[u64]) -> Vec<u64> {
+    let (open, ended): (Vec<u64>, Vec<u64>) =
+        local.published.look(|state| ids.iter().partition(|id| state.session(**id).is_some()));
+    ended.into_iter().for_each(|id| local.sessions.ended(id));
+    open
 }
 
 /// Whether clients can be heard, and what is decided about them be written.
@@ -197,25 +208,51 @@ fn is_well(local: &Local) -> bool {
     (votes_alone || is_heard) && local.stall.lasting().is_none()
 }
 
-/// Has those end whose clients were silent for too long, when `passed` since the last look.
-fn end_silent(local: &Arc<Local>, passed: Duration) {
-    let due = local.sessions.take_due(passed, ENDED_AT_ONCE);
-    if !due.is_empty() {
-        tracing::info!(
-            sessions = due.len(),
-            first = due[0],
-            "clients were silent for the time to live of their sessions, which end"
-        );
+/// Proposes the end of expired sessions, one bounded batch after another.
+async fn expire(local: &Local, ticked: &Notify) {
+    loop {
+        let due = local.sessions.take_due(ENDED_AT_ONCE);
+        if due.is_empty() {
+            ticked.notified().await;
+            continue;
+        }
+        let mut due = forget_ended(local, &due);
+        due.truncate(local.published.look(|state| {
+            let mut keys = 0;
+            let fitting = due.iter().take_while(|id| {
+                keys += state.bound_to(**id).count();
+                keys <= ENDED_KEYS_MAX
+            });
+            fitting.count()
+        }));
+        if let Some(first) = due.first() {
+            tracing::info!(
+                sessions = due.len(),
+                first,
+                "ending sessions that were not renewed within their TTL"
+            );
+        }
+        if join_all(due.into_iter().map(|id| end(local, id))).await.contains(&false) {
+            ticked.notified().await;
+        }
     }
-    for id in due {
-        let Ok(command) = Command::encode(&Op::EndSession { session: id, expired: true }) else { continue };
-        let keeper = Arc::clone(local);
-        local.propose_with(command, None, move |outcome| match outcome {
-            Ok(_) => keeper.note_expired_session(),
-            // It may still be applied, and then it is heard of.
-            Err(WriteRefusal::OutcomeUnknown(_)) => {}
-            Err(_) => keeper.sessions.lives_on(id),
-        });
+}
+
+/// Proposes the end of an expired session, and returns whether it was applied.
+async fn end(local: &Local, session: u64) -> bool {
+    let Ok(command) = Command::encode(&Op::EndSession { session, expired: true }) else { return false };
+    match local.propose(command).await {
+        Ok(written) => {
+            local.sessions.ended(session);
+            if written.reply == (Reply::Deleted { existed: true }) {
+                local.note_expired_session();
+            }
+            true
+        }
+        Err(refusal) => {
+            tracing::debug!(session, ?refusal, "failed to end an expired session; retrying");
+            false
+        }
     }
 }
 

@@ -292,7 +292,7 @@ mod tests {
         }
     }
 
-    /// `storm` found a node whose purge of the log had failed, and that went on while it was cut off.
+    /// `chaos nemesis` found a node whose purge of the log had failed, and that went on while it was cut off.
     #[tokio::test]
     async fn a_node_fails_with_its_log_also_when_nobody_waits_for_it() {
         let (_sender, metrics) = TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
@@ -321,6 +321,7 @@ mod tests {
             initial_cluster: Vec::new(),
             http_advertise: String::new(),
             peer_advertise: String::new(),
+            bootstrap: Default::default(),
             peer_security: None,
             join: Vec::new(),
             replace: None,
@@ -349,6 +350,7 @@ mod tests {
             verify_interval: Duration::ZERO,
             history_events: 0,
             history_bytes: 0,
+            backlog_bytes: 0,
             tracer: None,
         };
         let begun = Instant::now();

@@ -3,27 +3,24 @@
 use crate::state::event::EventId;
 use crate::state::watch::Watcher;
 use crate::store::Store;
-use crate::store::errors::WatchError;
+use crate::store::errors::{ReadError, WatchError};
 
 impl Store {
-    /// Watches the keys that begin with `prefix`: every change of them behind `after`, in the order of the log,
-    /// each once. Events come when this node has applied them; so `after` may be from any node.
+    /// Watches the keys that begin with `prefix`: every change after `after`, once, in log order. `after` may
+    /// come from any node. Without it, the watch starts after the last entry that this node has applied.
     ///
     /// # Errors
-    /// [`WatchError::Compacted`] when this node's history does not go back that far; [`WatchError::Behind`]
-    /// when it has not applied as much as `after` after the request timeout; [`WatchError::Quarantined`].
-    pub async fn watch(&self, prefix: &str, after: EventId) -> Result<Watcher, WatchError> {
-        if let Some(difference) = self.published.quarantine().get() {
-            return Err(WatchError::Quarantined(difference));
+    /// [`WatchError::Compacted`] if this node's history does not reach back to `after`. [`WatchError::Read`] if
+    /// the node cannot confirm that it is current, or does not reach `after` within the request timeout.
+    pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
+        if let Some(reason) = self.leading.removed() {
+            return Err(ReadError::Removed(reason).into());
         }
-        if after.revision() > self.revision() {
-            let mut applied = self.published.subscribe();
-            let reached = applied.wait_for(|applied| *applied >= after.revision());
-            if tokio::time::timeout(self.options.request_timeout, reached).await.is_err() {
-                return Err(WatchError::Behind { wanted: after.revision(), applied: self.revision() });
-            }
-        }
-        self.watches.watch(prefix, after).map_err(|oldest| WatchError::Compacted { after, oldest })
+        let view = self.view_within(self.options.election_timeout_max).await?;
+        self.view_from(view, after.map_or(0, EventId::revision)).await?;
+        // A batch becomes visible before its events are recorded. Both happen under the state lock.
+        let watcher = self.published.look(|_| self.watches.watch(prefix, after));
+        watcher.map_err(|oldest| WatchError::Compacted { after: after.unwrap_or(EventId::whole(0)), oldest })
     }
 
     /// Ends all watchers, and those to come: they get [`Watched::Stopped`](crate::state::watch::Watched::Stopped).

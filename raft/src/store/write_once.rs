@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use crate::command::Command;
-use crate::command::op::{Idempotency, IdempotencyKey, Op};
+use crate::command::context::WriteContext;
+use crate::command::op::{IdempotencyKey, Op};
 use crate::consensus::outcome::Written;
-use crate::store::Store;
 use crate::store::errors::WriteError;
+use crate::store::{Delivery, Store};
 
 impl Store {
     /// Writes through the leader, once however often it is called with the same `key` and operation:
@@ -20,6 +21,7 @@ impl Store {
     /// As [`Store::write`]. [`WriteError::OutcomeUnknown`] also when the answer to the first one may be forgotten.
     pub async fn write_once(
         &self,
+        context: &WriteContext,
         op: &Op,
         key: &IdempotencyKey,
         age: Duration,
@@ -32,8 +34,8 @@ impl Store {
             );
             return Err(WriteError::OutcomeUnknown { reason });
         }
-        let encode = || Command::encode_once(op, key, window, Idempotency::KEYS_UNBOUNDED);
-        self.submit(encode, request_timeout.min(left)).await
+        let encode = || Command::encode_once(context, op, key, window);
+        self.submit(encode, Delivery::Idempotent, request_timeout.min(left)).await
     }
 }
 

@@ -7,8 +7,7 @@ use std::thread::JoinHandle;
 #[cfg(test)]
 use futures_util::future::Either;
 
-/// Added to the niceness of such a thread: under full load it gets a tenth of a processor.
-pub(crate) const NICE: i32 = 10;
+use crate::sys;
 
 /// Runs `work` on a thread of its own. What is returned resolves when the work is done; dropping it
 /// does not stop the work.
@@ -96,8 +95,7 @@ pub(crate) fn dispose<T: Send + 'static>(what: T) -> Option<JoinHandle<()>> {
 }
 
 fn be_polite() {
-    // On Linux this is about the calling thread. Without it the work is only less polite.
-    if let Err(error) = rustix::process::nice(NICE) {
+    if let Err(error) = sys::lower_thread_priority() {
         tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }

@@ -26,11 +26,10 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use crate::mutation;
 use crate::time::note::{self, Note, STOP_MAX};
+use crate::{mutation, sys};
 
 /// The node has not heard of the clock since it started.
 const UNKNOWN: i64 = i64::MIN;
@@ -45,8 +44,7 @@ impl BootTime {
         if let Some(elapsed) = turmoil::sim_elapsed() {
             return Self(elapsed);
         }
-        // It is never negative.
-        Self(clock_gettime(ClockId::Boottime).try_into().unwrap_or_default())
+        Self(sys::time_since_boot())
     }
 
     #[cfg(test)]

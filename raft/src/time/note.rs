@@ -66,7 +66,7 @@ pub(crate) fn estimate(note: Option<Note>, stamp_ms: u64, wall_ms: u64) -> Estim
         Some(note) => note,
         // A new cluster, whose clock begins as the wall clock.
         None if stamp_ms == 0 => return Estimate { clock_ms: wall_ms, disbelieved: None },
-        // Earlier versions made no notes.
+        // A restored data directory has no note yet.
         None => Note { clock_ms: stamp_ms, wall_ms: stamp_ms },
     };
     let least = note.clock_ms.max(stamp_ms);
@@ -107,8 +107,8 @@ mod tests {
             ("a wall clock a year ahead", noted(THEN), THEN + 100, THEN + 365 * DAY, THEN + 100, Some(365)),
             ("a month ahead", noted(THEN), THEN, THEN + 28 * DAY + 100, THEN, Some(28)),
             ("writes behind the note", noted(THEN), THEN + DAY, THEN + DAY + 5100, THEN + DAY + 5000, None),
-            ("an earlier version, down for a day", None, THEN, THEN + DAY + 100, THEN + DAY, None),
-            ("an earlier version, an hour behind", None, THEN, THEN - DAY, THEN, None),
+            ("restored, down for a day", None, THEN, THEN + DAY + 100, THEN + DAY, None),
+            ("restored, an hour behind", None, THEN, THEN - DAY, THEN, None),
         ] {
             let estimate = estimate(note, stamp_ms, wall_ms);
             let days = estimate.disbelieved.map(|stopped| (stopped.as_secs() + 60) / 86_400);

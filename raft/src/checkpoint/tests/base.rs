@@ -38,6 +38,13 @@ fn no_length_matters_and_nothing_is_written_twice() {
 /// Opening and reading leave every byte as it is, also when they are killed in the middle.
 #[test]
 fn reading_changes_no_byte() {
+    // The test executes itself as the reader that it kills.
+    if let Some(dir) = std::env::var_os(READER_DIR) {
+        println!("reader started");
+        loop {
+            reopen(Path::new(&dir)).unwrap();
+        }
+    }
     let dir = TempDir::new().unwrap();
     let state = filled(dir.path());
     let before = files(dir.path());
@@ -48,7 +55,7 @@ fn reading_changes_no_byte() {
     let mut random = StdRng::seed_from_u64(seed());
     for _ in 0..15 {
         let mut reader = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "checkpoint::tests::base::reads_until_it_is_killed", "--nocapture"])
+            .args(["--exact", "checkpoint::tests::base::reading_changes_no_byte", "--nocapture"])
             .env(READER_DIR, dir.path())
             .stdout(Stdio::piped())
             .spawn()
@@ -56,7 +63,7 @@ fn reading_changes_no_byte() {
         // It says when it begins.
         let mut said = String::new();
         let mut lines = io::BufReader::new(reader.stdout.take().unwrap());
-        while !said.contains("reading") {
+        while !said.contains("reader started") {
             assert!(io::BufRead::read_line(&mut lines, &mut said).unwrap() > 0, "{said}");
         }
         std::thread::sleep(Duration::from_micros(random.random_range(0..60_000)));
@@ -70,16 +77,6 @@ fn reading_changes_no_byte() {
     }
     assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
     assert!(files(dir.path()) == before);
-}
-
-/// Does nothing, unless it is started by the test above.
-#[test]
-fn reads_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(READER_DIR) else { return };
-    println!("reading");
-    loop {
-        reopen(Path::new(&dir)).unwrap();
-    }
 }
 
 /// sled would take it for a finished one, and find it damaged.

@@ -107,6 +107,7 @@ impl Node {
     fn blank(&self, dir: Arc<DataDir>, list: &[Member], invited_to: Option<u128>) -> Blank {
         let members = ranked(self.name, list).unwrap();
         Blank {
+            policy: BootstrapPolicy::default(),
             dir,
             name: self.name.to_owned(),
             members,
@@ -191,7 +192,7 @@ async fn who_joined_and_lost_its_disk_is_refused_also_after_a_restart_of_the_fou
     n3.wipe();
     let ((), refused) = tokio::join!(n1.serve(1), n3.found(&list));
     let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("lost its disk") && refused.contains("add it anew"), "{refused}");
+    assert!(refused.contains("lost its disk") && refused.contains("--rejoin"), "{refused}");
     // Who never joined still may.
     let ((), joined) = tokio::join!(n1.serve(2), n2.found(&list));
     assert_eq!((joined.unwrap().node_id, n1.open().1.unwrap().to_found), (2, vec![]));
@@ -361,4 +362,18 @@ async fn who_has_denied_that_there_is_a_cluster_does_not_join_it() {
     };
     let ((), joined) = tokio::join!(founder, n2.found(&list));
     assert_eq!(joined.unwrap().cluster_id, 7);
+}
+
+#[test]
+fn a_node_below_the_level_of_a_new_cluster_is_not_admitted() {
+    assert_eq!(level_of(VERSION), LEVEL_LATEST);
+    let disk = tempfile::TempDir::new().unwrap();
+    let initial_members = vec![(1, member("n1", "h:1")), (2, member("n2", "h:2"))];
+    let request = FoundV1 { cluster_id: None, members: wire(&initial_members) };
+    let level = LEVEL_LATEST + 1;
+    let identity =
+        Identity { cluster_id: 7, node_id: 1, name: "n1".into(), initial_members, to_found: vec![2], level };
+    let founding = Founding::new(Arc::new(DataDir::lock(disk.path()).unwrap()), identity);
+    let error = founding.answer("n2", VERSION, &request, &nothing()).unwrap_err().to_string();
+    assert!(error.contains("upgrade it first"), "{error}");
 }

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::command::level::LEVEL_OF_MEMBERS;
 use crate::consensus::member::Member;
 use crate::membership::plan::Misplaced;
 use crate::peer::members::Places;
 
 /// n1 to n3 vote, the others are learners that are to vote; those in `down` do not answer. n1 leads.
 fn seen(voters: u64, members: u64, down: &[u64]) -> Seen {
-    let member = |id| Member { level: LEVEL_OF_MEMBERS, ..Member::new(format!("n{id}"), format!("h{id}:1")) };
+    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
     Seen {
         leader: 1,
         membership: None,

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::command::level::{LEVEL_LATEST, LEVEL_OF_MEMBERS};
+use crate::command::level::LEVEL_LATEST;
 
 /// n1, n2 and n3 are the members, and vote.
 fn seen() -> Seen {
-    let member = |id| Member { level: LEVEL_OF_MEMBERS, ..Member::new(format!("n{id}"), format!("h{id}:1")) };
+    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
     Seen {
         leader: 1,
         membership: None,
@@ -51,7 +51,7 @@ fn one_id_goes_to_one_disk() {
     let refused = taken(&joined, &elsewhere, 201).unwrap_err().to_string();
     assert_eq!(refused, "its place, id 201, was taken by the node at n4:1");
     let refused = placed(&joined, &join("n4", None), 202).unwrap_err().to_string();
-    assert!(refused.contains("n4 is a member already (id 201)"), "{refused}");
+    assert!(refused.contains("n4 is already a member (ID 201)"), "{refused}");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Tables of what is planned and what is refused.
 
 use super::*;
-use crate::command::level::LEVEL_FIRST;
 
 /// Members n1, n2, … of which the first `voters` vote and those in `down` do not answer. n1 leads.
 fn seen(members: u64, voters: u64, down: &[u64]) -> Seen {
@@ -81,7 +80,7 @@ fn who_votes_after_a_change() {
         (seen(3, 3, &[2]), transfer("n2"), None, "n2 does not answer the leader"),
         (seen(3, 3, &[]), Change::Transfer { to: None }, None, "leader None"),
         (seen(1, 1, &[]), Change::Transfer { to: None }, None, "no other voter answers the leader"),
-        (seen(3, 3, &[]), Change::Upgrade, None, "the cluster is at level 3, the newest there is"),
+        (seen(3, 3, &[]), Change::Upgrade, None, "the cluster is at level 5, the newest there is"),
     ];
     for (seen, change, accepted, expected) in cases {
         let said = voters(&seen, change.clone(), accepted);
@@ -113,7 +112,7 @@ fn a_place_is_for_a_name_and_an_address_that_nobody_has() {
         (add("n3", "h3:7080", Some("3")), "{1, 2, 3} of 4"),
         (
             add("n3", "", None),
-            "n3 is a member already (id 3); if it lost its disk, start it with --join and --replace n3",
+            "n3 is already a member (ID 3). If it lost its disk, start it once with --rejoin",
         ),
         (add("n4", "h3:7080", None), "h3:7080 is the address of n3"),
         (add("n4", "h4", None), "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)"),
@@ -158,13 +157,9 @@ fn a_second_successor_takes_the_place_of_the_first() {
 }
 
 #[test]
-fn what_the_first_level_cannot_say_waits_for_the_next() {
+fn the_level_is_raised_only_when_every_member_supports_it() {
     let mut first = seen(3, 3, &[]);
-    first.members.all.values_mut().for_each(|member| member.level = LEVEL_FIRST);
-    for change in [add("n4", "", None), demote("n3")] {
-        let said = voters(&first, change, None);
-        assert!(said.ends_with("run hearth cluster upgrade --commit"), "{said}");
-    }
+    first.members.all.values_mut().for_each(|member| member.level = LEVEL_LATEST - 1);
     assert_eq!(voters(&first, Change::Upgrade, None), "risk no-downgrade");
     first.behind.insert(2);
     let said = voters(&first, Change::Upgrade, Some(Risk::Downgrade));
@@ -178,6 +173,9 @@ fn what_the_first_level_cannot_say_waits_for_the_next() {
     assert_eq!(voters(&first, remove("n2"), None), "{1, 3} of 2");
     first.reachable.insert(2);
     assert_eq!(voters(&first, Change::Upgrade, Some(Risk::Downgrade)), "{1, 2, 3} of 3");
+    let upgrade = ChangeRequest { accepted: Some(Risk::Downgrade), ..request(Change::Upgrade) };
+    let Ok(Planned::Members(next)) = first.plan(&upgrade, 200, 10) else { panic!("not planned") };
+    assert_eq!(level_of(&next), LEVEL_LATEST);
 }
 
 /// The leader writes down where members say that they are: what is said by hand against that would not last.

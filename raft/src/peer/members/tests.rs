@@ -7,7 +7,7 @@ use crate::peer::hello::{Own, ProcessV1};
 use crate::peer::net::TcpListener;
 
 fn process(incarnation: u64) -> ProcessV1 {
-    ProcessV1 { incarnation, command_level: 1 }
+    ProcessV1 { incarnation, command_level: LEVEL_OLDEST }
 }
 
 /// Node 2, which answers hellos at an address of its own.
@@ -31,7 +31,13 @@ async fn admit(
     member: &Member,
     incarnation: u64,
 ) -> io::Result<Result<Line, Refusal>> {
-    processes.admit(2, member, Some(&process(incarnation).into()), &probe(7, 1, "n1", 2)).await
+    let introduction = IntroductionV1 {
+        process: process(incarnation),
+        membership: 0,
+        peer: String::new(),
+        http: String::new(),
+    };
+    processes.admit(2, member, &introduction, &probe(7, 1, "n1", 2)).await
 }
 
 #[tokio::test]
@@ -102,11 +108,12 @@ async fn a_member_is_found_where_the_membership_has_it_by_now() {
 #[test]
 fn what_every_member_can_apply() {
     let processes = Processes::new(Places::default(), None);
-    processes.learn(2, Some(ProcessV1 { incarnation: 1, command_level: 3 }));
-    processes.learn(3, Some(ProcessV1 { incarnation: 1, command_level: 2 }));
+    processes.learn(2, ProcessV1 { incarnation: 1, command_level: LEVEL_OLDEST + 2 });
+    processes.learn(3, ProcessV1 { incarnation: 1, command_level: LEVEL_OLDEST + 1 });
     for (level, id, is_behind) in
-        [(1, 4, false), (2, 2, false), (2, 3, false), (2, 4, true), (3, 2, false), (3, 3, true)]
+        [(0, 4, false), (1, 2, false), (1, 3, false), (1, 4, true), (2, 2, false), (2, 3, true)]
     {
+        let level = LEVEL_OLDEST + level;
         assert_eq!(processes.is_behind(level, id), is_behind, "level {level}, member {id}");
     }
 }

@@ -9,11 +9,9 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use super::*;
 use crate::command::Command;
-use crate::command::level::LEVEL_OF_MEMBERS;
 use crate::command::op::Op;
 use crate::command::reply::{Got, Reply, SessionRefusal, TxnRefusal, TxnReply, TxnResult};
 use crate::consensus::member::{Member, Role};
-use crate::consensus::memberships::MembershipV1;
 use crate::consensus::types::{LogId, Membership, Vote};
 use crate::membership::change::{Change, Changed, MemberSummary, Step};
 use crate::membership::join::{Join, JoinAnswer, PlaceV1};
@@ -30,17 +28,10 @@ const ID: Option<LogIdV1> = Some(LogIdV1 { term: 3, index: 258 });
 
 fn requests() -> Vec<RequestV1<'static>> {
     let vote = VoteRequestV1 { vote: VOTE, last_log_id: ID, leadership_transfer: true };
-    let members = vec![(1, MemberV1 { name: "a".into(), peer: "h:1".into() })];
-    let membership = StoredMembershipV1 {
-        log_id: ID,
-        membership: MembershipV1 {
-            voters: vec![BTreeSet::from([1])],
-            members: BTreeMap::from([(1, MemberV1 { name: "a".into(), peer: "h:1".into() })]),
-        },
-    };
-    let later = Member { http: "h:2".into(), level: LEVEL_OF_MEMBERS, ..Member::new("a", "h:1") };
-    let later = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, later)])).unwrap();
-    let later = StoredMembershipV2 { log_id: ID, membership: (&later).into() };
+    let members = vec![(1, MemberAddressV1 { name: "a".into(), peer: "h:1".into() })];
+    let voter = Member { http: "h:2".into(), ..Member::new("a", "h:1") };
+    let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
+    let membership = StoredMembershipV2 { log_id: ID, membership: (&membership).into() };
     let change = |change| RequestV1::Change(ChangeRequest { change, accepted: None, step: Step::Make });
     let member = || "a".to_owned();
     let join = |place| {
@@ -51,7 +42,7 @@ fn requests() -> Vec<RequestV1<'static>> {
             role: Role::Learner,
             replaces: None,
             place,
-            level: 2,
+            level: 4,
         })
     };
     let entry = |kind, body| EntryV1 { log_id: LogIdV1 { term: 3, index: 259 }, kind, body };
@@ -75,7 +66,6 @@ fn requests() -> Vec<RequestV1<'static>> {
         RequestV1::Found(FoundV1 { cluster_id: Some(7), members }),
         RequestV1::HeldVote,
         RequestV1::Clock,
-        RequestV1::SnapshotBeginV2 { vote: VOTE, last_log_id: ID, membership: later },
         change(Change::Add {
             name: "a".into(),
             peer: "h:1".into(),
@@ -93,9 +83,8 @@ fn requests() -> Vec<RequestV1<'static>> {
         RequestV1::Ask { topic: "logs", question: b"a question" },
         RequestV1::StateHash { index: 258 },
         RequestV1::StateDiffers { index: 258, agreed: DIGEST },
-        RequestV1::RenewSessions { ids: vec![258] },
+        RequestV1::RenewSessions { held: VOTE, ids: vec![258] },
         RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 },
-        RequestV1::RenewSessionsSeconded { held: VOTE, ids: vec![258] },
     ]
 }
 
@@ -156,7 +145,9 @@ fn responses() -> Vec<ResponseV1> {
         written(Reply::TxnRefused { succeeded: true, operation: 258, reason: TxnRefusal::NotAnInteger }),
         written(Reply::Expired { keys: 258 }),
         written(Reply::KeyReused),
-        written(Reply::Place { token: 258, ahead: 1 }),
+        written(Reply::Lock { token: 258, granted: true }),
+        written(Reply::Added(-258)),
+        written(Reply::Rejected(crate::Rejection::QuotaExceeded(258))),
         written(Reply::SessionRefused(SessionRefusal::NoSession)),
         written(Reply::SessionRefused(SessionRefusal::SessionFull { keys_max: 258 })),
         written(Reply::SessionRefused(SessionRefusal::LockTaken)),
@@ -178,6 +169,7 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::Found(FoundAnswerV1::Admitted { cluster_id: 258 }),
         ResponseV1::Found(FoundAnswerV1::Lost { cluster_id: 258 }),
         ResponseV1::Found(FoundAnswerV1::FormedWith { cluster_id: 258, members: "a=h:1".into() }),
+        ResponseV1::Found(FoundAnswerV1::Restored),
         ResponseV1::Failed("why".into()),
         ResponseV1::HeldVote(VOTE),
         ResponseV1::Clock(ClockV1::Known(258)),
@@ -217,7 +209,11 @@ fn changed() -> Changed {
 }
 
 fn place() -> PlaceV1 {
-    PlaceV1 { cluster_id: 258, id: 1, members: vec![(1, MemberV1 { name: "a".into(), peer: "h:1".into() })] }
+    PlaceV1 {
+        cluster_id: 258,
+        id: 1,
+        members: vec![(1, MemberAddressV1 { name: "a".into(), peer: "h:1".into() })],
+    }
 }
 
 fn change_refusals() -> [ChangeRefusal; 14] {
@@ -248,10 +244,10 @@ fn hellos() -> Vec<HelloV1> {
 fn answers() -> Vec<HelloAnswerV1> {
     let refused = HelloAnswerV1::Refused;
     vec![
-        HelloAnswerV1::Accepted { version: 2 },
+        HelloAnswerV1::Accepted { version: 7 },
         refused(Refusal::NotHearth),
         refused(Refusal::Version { spoken_min: 1, spoken_max: 2 }),
-        refused(Refusal::OtherCluster { cluster_id: 258 }),
+        refused(Refusal::OtherCluster),
         refused(Refusal::OtherNode { name: "b".into(), id: 3 }),
         refused(Refusal::Blank { name: "b".into() }),
         refused(Refusal::NotMember { name: "b".into() }),
@@ -261,7 +257,7 @@ fn answers() -> Vec<HelloAnswerV1> {
     ]
 }
 
-const PROCESS: ProcessV1 = ProcessV1 { incarnation: 258, command_level: 1 };
+const PROCESS: ProcessV1 = ProcessV1 { incarnation: 258, command_level: 5 };
 
 fn introduction() -> IntroductionV1 {
     IntroductionV1 { process: PROCESS, membership: 258, peer: "h:1".into(), http: "h:2".into() }
@@ -289,7 +285,6 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::Found(FoundV1 { cluster_id: Some(_), .. }) => "found, order",
         RequestV1::HeldVote => "held vote",
         RequestV1::Clock => "clock",
-        RequestV1::SnapshotBeginV2 { .. } => "snapshot begin v2",
         RequestV1::Change(request) => match request.change {
             Change::Add { .. } => "change, add",
             Change::Promote { .. } => "change, promote",
@@ -306,7 +301,6 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::StateDiffers { .. } => "state differs",
         RequestV1::RenewSessions { .. } => "renew sessions",
         RequestV1::WriteTraced { .. } => "write, traced",
-        RequestV1::RenewSessionsSeconded { .. } => "renew sessions, seconded",
     }
 }
 
@@ -342,7 +336,9 @@ fn response_name(response: &ResponseV1) -> &'static str {
             Reply::TxnRefused { .. } => "txn refused",
             Reply::Expired { .. } => "expired",
             Reply::KeyReused => "key reused",
-            Reply::Place { .. } => "place",
+            Reply::Lock { .. } => "lock",
+            Reply::Added(_) => "added",
+            Reply::Rejected(_) => "rejected",
             Reply::SessionRefused(refusal) => match refusal {
                 SessionRefusal::NoSession => "no session",
                 SessionRefusal::SessionFull { .. } => "session full",
@@ -370,6 +366,7 @@ fn response_name(response: &ResponseV1) -> &'static str {
             FoundAnswerV1::Admitted { .. } => "found admitted",
             FoundAnswerV1::Lost { .. } => "found lost",
             FoundAnswerV1::FormedWith { .. } => "found formed with",
+            FoundAnswerV1::Restored => "found restored",
         },
         ResponseV1::Failed(_) => "failed",
         ResponseV1::HeldVote(_) => "held vote",
@@ -421,7 +418,7 @@ fn answer_name(answer: &HelloAnswerV1) -> &'static str {
         HelloAnswerV1::Refused(refusal) => match refusal {
             Refusal::NotHearth => "refused, not Hearth",
             Refusal::Version { .. } => "refused, version",
-            Refusal::OtherCluster { .. } => "refused, other cluster",
+            Refusal::OtherCluster => "refused, other cluster",
             Refusal::OtherNode { .. } => "refused, other node",
             Refusal::Blank { .. } => "refused, blank",
             Refusal::NotMember { .. } => "refused, not a member",
@@ -442,7 +439,6 @@ fn all() -> Vec<(String, Vec<u8>)> {
     all.extend(responses().iter().map(|message| line("response", response_name(message), message)));
     all.extend(hellos().iter().map(|message| line("hello", message.lane, message)));
     all.extend(answers().iter().map(|message| line("answer", answer_name(message), message)));
-    all.push(line("process", "of a member", &PROCESS));
     all.push(line("introduction", "of a member", &introduction()));
     all.extend(admissions().iter().map(|(name, message)| line("admission", name, message)));
     all
@@ -459,7 +455,6 @@ fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
             codec::decode::<ResponseV1>("response", bytes).ok().map(|message| encode(&message))
         }
         Some("hello") => codec::decode::<HelloV1>("hello", bytes).ok().map(|message| encode(&message)),
-        Some("process") => codec::decode::<ProcessV1>("process", bytes).ok().map(|message| encode(&message)),
         Some("introduction") => {
             codec::decode::<IntroductionV1>("process", bytes).ok().map(|message| encode(&message))
         }
@@ -544,15 +539,12 @@ fn no_input_makes_a_decoder_panic_or_take_memory() {
         mutate(&mut bytes, &mut random);
         drop(codec::decode::<HelloV1>("hello", &bytes));
         drop(codec::decode::<HelloAnswerV1>("answer", &bytes));
-        drop(codec::decode::<ProcessV1>("process", &bytes));
+        drop(codec::decode::<IntroductionV1>("process", &bytes));
         drop(codec::decode::<AdmissionV1>("admission", &bytes));
         drop(codec::decode::<ResponseV1>("response", &bytes));
         match codec::decode("request", &bytes) {
             Ok(RequestV1::Append(append)) => drop(append.into_request()),
             Ok(RequestV1::SnapshotBegin { last_log_id, membership, .. }) => {
-                drop(snapshot_meta(last_log_id, membership.into()));
-            }
-            Ok(RequestV1::SnapshotBeginV2 { last_log_id, membership, .. }) => {
                 drop(snapshot_meta(last_log_id, membership));
             }
             _ => {}
@@ -643,13 +635,4 @@ mod allocations {
     pub(super) fn largest() -> usize {
         LARGEST.with(Cell::get)
     }
-}
-
-#[test]
-fn who_does_not_know_a_refusal_reads_its_cause_in_another_one() {
-    let invalid = || WriteRefusalV1::Invalid { field: "key".into(), reason: "1025, more than 1024".into() };
-    assert!(matches!(refusal_in(3, invalid()), WriteRefusalV1::Invalid { .. }));
-    let WriteRefusalV1::OutcomeUnknown(reason) = refusal_in(2, invalid()) else { panic!("not in version 2") };
-    assert!(reason.ends_with("key: 1025, more than 1024"), "{reason}");
-    assert!(matches!(refusal_in(2, WriteRefusalV1::Overloaded), WriteRefusalV1::Overloaded));
 }

@@ -127,21 +127,16 @@ async fn heartbeats_share_one_vital_connection() {
 async fn a_node_of_an_earlier_release_is_not_sent_what_it_does_not_know() {
     let follower = Follower::default();
     let member = follower.start().await;
-    let hello = HelloV1::new(Lane::Vital, CLUSTER, 1, "n1", 2).up_to(4);
+    let hello = HelloV1::new(Lane::Vital, CLUSTER, 1, "n1", 2);
     let link = Link::new(member.peer, hello, Processes::new(Places::default(), None));
     for _ in 0..2 {
-        let refused = link.call(&RequestV1::RenewSessions { ids: vec![7] }, BOUND).await;
+        // Stands in for a request of the next protocol version.
+        let encode = |id| frame::encode("request", id, &RequestV1::Status);
+        let refused = link.call_frame(PROTOCOL_VERSIONS.end() + 1, encode, BOUND).await;
         assert!(matches!(refused, Err(CallError::TooOld(_))), "{refused:?}");
         link.call(&RequestV1::Status, BOUND).await.unwrap();
     }
     assert_eq!(follower.lanes(), [Lane::Vital], "the connection lives on");
-    // The last release knows sessions, and no vote that seconds their renewals: it is asked as it was before.
-    let hello = HelloV1::new(Lane::Vital, CLUSTER, 1, "n1", 2).up_to(5);
-    let link = Link::new(follower.start().await.peer, hello, Processes::new(Places::default(), None));
-    let held = VoteV1 { term: 1, node_id: 2, committed: true };
-    let refused = link.call(&RequestV1::RenewSessionsSeconded { held, ids: vec![7] }, BOUND).await;
-    assert!(matches!(refused, Err(CallError::TooOld(_))), "{refused:?}");
-    link.call(&RequestV1::RenewSessions { ids: vec![7] }, BOUND).await.unwrap();
 }
 
 /// What was on its way when a node stopped is safe to send to the next leader, and its clients never hear of it.
@@ -227,7 +222,7 @@ async fn an_impossible_conflict_is_an_error() {
     }
 }
 
-/// Not on the vital lane either: `peer_fuzz` found a leader that panicked.
+/// Not on the vital lane either: `chaos peer-fuzz` found a leader that panicked.
 #[tokio::test]
 async fn who_has_what_was_never_there_is_not_believed() {
     let member = Follower { has: Some(5), ..Follower::default() }.start().await;

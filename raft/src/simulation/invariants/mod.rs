@@ -3,13 +3,16 @@
 mod applied_once;
 mod founded_once;
 mod leaders_have_all;
+mod locks_stay_held;
 mod nothing_lost;
 mod one_leader_a_term;
 mod purged_behind_state;
 mod reads_are_fresh;
+mod revocation_is_final;
 mod same_state;
 mod sessions_live;
 mod times_to_live;
+mod watches_are_current;
 mod whole_transactions;
 
 use std::time::Duration;
@@ -46,13 +49,16 @@ pub(super) fn all() -> Vec<Box<dyn Invariant>> {
         Box::<applied_once::AppliedOnce>::default(),
         Box::<founded_once::FoundedOnce>::default(),
         Box::<leaders_have_all::LeadersHaveAll>::default(),
+        Box::<locks_stay_held::LocksStayHeld>::default(),
         Box::<nothing_lost::NothingLost>::default(),
         Box::<one_leader_a_term::OneLeaderATerm>::default(),
         Box::<purged_behind_state::PurgedBehindState>::default(),
         Box::<reads_are_fresh::ReadsAreFresh>::default(),
+        Box::<revocation_is_final::RevocationIsFinal>::default(),
         Box::<same_state::SameState>::default(),
         Box::<sessions_live::SessionsLive>::default(),
         Box::<times_to_live::TimesToLive>::default(),
+        Box::<watches_are_current::WatchesAreCurrent>::default(),
         Box::<whole_transactions::WholeTransactions>::default(),
     ]
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Condition, Idempotency, Test, Txn, TxnOp};
+use crate::command::op::{Condition, Test, Txn, TxnOp};
 use crate::command::reply::{Applied, TxnRefusal, TxnReply, TxnResult};
 use crate::consensus::types::{Entry, LogId};
 use crate::state::tests::{age, apply, apply_at, put, state_after};
@@ -14,8 +14,8 @@ fn plain(op: &Op) -> Command {
     Command::encode(op).unwrap()
 }
 
-fn once(op: &Op, key: &str, keys_max: u64) -> Command {
-    Command::encode_once(op, &key.parse().unwrap(), Duration::from_secs(1), keys_max).unwrap()
+fn once(op: &Op, key: &str) -> Command {
+    Command::encode_once(&Default::default(), op, &key.parse().unwrap(), Duration::from_secs(1)).unwrap()
 }
 
 fn put_if(only_if: Vec<Expect>) -> Op {
@@ -102,7 +102,13 @@ fn add(key: &str, by: i64) -> TxnOp {
 }
 
 fn txn_put(key: &str, value: &'static str) -> TxnOp {
-    TxnOp::Put { key: key.into(), value: value.into(), content_type: String::new(), ttl_ms: None }
+    TxnOp::Put {
+        key: key.into(),
+        value: value.into(),
+        content_type: String::new(),
+        ttl_ms: None,
+        session: None,
+    }
 }
 
 fn get(key: &str) -> TxnOp {
@@ -215,7 +221,7 @@ fn what_a_transaction_reads_is_bounded() {
     assert_eq!(apply(&mut state, 3, reads(5)), refused);
     // What is kept for a repetition has a bound of its own.
     let reason = TxnRefusal::ResultTooLarge { bytes_max: 16 << 10 };
-    let kept = apply_at(&mut state, 4, 0, once(&reads(1), "key", 10)).reply;
+    let kept = apply_at(&mut state, 4, 0, once(&reads(1), "key")).reply;
     assert_eq!(kept, Reply::TxnRefused { succeeded: true, operation: 0, reason });
 }
 
@@ -249,6 +255,7 @@ fn keys_expire_by_the_clock_of_the_commands() {
         value: "1".into(),
         content_type: String::new(),
         ttl_ms: NonZeroU64::new(50),
+        session: None,
     };
     apply_at(&mut state, 15, 10_000, plain(&txn(vec![], vec![counter, add("n", 1)], vec![])));
     assert_eq!(state.keys.get("n").unwrap().expires_at_ms, NonZeroU64::new(10_051));
@@ -259,21 +266,21 @@ fn keys_expire_by_the_clock_of_the_commands() {
 fn an_idempotency_key_is_applied_once() {
     let mut state = State::default();
     let (first, other) = (age("n", 1), age("n", 2));
-    let applied = apply_at(&mut state, 1, 1000, once(&first, "key", 10));
+    let applied = apply_at(&mut state, 1, 1000, once(&first, "key"));
     assert_eq!(applied, Reply::Written { created: true }.into());
     // Again, also when its revision and its `created` would be others now.
-    let again = apply_at(&mut state, 2, 1500, once(&first, "key", 10));
+    let again = apply_at(&mut state, 2, 1500, once(&first, "key"));
     assert_eq!(again, Applied { reply: Reply::Written { created: true }, replay_of: Some(1) });
-    assert_eq!(apply_at(&mut state, 3, 1500, once(&other, "key", 10)), Reply::KeyReused.into());
+    assert_eq!(apply_at(&mut state, 3, 1500, once(&other, "key")), Reply::KeyReused.into());
     assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [1]);
     // What was refused is refused again, though it would be possible now.
     let absent = put_if(vec![Expect::Exists]);
     let refused = Reply::PreconditionFailed { current: None };
-    assert_eq!(apply_at(&mut state, 4, 1500, once(&absent, "refused", 10)).reply, refused);
+    assert_eq!(apply_at(&mut state, 4, 1500, once(&absent, "refused")).reply, refused);
     apply(&mut state, 5, put("k", b""));
-    assert_eq!(apply_at(&mut state, 6, 1500, once(&absent, "refused", 10)).reply, refused);
+    assert_eq!(apply_at(&mut state, 6, 1500, once(&absent, "refused")).reply, refused);
     // The window is over.
-    assert_eq!(apply_at(&mut state, 7, 2500, once(&first, "key", 10)).replay_of, None);
+    assert_eq!(apply_at(&mut state, 7, 2500, once(&first, "key")).replay_of, None);
     assert_eq!(state.ages.get("n").unwrap().len(), 2);
 }
 
@@ -281,7 +288,7 @@ fn an_idempotency_key_is_applied_once() {
 #[test]
 fn every_answer_is_kept_for_its_whole_window() {
     let mut state = State::default();
-    let write = |number: u64| once(&age("n", 1), &format!("key-{number}"), Idempotency::KEYS_UNBOUNDED);
+    let write = |number: u64| once(&age("n", 1), &format!("key-{number}"));
     // A window of a second, in which the clock of the last one is still.
     for number in 1..=2000 {
         assert_eq!(apply_at(&mut state, number, 1000 + number / 3, write(number)).replay_of, None);
@@ -303,14 +310,12 @@ fn answers_leave_in_the_order_they_came() {
     let known =
         |state: &State| state.answers.iter().map(|answer| answer.key().to_owned()).collect::<Vec<_>>();
     for (index, key) in (1..).zip(["c", "a", "d", "b"]) {
-        apply_at(&mut state, index, 1000, once(&age("n", 1), key, 3));
+        apply_at(&mut state, index, 1000 + index, once(&age("n", 1), key));
     }
-    assert_eq!(known(&state), ["a", "b", "d"]);
-    // The bound of a command counts, whatever those before it said.
-    apply_at(&mut state, 5, 1001, once(&age("n", 1), "e", 2));
-    assert_eq!(known(&state), ["b", "e"]);
-    apply_at(&mut state, 6, 2000, once(&age("n", 1), "f", 10));
-    assert_eq!(known(&state), ["e", "f"]);
+    apply_at(&mut state, 5, 2001, once(&age("n", 1), "e"));
+    assert_eq!(known(&state), ["a", "b", "d", "e"]);
+    apply_at(&mut state, 6, 2003, once(&age("n", 1), "f"));
+    assert_eq!(known(&state), ["b", "e", "f"]);
     apply_at(&mut state, 7, 5000, plain(&Op::Expire { keys_max: 1 }));
     assert_eq!(known(&state), [""; 0]);
     for (index, gone) in (8..).zip([Op::AgeDelete { name: "n".into() }]) {
@@ -323,14 +328,14 @@ fn answers_leave_in_the_order_they_came() {
 fn a_table_that_became_too_large_shrinks_step_by_step() {
     let mut state = State::default();
     for index in 1..=200 {
-        apply_at(&mut state, index, 1000, once(&age("n", 1), &format!("key-{index}"), 1000));
+        apply_at(&mut state, index, 1000, once(&age("n", 1), &format!("key-{index}")));
     }
-    apply_at(&mut state, 201, 1000, once(&age("n", 1), "small", 10));
+    apply_at(&mut state, 201, 2000, once(&age("n", 1), "small"));
     assert_eq!(state.answers.len(), 201 - 64);
     for index in 202..205 {
-        apply_at(&mut state, index, 1000, once(&age("n", 1), &format!("small-{index}"), 10));
+        apply_at(&mut state, index, 2000, once(&age("n", 1), &format!("small-{index}")));
     }
-    assert_eq!(state.answers.len(), 10);
+    assert_eq!(state.answers.len(), 4);
 }
 
 /// What watchers are told of each operation, in this order; nothing of what changed no key.
@@ -375,8 +380,8 @@ fn changes_of_keys_are_noted_once_each() {
     // The last operation is refused, and nothing of it was.
     assert_eq!(noted(1, all(vec![txn_put("a", "t"), delete("c"), add("k", 1)])), none);
     // The same write again is answered and not applied.
-    assert_eq!(noted(1, once(&put("o", b"1"), "key", 10)), ["o: 1 new"]);
-    assert_eq!(noted(1, once(&put("o", b"1"), "key", 10)), none);
+    assert_eq!(noted(1, once(&put("o", b"1"), "key")), ["o: 1 new"]);
+    assert_eq!(noted(1, once(&put("o", b"1"), "key")), none);
     assert_eq!(noted(1, plain(&put_for("e2", 20))), ["e2: v new"]);
     assert_eq!(noted(1, plain(&put_for("e1", 10))), ["e1: v new"]);
     // The longest overdue first.
@@ -401,8 +406,46 @@ fn what_is_due_next_is_known_without_looking() {
     apply_at(&mut state, 4, 1300, plain(&Op::Delete { key: "later".into() }));
     assert_eq!(state.due_ms(), u64::MAX);
     // Kept for a second.
-    apply_at(&mut state, 5, 2000, once(&put_if(vec![]), "key", 10));
+    apply_at(&mut state, 5, 2000, once(&put_if(vec![]), "key"));
     assert_eq!(state.due_ms(), 3000 + ANSWERS_OVERDUE_MS);
     apply_at(&mut state, 6, 3000 + ANSWERS_OVERDUE_MS, plain(&Op::Expire { keys_max: 10 }));
     assert_eq!(state.due_ms(), u64::MAX);
+}
+
+#[test]
+fn a_backlog_of_expired_keys_does_not_delay_a_later_key() {
+    let mut state =
+        state_after((0..100).map(|number| put_for(&number.to_string(), 1)).chain([put_for("later", 500)]));
+    apply_at(&mut state, 102, 2000, plain(&Op::Expire { keys_max: 10 }));
+    assert!(state.keys.len() == 91 && !state.keys.contains_key("later") && !state.keys.contains_key("0"));
+}
+
+#[test]
+fn no_command_grows_the_data_beyond_the_quota() {
+    let state = state_after([
+        put("n", b"9"),
+        put("old", b"0123456789"),
+        Op::OpenSession { ttl_ms: 1000, about: Bytes::new() },
+    ]);
+    let txn = |then| Op::Txn(Txn { then, ..Txn::default() });
+    let lock = Op::AcquireLock { lock: "l".into(), session: 3, permits: 1, value: Bytes::new(), wait: true };
+    for (op, fits) in [
+        (put("old", b"01234567890"), false),
+        (age("n", 1), false),
+        (lock, false),
+        (Op::Add { key: "n".into(), by: 1, only_if: vec![] }, false),
+        (txn(vec![txn_put("old", ""), txn_put("new", "longer than the space that was freed")]), false),
+        (txn(vec![txn_put("new", "x"), TxnOp::Delete { key: "old".into() }]), true),
+        (put("old", b"9876543210"), true),
+        (Op::Delete { key: "n".into() }, true),
+    ] {
+        // The second quota was lowered below the size of the data.
+        for quota in [state.data_bytes, 1] {
+            let mut after = state.clone();
+            let reply = apply_at(&mut after, 4, 0, once(&op, "key").with_quota(quota)).reply;
+            assert_eq!(reply != Reply::Rejected(Rejection::QuotaExceeded(quota)), fits, "{op:?}");
+            assert_eq!(after.hash != state.hash, fits, "a rejection is not cached: {op:?}");
+            assert!(after.data_bytes <= state.data_bytes);
+        }
+    }
 }

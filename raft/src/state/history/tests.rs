@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::state::record::{Metadata, Record};
 
-const ROOMY: HistoryLimits = HistoryLimits { events_max: 10_000, bytes_max: 1 << 30 };
+const ROOMY: HistoryLimits = HistoryLimits { events_max: 10_000, bytes_max: 1 << 30, backlog_bytes_max: 0 };
 
 fn put(revision: u64, key: &str, value_bytes: usize) -> Changed {
     let metadata = Metadata {
@@ -132,7 +132,7 @@ fn the_newest_entry_stays_whatever_its_size() {
 
 #[test]
 fn bytes_are_counted_as_they_come_and_go() {
-    let limits = HistoryLimits { events_max: 100, bytes_max: 5000 };
+    let limits = HistoryLimits { events_max: 100, bytes_max: 5000, backlog_bytes_max: 0 };
     let mut history = History::new(limits, 0);
     for (revision, number) in (1..200).zip(1..) {
         history.record(revision, [put(revision, "key", number * 37 % 900)]);

@@ -65,7 +65,7 @@ fn machine(dir: &Path) -> StateMachine {
     )
     .unwrap();
     let published = Published::new(view);
-    let limits = HistoryLimits { events_max: 1, bytes_max: 1000 };
+    let limits = HistoryLimits { events_max: 1, bytes_max: 1000, backlog_bytes_max: 0 };
     let watches = Watches::new(limits, published.applied_index());
     StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None)
 }

@@ -1,3 +1,5 @@
+use bytes::Bytes;
+
 use super::*;
 use crate::command::op::{Condition, Expect, Op, Test, Txn, TxnOp};
 use crate::state::event::Changed;
@@ -22,7 +24,7 @@ fn with_sessions(last: u64) -> State {
 }
 
 fn take(lock: &str, session: u64, permits: u32) -> Op {
-    Op::TakePlace { lock: lock.into(), session, permits, value: Bytes::new(), wait: true }
+    Op::AcquireLock { lock: lock.into(), session, permits, value: Bytes::new(), wait: true }
 }
 
 fn bind(key: &str, session: u64) -> Op {
@@ -51,17 +53,16 @@ fn keys_leave_with_their_session() {
     let record = &state.keys["a"];
     assert_eq!((record.session(), record.expires_at_ms(), record.expires_in_ms(0)), (Some(one), None, None));
     assert_eq!(state.due(u64::MAX >> 1).count(), 0, "no clock ends them");
-    assert_eq!(state.session(one), Some(Session { id: one, ttl_ms: 5000, about: Bytes::from_static(b"{}") }));
+    assert_eq!(state.session(one), Some(Session { id: one, ttl_ms: 5000, owner: "", about: b"{}" }));
 
     let mut changes = Changes::default();
     changes.begin(9);
-    state.apply_op(&mut changes, end(one), 0);
-    let gone: Vec<&str> =
-        changes.list.iter().map(|Changed { key, .. }| key.trim_start_matches('\0')).collect();
-    assert_eq!(gone, ["hearth/session/0000000000000002", "a", "b"]);
+    state.apply_op(&mut changes, end(one), &Default::default());
+    let gone: Vec<&str> = changes.list.iter().map(|Changed { key, .. }| key.as_str()).collect();
+    assert_eq!(gone, ["a", "b"]);
     assert!(changes.list.iter().all(|changed| changed.revision == 9 && changed.change == Change::Expired));
     assert!(state.keys.contains_key("c") && state.keys.contains_key("d"));
-    assert_eq!(state.sessions().map(|session| session.id).collect::<Vec<_>>(), [other]);
+    assert_eq!(state.sessions_after(0).map(|session| session.id).collect::<Vec<_>>(), [other]);
     assert_eq!(apply(&mut state, 10, end(one)), Reply::Deleted { existed: false });
     apply(&mut state, 11, end(other));
     apply(&mut state, 12, Op::Delete { key: "d".into() });
@@ -88,7 +89,7 @@ fn a_session_has_so_many_keys() {
 fn a_lock_goes_to_those_who_came_first() {
     let mut state = State::default();
     let sessions: Vec<u64> = (1..=4).map(|index| open(&mut state, index)).collect();
-    let place = |token, ahead| Reply::Place { token, ahead };
+    let place = |token, ahead| Reply::Lock { token, granted: ahead == 0 };
     for (ahead, session) in (0..).zip(&sessions) {
         assert_eq!(apply(&mut state, 10 + ahead, take("l", *session, 1)), place(10 + ahead, ahead));
     }
@@ -99,23 +100,19 @@ fn a_lock_goes_to_those_who_came_first() {
         [10, 11, 12, 13].map(|token| state.holds_lock("l", token) == Some(true)),
         [true, false, false, false]
     );
-    let leave = |revision| Op::LeavePlace { lock: "l".into(), session: 2, revision };
+    let leave = |revision| Op::CancelWait { lock: "l".into(), session: 2, revision };
     assert_eq!(apply(&mut state, 22, take("l", 2, 1)), place(11, 1));
-    assert_eq!(
-        apply(&mut state, 23, leave(Some(11))),
-        Reply::Deleted { existed: false },
-        "it is wanted again"
-    );
-    assert_eq!(apply(&mut state, 24, leave(Some(22))), Reply::Deleted { existed: true });
-    assert_eq!(apply(&mut state, 25, leave(None)), Reply::Deleted { existed: false });
+    assert_eq!(apply(&mut state, 23, leave(11)), place(11, 1), "it is wanted again");
+    assert_eq!(apply(&mut state, 24, leave(22)), Reply::Deleted { existed: true });
+    assert_eq!(apply(&mut state, 25, leave(22)), Reply::Deleted { existed: false });
     apply(&mut state, 26, end(1));
     assert_eq!(
         [10, 11, 12, 13].map(|token| state.holds_lock("l", token) == Some(true)),
         [false, false, true, false]
     );
     assert_eq!(apply(&mut state, 27, take("l", 2, 1)), place(27, 2), "who left is the last");
-    assert_eq!(state.places("l").iter().map(|place| place.session).collect::<Vec<_>>(), [3, 4, 2]);
-    assert_eq!(state.places("l2"), []);
+    assert_eq!(state.lock_entries("l").map(|entry| entry.request.session).collect::<Vec<_>>(), [3, 4, 2]);
+    assert_eq!(state.lock_entries("l2").count(), 0);
 }
 
 #[test]
@@ -130,7 +127,7 @@ fn a_semaphore_has_several_holders() {
     );
     let others = refused(SessionRefusal::OtherPermits { permits: 2 });
     assert_eq!(apply(&mut state, 20, take("s", 4, 3)), others);
-    let now = |lock: &str, permits| Op::TakePlace {
+    let now = |lock: &str, permits| Op::AcquireLock {
         lock: lock.into(),
         session: 4,
         permits,
@@ -138,7 +135,7 @@ fn a_semaphore_has_several_holders() {
         wait: false,
     };
     assert_eq!(apply(&mut state, 21, now("s", 2)), refused(SessionRefusal::LockTaken));
-    assert_eq!(apply(&mut state, 22, now("free", 1)), Reply::Place { token: 22, ahead: 0 });
+    assert_eq!(apply(&mut state, 22, now("free", 1)), Reply::Lock { token: 22, granted: true });
     apply(&mut state, 23, end(1));
     assert_eq!(state.holds_lock("s", 13), Some(true));
 }
@@ -147,18 +144,19 @@ fn a_semaphore_has_several_holders() {
 fn the_holder_announces_a_value() {
     let mut state = State::default();
     let session = open(&mut state, 1);
-    let announce = |value: &'static [u8]| Op::TakePlace {
+    let announce = |value: &'static [u8]| Op::AcquireLock {
         lock: "leader".into(),
         session,
         permits: 1,
         value: Bytes::from_static(value),
         wait: true,
     };
-    assert_eq!(apply(&mut state, 2, announce(b"n1")), Reply::Place { token: 2, ahead: 0 });
-    assert_eq!(apply(&mut state, 3, announce(b"n1:8080")), Reply::Place { token: 2, ahead: 0 });
-    let expected =
-        Place { token: 2, session, permits: 1, value: Bytes::from_static(b"n1:8080"), revision: 3 };
-    assert_eq!(state.places("leader"), [expected]);
+    assert_eq!(apply(&mut state, 2, announce(b"n1")), Reply::Lock { token: 2, granted: true });
+    assert_eq!(apply(&mut state, 3, announce(b"n1:8080")), Reply::Lock { token: 2, granted: true });
+    assert_eq!(
+        state.lock_entries("leader").map(|entry| entry.request.value).collect::<Vec<_>>(),
+        [b"n1:8080"]
+    );
 }
 
 #[test]
@@ -203,4 +201,18 @@ fn locks_are_listed_by_name() {
     assert_eq!(listed("a/", Some("a")), ["a/1", "a/2"]);
     assert_eq!(listed("", Some("b")), Vec::<String>::new());
     assert_eq!(listed("c", None), Vec::<String>::new());
+}
+
+#[test]
+fn a_cancellation_never_releases_a_granted_lock() {
+    let mut state = with_sessions(2);
+    apply(&mut state, 3, take("l", 1, 1));
+    apply(&mut state, 4, take("l", 2, 1));
+    apply(&mut state, 5, Op::ReleaseLock { lock: "l".into(), session: 1 });
+    // A duplicate of the request arrives after the grant.
+    apply(&mut state, 6, take("l", 2, 1));
+    for revision in 4..=6 {
+        let cancel = Op::CancelWait { lock: "l".into(), session: 2, revision };
+        assert_eq!(apply(&mut state, revision + 3, cancel), Reply::Lock { token: 4, granted: true });
+    }
 }

@@ -18,11 +18,10 @@ use crate::consensus::types::{Entry, LogId};
 use crate::snapshot::transfer;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
-use crate::state::sessions::Place;
+use crate::state::locks::{LockEntry, LockRequest};
 use openraft::EntryPayload;
 
 const WINDOW_MS: u64 = 1000;
-const KEYS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq)]
 struct Value {
@@ -90,26 +89,7 @@ impl Model {
             reply: reply.clone(),
         });
         self.forget();
-        // Values that were read count as well, 256 bytes an answer; the newest always stays.
-        while self.answers.len() > 1 && (self.answers.len() > KEYS_MAX || self.read_bytes() > KEYS_MAX * 256)
-        {
-            self.answers.remove(0);
-        }
         reply.into()
-    }
-
-    fn read_bytes(&self) -> usize {
-        let bytes = |result: &TxnResult| match result {
-            TxnResult::Got(Some(got)) => got.value.len() + got.content_type.len(),
-            _ => 16,
-        };
-        self.answers
-            .iter()
-            .map(|answer| match &answer.reply {
-                Reply::Txn(txn) => txn.results.iter().map(bytes).sum(),
-                _ => 0,
-            })
-            .sum()
     }
 
     fn forget(&mut self) {
@@ -165,7 +145,9 @@ impl Model {
                     })
                     .collect();
                 due.sort();
-                due.truncate(*keys_max as usize);
+                while due.len() > *keys_max as usize {
+                    due.remove(keys_max.div_ceil(2) as usize);
+                }
                 for (_, key) in &due {
                     self.keys.remove(key);
                 }
@@ -193,16 +175,35 @@ impl Model {
                 self.locks.values_mut().for_each(|places| places.retain(|place| place.session != *session));
                 Reply::Deleted { existed: self.sessions.remove(session).is_some() }
             }
-            Op::TakePlace { lock, session, permits, value, wait } => {
+            Op::AcquireLock { lock, session, permits, value, wait } => {
                 self.take_place(revision, lock, *session, *permits, value, *wait)
             }
-            Op::LeavePlace { lock, session, revision } => {
+            Op::ReleaseLock { lock, session } | Op::CancelWait { lock, session, .. } => {
                 let places = self.locks.entry(lock.clone()).or_default();
-                let before = places.len();
-                let is_meant = |place: &PlaceTaken| revision.is_none_or(|at| at == place.revision);
-                places.retain(|place| place.session != *session || !is_meant(place));
-                Reply::Deleted { existed: places.len() < before }
+                let Some(at) = places.iter().position(|place| place.session == *session) else {
+                    return Reply::Deleted { existed: false };
+                };
+                let granted = at < places[at].permits as usize;
+                if matches!(op, Op::CancelWait { revision, .. } if granted || *revision != places[at].revision)
+                {
+                    return Reply::Lock { token: places[at].token, granted };
+                }
+                places.remove(at);
+                Reply::Deleted { existed: true }
             }
+            Op::Add { key, by, only_if } => {
+                if let Some(refused) = self.unmet(only_if, self.keys.get(key).map(|v| v.revision)) {
+                    return refused;
+                }
+                let then = vec![TxnOp::Add { key: key.clone(), by: *by }];
+                match self.txn(revision, &Txn { then, ..Txn::default() }, 0) {
+                    Reply::Txn(_) => {
+                        Reply::Added(str::from_utf8(&self.keys[key].bytes).unwrap().parse().unwrap())
+                    }
+                    refused => refused,
+                }
+            }
+            Op::CreateToken { .. } | Op::RevokeToken { .. } => unreachable!("not generated"),
         }
     }
 
@@ -252,13 +253,16 @@ impl Model {
         match ahead {
             Some(ahead) => {
                 let token = places[ahead].token;
-                places[ahead] = place(token);
-                Reply::Place { token, ahead: ahead as u64 }
+                let granted = ahead < permits as usize;
+                if granted || wait {
+                    places[ahead] = place(token);
+                }
+                Reply::Lock { token, granted }
             }
             None if places.len() >= permits as usize && !wait => refused(SessionRefusal::LockTaken),
             None => {
                 places.push(place(revision));
-                Reply::Place { token: revision, ahead: places.len() as u64 - 1 }
+                Reply::Lock { token: revision, granted: places.len() <= permits as usize }
             }
         }
     }
@@ -296,8 +300,18 @@ impl Model {
         let mut results = Vec::new();
         for (at, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
             let result = match op {
-                TxnOp::Put { key, value, content_type, ttl_ms } => {
-                    TxnResult::Put { created: self.put(revision, key, value, content_type, *ttl_ms) }
+                TxnOp::Put { session: Some(id), .. } if !self.sessions.contains_key(id) => {
+                    *self = before;
+                    return Reply::TxnRefused {
+                        succeeded,
+                        operation: at,
+                        reason: TxnRefusal::Session(*id, SessionRefusal::NoSession),
+                    };
+                }
+                TxnOp::Put { key, value, content_type, ttl_ms, session } => {
+                    let created = self.put(revision, key, value, content_type, *ttl_ms);
+                    self.keys.get_mut(key).unwrap().session = *session;
+                    TxnResult::Put { created }
                 }
                 TxnOp::Delete { key } => TxnResult::Deleted { existed: self.keys.remove(key).is_some() },
                 TxnOp::Get { key } => TxnResult::Got(self.keys.get(key).map(|v| Got {
@@ -365,13 +379,18 @@ impl Model {
             state.ages.iter().map(|(name, list)| (name.to_string(), list.iter().collect())).collect();
         assert_eq!(ages, self.ages);
         let sessions: BTreeMap<u64, u64> =
-            state.sessions().map(|session| (session.id, session.ttl_ms)).collect();
+            state.sessions_after(0).map(|session| (session.id, session.ttl_ms)).collect();
         assert_eq!(sessions, self.sessions);
         for (lock, expected) in &self.locks {
-            let places =
-                state.places(lock).into_iter().map(|Place { token, session, permits, value, revision }| {
-                    PlaceTaken { token, session, permits, value: value.to_vec(), revision }
-                });
+            let places = state.lock_entries(lock).enumerate().map(|(at, entry)| {
+                let LockEntry {
+                    token, granted, request: LockRequest { session, permits, value, .. }, ..
+                } = entry;
+                assert_eq!(granted, at < permits as usize);
+                // The revision matters only while the entry waits.
+                let revision = if granted { expected[at].revision } else { entry.revision };
+                PlaceTaken { token, session, permits, value: value.to_vec(), revision }
+            });
             assert_eq!(&places.collect::<Vec<_>>(), expected, "{lock}");
         }
         assert_eq!(state.clock_ms, self.clock);
@@ -402,8 +421,22 @@ fn aimed(mut op: Op, model: &Model) -> Op {
                 }
             }
         }
-        Op::EndSession { session, .. } | Op::TakePlace { session, .. } | Op::LeavePlace { session, .. } => {
+        Op::EndSession { session, .. }
+        | Op::AcquireLock { session, .. }
+        | Op::ReleaseLock { session, .. } => {
             aim(session);
+        }
+        Op::CancelWait { lock, session, revision } => {
+            aim(session);
+            let entry = model.locks.get(lock).into_iter().flatten().find(|entry| entry.session == *session);
+            *revision += entry.map_or(0, |entry| entry.revision);
+        }
+        Op::Txn(txn) => {
+            for op in &mut txn.then {
+                if let TxnOp::Put { session: Some(session), .. } = op {
+                    aim(session);
+                }
+            }
         }
         _ => {}
     }
@@ -453,12 +486,15 @@ fn lock() -> impl Strategy<Value = String> {
 
 fn txn_op() -> impl Strategy<Value = TxnOp> {
     prop_oneof![
-        (key(), value(), content_type(), ttl()).prop_map(|(key, value, content_type, ttl_ms)| TxnOp::Put {
-            key,
-            value,
-            content_type,
-            ttl_ms
-        }),
+        (key(), value(), content_type(), ttl(), prop::option::weighted(0.3, 0..40u64)).prop_map(
+            |(key, value, content_type, ttl_ms, session)| TxnOp::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                session: session.filter(|_| ttl_ms.is_none())
+            }
+        ),
         key().prop_map(|key| TxnOp::Delete { key }),
         key().prop_map(|key| TxnOp::Get { key }),
         (key(), -9..9i64).prop_map(|(key, by)| TxnOp::Add { key, by }),
@@ -490,6 +526,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (vec(condition(), 0..3), vec(txn_op(), 0..6), vec(txn_op(), 0..6))
             .prop_map(|(conditions, then, or_else)| Op::Txn(Txn { conditions, then, or_else })),
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
+        1 => (key(), -9..9i64, vec(expect(), 0..2)).prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
         8 => session_op(),
     ]
 }
@@ -506,10 +543,11 @@ fn session_op() -> impl Strategy<Value = Op> {
             }
         ),
         5 => (lock(), session(), 1..3u32, any::<bool>()).prop_map(|(lock, session, permits, wait)| {
-            Op::TakePlace { lock, session, permits, value: Bytes::from_static(b"v"), wait }
+            Op::AcquireLock { lock, session, permits, value: Bytes::from_static(b"v"), wait }
         }),
-        2 => (lock(), session(), prop::option::weighted(0.3, 1..40u64))
-            .prop_map(|(lock, session, revision)| Op::LeavePlace { lock, session, revision }),
+        2 => (lock(), session()).prop_map(|(lock, session)| Op::ReleaseLock { lock, session }),
+        2 => (lock(), session(), 0..2u64)
+            .prop_map(|(lock, session, revision)| Op::CancelWait { lock, session, revision }),
     ]
 }
 
@@ -546,7 +584,7 @@ fn follow(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                     None => Command::encode(&op).unwrap(),
                     Some(key) => {
                         let (key, window) = (key.parse().unwrap(), Duration::from_millis(WINDOW_MS));
-                        Command::encode_once(&op, &key, window, KEYS_MAX as u64).unwrap()
+                        Command::encode_once(&Default::default(), &op, &key, window).unwrap()
                     }
                 };
                 let payload = EntryPayload::Normal(command.stamped(clock_ms));

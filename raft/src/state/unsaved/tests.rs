@@ -52,7 +52,7 @@ fn what_is_noted_is_what_differs() {
                 // Of few keys and for a short time, so that they are replaced and forgotten all the time.
                 0 => {
                     let key = format!("i{}", random.random_range(0..8)).parse().unwrap();
-                    Command::encode_once(&op, &key, Duration::from_millis(20), 5).unwrap()
+                    Command::encode_once(&Default::default(), &op, &key, Duration::from_millis(20)).unwrap()
                 }
                 _ => Command::encode(&op).unwrap(),
             };

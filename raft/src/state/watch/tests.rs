@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::state::event::Change;
 
-const ROOMY: HistoryLimits = HistoryLimits { events_max: 10_000, bytes_max: 1 << 30 };
+const ROOMY: HistoryLimits = HistoryLimits { events_max: 10_000, bytes_max: 1 << 30, backlog_bytes_max: 0 };
 
 /// Counts how often it was woken.
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct Reader {
 
 impl Reader {
     fn new(watches: &Arc<Watches>, prefix: &str, after: &str) -> Self {
-        let watcher = watches.watch(prefix, after.parse().unwrap()).unwrap();
+        let watcher = watches.watch(prefix, Some(after.parse().unwrap())).unwrap();
         let counter = Arc::new(Counter::default());
         Self { watcher, waker: Arc::clone(&counter).into(), counter, given: Vec::new() }
     }
@@ -151,7 +151,7 @@ fn a_state_that_was_replaced_ends_all_who_read() {
     for reader in &mut readers {
         assert_eq!(reader.read(9), Some(Watched::Overflow));
     }
-    assert_eq!(watches.watch("", EventId::whole(49)).err(), Some(50));
+    assert_eq!(watches.watch("", Some(EventId::whole(49))).err(), Some(50));
     let mut anew = Reader::new(&watches, "", "50");
     record(&watches, 51, &["a"]);
     assert_eq!((anew.read(9), &anew.given[..]), (None, &["51 a".to_owned()][..]));
@@ -261,7 +261,7 @@ proptest! {
                 Step::Resume(which) => {
                     let Some(reader) = &mut readers[which] else { continue };
                     let after = reader.watcher.position();
-                    match watches.watch(prefixes[which], after) {
+                    match watches.watch(prefixes[which], Some(after)) {
                         Ok(watcher) => reader.watcher = watcher,
                         // Older than the history: the client is told, and begins anew.
                         Err(oldest) => {
@@ -277,11 +277,10 @@ proptest! {
     }
 }
 
-/// What a put takes without the history, with it, and with many who wait for other keys:
-/// `cargo test --profile dist -p hearth-raft --lib -- --ignored --nocapture what_the_history_costs_a_put`.
+/// Prints the cost of a put without history, with history, and with many idle watchers of other keys.
 #[test]
-#[ignore = "a measurement, of a release build"]
-fn what_the_history_costs_a_put() {
+#[ignore = "soak: applies 6.6 million puts; run it with --release"]
+fn soak_history_cost_per_put() {
     use crate::command::Command;
     use crate::consensus::types::{Entry, LogId};
     use crate::state::contents::State;
@@ -290,7 +289,7 @@ fn what_the_history_costs_a_put() {
     const PUTS: u64 = 1_000_000;
     const KEYS: u64 = 100_000;
     const BATCH: u64 = 64;
-    let limits = HistoryLimits { events_max: 65_536, bytes_max: 16 << 20 };
+    let limits = HistoryLimits { events_max: 65_536, bytes_max: 16 << 20, backlog_bytes_max: 0 };
     let waited_for = Watches::new(limits, 0);
     let mut readers: Vec<Reader> =
         (0..10_000).map(|number| Reader::new(&waited_for, &format!("idle/{number}/"), "0")).collect();
@@ -329,4 +328,58 @@ fn what_the_history_costs_a_put() {
             begun.elapsed().as_secs_f64() * 1e6 / PUTS as f64
         );
     }
+}
+
+#[test]
+fn unread_events_outlast_the_history_limits_within_the_backlog() {
+    let watches =
+        Watches::new(HistoryLimits { events_max: 2, bytes_max: 1000, backlog_bytes_max: 20_000 }, 0);
+    let [mut outside, mut inside, mut stalled] =
+        ["config", "bulk", ""].map(|prefix| Reader::new(&watches, prefix, "0"));
+    assert_eq!(outside.read(9), None);
+    for round in 0..10 {
+        record(&watches, 3 * round + 1, &["config"]);
+        record(&watches, 3 * round + 2, &["bulk"; 100]);
+        record(&watches, 3 * round + 3, &["other"]);
+        assert_eq!((outside.read(9), inside.read(9)), (None, None));
+        assert!(watches.depth().bytes <= 21_000);
+    }
+    assert_eq!((outside.given.len(), inside.given.len()), (10, 1000));
+    assert_eq!(stalled.read(9), Some(Watched::Overflow));
+    record(&watches, 99, &["other"]);
+    assert_eq!(watches.depth().events, 2, "the backlog is released");
+}
+
+#[test]
+fn an_interruption_ends_only_the_open_watchers() {
+    let watches = Watches::new(ROOMY, 0);
+    let mut open = Reader::new(&watches, "", "0");
+    assert_eq!(open.read(9), None);
+    watches.interrupt();
+    assert_eq!((open.counter.take(), open.read(9)), (1, Some(Watched::Stale)));
+    assert_eq!(Reader::new(&watches, "", "0").read(9), None);
+}
+
+#[test]
+fn large_values_stay_in_the_history_and_not_in_the_watcher() {
+    use crate::state::tests::{put, state_after};
+
+    let records = [1, 2, 3].map(|byte| state_after([put("k", &vec![byte; 100_000])]).keys["k"].clone());
+    let watches = Watches::new(HistoryLimits { events_max: 1, ..ROOMY }, 0);
+    let mut watcher = watches.watch("", None).unwrap();
+    let mut changes = Changes::default();
+    changes.begin(1);
+    for record in &records {
+        changes.note("k".into(), Change::Put { record: record.clone(), created: false });
+    }
+    watches.record(1, &mut changes).wake();
+    for expected in &records {
+        let mut events = VecDeque::new();
+        assert!(watcher.poll_events(&mut Context::from_waker(Waker::noop()), 9, &mut events).is_ready());
+        let id = events.pop_front().unwrap().id;
+        assert!(records.iter().all(|record| record.owners() == 2), "only this test and the history own them");
+        assert!(watcher.record(id, "k").as_ref() == Some(expected));
+    }
+    record(&watches, 2, &["k"]);
+    assert!(watcher.record(EventId::whole(1), "k").is_none());
 }

@@ -16,9 +16,6 @@
 //!
 //! **Cost.** A million keys take each member 0.3 s of one processor in an unoptimised build, at low priority. Every ten
 //! minutes that is a part in two thousand, and below one in a hundred with 4 GiB of small values.
-//!
-//! A mark is an operation that every release knows. The questions are new, so each has a connection of its own: an older
-//! member ends that, and no other.
 
 pub(crate) mod metrics;
 pub(crate) mod quarantine;
@@ -37,9 +34,7 @@ use crate::command::{Command, MARK};
 use crate::consensus::member::Member;
 use crate::consensus::outcome::WriteRefusal;
 use crate::peer::hello::Lane;
-use crate::peer::link::CallError;
 use crate::peer::message::{DigestV1, RequestV1, ResponseV1, StateHashV1};
-use crate::peer::once;
 use crate::state::marks::Digest;
 use crate::store::errors::WriteError;
 use crate::store::leader::{Leadership, Routes};
@@ -49,6 +44,8 @@ use crate::threads::coalesce::Coalesced;
 
 /// Pause between two questions to a member; it doubles up to the second one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Timeout of one request to a member, including the time to connect.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to reach a member. Each may take some seconds.
 const ATTEMPTS_MAX: u32 = 3;
 /// How long a member may take to get as far as the mark.
@@ -223,12 +220,6 @@ async fn call(
     member: &Member,
     request: &RequestV1<'_>,
 ) -> Result<ResponseV1, String> {
-    let hello = routes.peers.hello(Lane::Vital, id);
-    match once::ask(&member.peer, &hello, &routes.peers.processes, request).await {
-        Ok((response, _)) => Ok(response),
-        Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => Err(reason),
-        Err(CallError::Unanswered(reason)) => {
-            Err(format!("{reason}: it may be of a release that cannot be compared"))
-        }
-    }
+    let link = routes.peers.link(Lane::Vital, id, &member.peer);
+    link.call(request, REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
 }

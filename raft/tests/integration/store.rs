@@ -1,64 +1,19 @@
 //! The store of one node, in process: what survives closing it, and what it refuses.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
-
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use hearth_raft::{
-    EventId, Member, MemberOptions, Op, OpenError, Reply, Role, Store, StoreOptions, WatchError, Watched,
-    WriteError,
-};
+use hearth_raft::{EventId, Op, OpenError, Reply, Store, StoreOptions, WatchError, Watched, WriteError};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-fn options(dir: &Path, peer: String) -> StoreOptions {
-    StoreOptions {
-        name: "n1".into(),
-        data_dir: dir.join("data"),
-        initial_cluster: vec![Member::new("n1", peer)],
-        http_advertise: "127.0.0.1:0".into(),
-        peer_advertise: String::new(),
-        peer_security: None,
-        join: Vec::new(),
-        replace: None,
-        members: MemberOptions {
-            role: Role::Voter,
-            auto_promote: true,
-            promote_lag_entries: 100,
-            remove_dead_after: None,
-        },
-        heartbeat_interval: Duration::from_millis(100),
-        election_timeout_min: Duration::from_millis(300),
-        election_timeout_max: Duration::from_millis(600),
-        // A store is open before it has a leader, and a slow disk holds the first election up.
-        request_timeout: Duration::from_secs(60),
-        data_bytes_max: 1000,
-        disk_free_min: 0,
-        proposals_max: 100,
-        checkpoint_entries: 10,
-        checkpoint_bytes: 1 << 20,
-        stall_timeout: Duration::from_secs(60),
-        checkpoint_interval: Duration::from_secs(60),
-        log_keep_entries: 5,
-        log_catch_up_bytes: 1 << 30,
-        idempotency_window: Duration::from_secs(600),
-        idempotency_bytes_max: 1 << 20,
-        idempotency_keys_max: 1000,
-        verify_interval: Duration::ZERO,
-        history_events: 1000,
-        history_bytes: 1 << 20,
-        tracer: None,
-    }
-}
+use crate::setup::{close, single_node};
 
-async fn close(store: Store) {
-    store.hand_over().await;
-    store.close(Duration::from_secs(60)).await.unwrap();
+fn options(dir: &Path, peer: String) -> StoreOptions {
+    StoreOptions { data_bytes_max: 1000, ..single_node(&dir.join("data"), peer) }
 }
 
 async fn open(dir: &Path) -> Result<(Store, Registry), OpenError> {
@@ -99,7 +54,7 @@ async fn the_data_limit_stops_growth_and_nothing_else() {
     store.write(&put("a", 400)).await.unwrap();
     store.write(&put("b", 400)).await.unwrap();
     let full = store.write(&put("c", 400)).await.unwrap_err();
-    assert_eq!(full, WriteError::StorageFull { data_bytes_max: 1000 });
+    assert_eq!(full, WriteError::Rejected(hearth_raft::Rejection::QuotaExceeded(1000)));
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
     let gone = store.write(&Op::Delete { key: "b".into() }).await.unwrap();
@@ -151,7 +106,7 @@ async fn who_is_told_of_a_change_can_read_it() {
     const PUTS: usize = 500;
     let dir = TempDir::new().unwrap();
     let store = Arc::new(open(dir.path()).await.unwrap().0);
-    let mut watcher = store.watch("k", EventId::whole(0)).await.unwrap();
+    let mut watcher = store.watch("k", Some(EventId::whole(0))).await.unwrap();
     let reading = Arc::clone(&store);
     let reader = tokio::spawn(async move {
         let mut seen = 0;
@@ -182,7 +137,7 @@ async fn a_watch_waits_for_what_is_to_come_and_refuses_what_is_gone() {
     let written = store.write(&put("a", 10)).await.unwrap();
     let ahead = EventId::whole(written.revision + 1);
     let second = put("b", 10);
-    let (watched, put_b) = tokio::join!(store.watch("", ahead), store.write(&second));
+    let (watched, put_b) = tokio::join!(store.watch("", Some(ahead)), store.write(&second));
     assert_eq!(put_b.unwrap().revision, written.revision + 1);
     let mut watcher = watched.unwrap();
     store.write(&put("c", 10)).await.unwrap();
@@ -194,10 +149,10 @@ async fn a_watch_waits_for_what_is_to_come_and_refuses_what_is_gone() {
 
     // The stop wrote a checkpoint, and the history begins with it.
     let (store, _) = open(dir.path()).await.unwrap();
-    let gone = store.watch("", EventId::whole(written.revision)).await.err().unwrap();
+    let gone = store.watch("", Some(EventId::whole(written.revision))).await.err().unwrap();
     let WatchError::Compacted { oldest, .. } = gone else { panic!("{gone}") };
     assert!(oldest > written.revision, "{oldest}");
-    let mut watcher = store.watch("", EventId::whole(oldest)).await.unwrap();
+    let mut watcher = store.watch("", Some(EventId::whole(oldest))).await.unwrap();
     store.end_watchers();
     let ended = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
     assert_eq!(ended, Watched::Stopped);

@@ -1,7 +1,6 @@
 //! A data directory in which something is missing or old: the node refuses to start and says what, or
 //! what is gone was not needed.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 #![allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -12,10 +11,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_raft::{Member, MemberOptions, Op, OpenError, Role, Store, StoreOptions};
+use hearth_raft::{
+    BackupReader, Inventory, Member, Op, OpenError, Store, StoreOptions, Survivor, TokenPolicy, rejoin,
+    restore,
+};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
+
+use crate::setup::{close, single_node};
 
 async fn open(data_dir: &Path) -> Result<Store, OpenError> {
     open_with(data_dir, &Registry::new()).await
@@ -23,48 +27,17 @@ async fn open(data_dir: &Path) -> Result<Store, OpenError> {
 
 async fn open_with(data_dir: &Path, registry: &Registry) -> Result<Store, OpenError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let options = StoreOptions {
-        name: "n1".into(),
-        data_dir: data_dir.to_owned(),
-        initial_cluster: vec![Member::new("n1", listener.local_addr().unwrap().to_string())],
-        http_advertise: "127.0.0.1:0".into(),
-        peer_advertise: String::new(),
-        peer_security: None,
-        join: Vec::new(),
-        replace: None,
-        members: MemberOptions {
-            role: Role::Voter,
-            auto_promote: true,
-            promote_lag_entries: 100,
-            remove_dead_after: None,
-        },
-        heartbeat_interval: Duration::from_millis(50),
-        election_timeout_min: Duration::from_millis(100),
-        election_timeout_max: Duration::from_millis(200),
-        request_timeout: Duration::from_secs(20),
-        data_bytes_max: 1 << 20,
-        disk_free_min: 0,
-        proposals_max: 100,
-        checkpoint_entries: 10,
-        checkpoint_bytes: 1 << 20,
-        stall_timeout: Duration::from_secs(20),
-        checkpoint_interval: Duration::from_secs(60),
-        log_keep_entries: 5,
-        log_catch_up_bytes: 1 << 30,
-        idempotency_window: Duration::from_secs(600),
-        idempotency_bytes_max: 1 << 20,
-        idempotency_keys_max: 1000,
-        verify_interval: Duration::ZERO,
-        history_events: 1000,
-        history_bytes: 1 << 20,
-        tracer: None,
-    };
+    let options = options(data_dir, &listener.local_addr().unwrap().to_string());
     Store::open(options, listener, registry).await
 }
 
-async fn close(store: Store) {
-    store.hand_over().await;
-    store.close(Duration::from_secs(60)).await.unwrap();
+fn options(data_dir: &Path, peer: &str) -> StoreOptions {
+    StoreOptions {
+        heartbeat_interval: Duration::from_millis(50),
+        election_timeout_min: Duration::from_millis(100),
+        election_timeout_max: Duration::from_millis(200),
+        ..single_node(data_dir, peer.to_owned())
+    }
 }
 
 async fn write(store: &Store, keys: std::ops::Range<usize>) {
@@ -195,4 +168,95 @@ async fn what_is_missing_is_named_or_was_not_needed() {
     let error = open(copy.path()).await.err().unwrap().to_string();
     println!("an older state: {error}");
     assert!(error.contains("it is an older state") && error.contains("--rejoin"), "{error}");
+}
+
+#[tokio::test]
+async fn an_outdated_data_directory_is_refused_untouched() {
+    // Commit 5c7bca9 wrote all three formats, depending on how the node joined. The last two cases are interrupted restores.
+    for (format, node_dir, extra_dir) in
+        [(1, "", "log"), (2, "", "log"), (3, "", "log"), (3, "", "new.part"), (3, "new-T", "new-T")]
+    {
+        let dir = TempDir::new().unwrap();
+        let dir = dir.path();
+        fs::create_dir(dir.join(extra_dir)).unwrap();
+        let identity = format!(
+            r#"{{"format":{format},"cluster_id":"ab","node_id":1,"name":"n1","initial_members":[],"to_found":[]}}"#
+        );
+        let identity_path = dir.join(node_dir).join("identity.json");
+        fs::write(&identity_path, &identity).unwrap();
+        let paths = everything(dir);
+
+        for error in [
+            open(dir).await.err().unwrap().to_string(),
+            rejoin(&options(dir, "h:1")).await.unwrap_err().to_string(),
+            Survivor::examine(dir).await.err().unwrap().to_string(),
+        ] {
+            for part in [&format!("has format {format}"), "hearth backup save", "hearth backup restore"] {
+                assert!(error.contains(part), "{error}");
+            }
+        }
+        assert_eq!(everything(dir), paths);
+        assert_eq!(fs::read_to_string(identity_path).unwrap(), identity);
+    }
+}
+
+/// The fixture was saved from a running `hearthd` of that commit and must never be regenerated. Besides the data checked
+/// here, it holds a token and a session with a key and a lock, which a restore drops. Its TTL and idempotency window
+/// end in 2076.
+#[tokio::test]
+async fn a_backup_written_by_commit_5c7bca9_restores() {
+    let dir = TempDir::new().unwrap();
+    let (backup, data_dir) = (dir.path().join("backup"), dir.path().join("data"));
+    fs::write(&backup, include_bytes!("../fixtures/5c7bca9.backup")).unwrap();
+    // Fails unless the state hash of all items, the dropped ones included, equals the one in the backup.
+    let backup = BackupReader::open(&backup).unwrap();
+    assert_eq!((backup.header.keys, backup.header.names, backup.header.answers), (8, 2, 1));
+    let restored = restore(backup, &data_dir, Member::new("n1", "h:1"), TokenPolicy::Keep).await.unwrap();
+    let expected = Inventory {
+        keys: 3,
+        age_lists: 2,
+        expired_keys: 0,
+        session_keys: 1,
+        sessions: 1,
+        locks: 1,
+        kept_tokens: 0,
+        dropped_tokens: 1,
+    };
+    assert_eq!(restored.inventory, expected);
+
+    let store = open(&data_dir).await.unwrap();
+    let append = Op::AgeAppend { name: "Ada".into(), age: 1 };
+    let retried = store
+        .write_once(&Default::default(), &append, &"order-1".parse().unwrap(), Duration::ZERO)
+        .await
+        .unwrap();
+    assert_eq!((retried.replayed, retried.revision), (true, 9));
+
+    let view = store.linearizable_view().await.unwrap();
+    let keys: Vec<_> = view
+        .keys
+        .iter()
+        .map(|(key, record)| {
+            (
+                key.as_str(),
+                record.value(),
+                &*record.content_type,
+                record.created_revision,
+                record.revision,
+                record.expires_at_ms(),
+            )
+        })
+        .collect();
+    assert_eq!(
+        keys,
+        [
+            ("binary", &b"\0\xff"[..], "application/octet-stream", 4, 4, None),
+            ("expiring", b"later", "text/plain", 6, 6, Some(3_353_388_567_076)),
+            ("greeting", b"hello", "text/plain", 2, 3, None),
+        ]
+    );
+    let ages: Vec<(_, Vec<u8>)> =
+        view.ages.iter().map(|(name, ages)| (name.as_str(), ages.iter().collect())).collect();
+    assert_eq!(ages, [("Ada", vec![1]), ("Zoë", vec![36, 37])]);
+    close(store).await;
 }

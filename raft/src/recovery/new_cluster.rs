@@ -1,0 +1,230 @@
+//! Creates a single-member cluster from the state of another. Restore and recovery both end here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use openraft::storage::RaftLogStorage;
+use prometheus::Registry;
+use smol_str::SmolStr;
+
+use crate::checkpoint;
+use crate::command::level::LEVEL_LATEST;
+use crate::command::op::OWN_KEYS;
+use crate::command::reply::Reply;
+use crate::consensus::ids::{LogIdV1, VoteV1};
+use crate::consensus::member::Member;
+use crate::consensus::types::{Membership, StoredMembership};
+use crate::disk::data_dir::{DataDir, ID_MIN, IDENTITY, Identity, LOG, STATE};
+use crate::disk::marker;
+use crate::log::{LogOptions, LogStore};
+use crate::recovery::error::RecoveryError;
+use crate::recovery::renewal::Renewal;
+use crate::state::auth::TOKENS;
+use crate::state::contents::State;
+use crate::state::event::{Change, Changes};
+use crate::state::locks::lock_of_key;
+use crate::time::clock::wall_clock_ms;
+
+/// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year 2305.
+const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
+/// 2026-01-01T00:00:00Z. A system clock that shows an earlier time was never set.
+const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
+
+/// The policy for the API tokens of the old cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenPolicy {
+    /// Drop them all.
+    Drop,
+    /// Keep them, including any that the old cluster revoked after this state was saved.
+    Keep,
+}
+
+/// The contents of a state, by what a new cluster does with them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// Number of keys that are kept.
+    pub keys: u64,
+    /// Number of age lists, all of which are kept.
+    pub age_lists: u64,
+    /// Number of keys that are dropped because their TTL has passed.
+    pub expired_keys: u64,
+    /// Number of keys that are dropped with their sessions.
+    pub session_keys: u64,
+    /// Number of sessions, all of which are dropped.
+    pub sessions: u64,
+    /// Number of locks and elections, all of which are dropped.
+    pub locks: u64,
+    /// Number of API tokens that are kept.
+    pub kept_tokens: u64,
+    /// Number of API tokens that are dropped.
+    pub dropped_tokens: u64,
+}
+
+/// The result of a restore or recovery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewCluster {
+    /// The ID of the new cluster.
+    pub cluster_id: u128,
+    /// The name of its only member.
+    pub name: String,
+    /// Its first revision.
+    pub revision: u64,
+    /// The last revision of the state that it was created from.
+    pub source_revision: u64,
+    /// Counts of the kept and dropped items.
+    pub inventory: Inventory,
+    /// Whether the system clock is behind the one used by an earlier restore, so that restoring an
+    /// older backup later could repeat revisions.
+    pub is_clock_behind: bool,
+    /// The directory that holds the previous contents of the data directory.
+    pub aside: Option<PathBuf>,
+}
+
+/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only member.
+/// Blocks on disk I/O.
+///
+/// # Errors
+/// The system clock is not set, or the disk is full or fails. The directory is then unchanged.
+pub(crate) async fn create(
+    dir: Arc<DataDir>,
+    member: Member,
+    mut state: State,
+    tokens: TokenPolicy,
+) -> Result<NewCluster, RecoveryError> {
+    let (now_ms, source_revision) = (wall_clock_ms(), state.revision());
+    if now_ms < CLOCK_MIN_MS {
+        return Err(RecoveryError::ClockNotSet);
+    }
+    let (revision, is_clock_behind) = first_revision(source_revision, now_ms);
+    state.clock_ms = state.clock_ms.max(now_ms);
+    let inventory = drop_transient(&mut state, tokens);
+    check_room(&dir, &state)?;
+    let (path, name) = (dir.path().display().to_string(), member.name.clone());
+    let written = write(dir, member, state, revision).await;
+    let (cluster_id, aside) = written.map_err(|source| RecoveryError::Io { path, source })?;
+    Ok(NewCluster { cluster_id, name, revision, source_revision, inventory, is_clock_behind, aside })
+}
+
+/// Returns the first revision of a new cluster, and whether the clock is behind the old revisions.
+fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
+    let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
+    if now_us > source_revision { (now_us, false) } else { (source_revision + now_us, true) }
+}
+
+/// Removes everything that the old cluster may have ended or revoked since `state` was current.
+fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
+    let sessions: BTreeSet<u64> = state.sessions_after(0).map(|session| session.id).collect();
+    let mut inventory = Inventory {
+        age_lists: state.ages.len() as u64,
+        sessions: sessions.len() as u64,
+        ..Inventory::default()
+    };
+    let (mut dropped, mut locks) = (Vec::<SmolStr>::new(), BTreeSet::new());
+    for (key, record) in &state.keys {
+        if let Some(id) = key.strip_prefix(TOKENS) {
+            // A token in the layout of an unreleased build decodes without a name, and cannot be used.
+            if tokens == TokenPolicy::Keep && state.token(id).is_some_and(|token| !token.name.is_empty()) {
+                inventory.kept_tokens += 1;
+                continue;
+            }
+            inventory.dropped_tokens += 1;
+        } else if key.starts_with(OWN_KEYS) {
+            locks.extend(lock_of_key(key));
+        } else if record.session().is_some() {
+            inventory.session_keys += 1;
+        } else if record.expires_in_ms(state.clock_ms) == Some(0) {
+            inventory.expired_keys += 1;
+        } else {
+            inventory.keys += 1;
+            continue;
+        }
+        dropped.push(key.clone());
+    }
+    inventory.locks = locks.len() as u64;
+    for key in dropped {
+        state.remove(&mut Changes::default(), &key, Change::Deleted);
+    }
+    // A retry under its idempotency key would be told that it still has the lock or session.
+    for response in state.answers.clone().iter() {
+        if sessions.contains(&response.revision()) || matches!(response.reply(), Ok(Reply::Lock { .. })) {
+            state.forget_answer(response.key());
+        }
+    }
+    inventory
+}
+
+/// Refuses a disk on which the state has no room.
+fn check_room(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
+    let path = || dir.path().display().to_string();
+    let disk = rustix::fs::statvfs(dir.path())
+        .map_err(|error| RecoveryError::Io { path: path(), source: error.into() })?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    // Rows and their keys take a little more than the data, and an empty log has a file already.
+    let needed_bytes = state.data_bytes + state.data_bytes / 2 + LogOptions::default().segment_bytes;
+    match free_bytes < needed_bytes {
+        true => Err(RecoveryError::NoRoom { path: path(), free_bytes, needed_bytes }),
+        false => Ok(()),
+    }
+}
+
+/// Writes the node, and returns the cluster ID and the location of the previous data.
+async fn write(
+    dir: Arc<DataDir>,
+    member: Member,
+    mut state: State,
+    revision: u64,
+) -> io::Result<(u128, Option<PathBuf>)> {
+    let (node_id, member) = (ID_MIN + revision, Member { level: LEVEL_LATEST, ..member });
+    let last = LogIdV1 { term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term), index: revision };
+    let members = BTreeMap::from([(node_id, member.clone())]);
+    let membership = Membership::new(vec![BTreeSet::from([node_id])], members).map_err(io::Error::other)?;
+    state.last_applied = Some(last.into());
+    state.membership = Arc::new(StoredMembership::new(Some(last.into()), membership));
+
+    let renewal = Renewal::begin(dir)?;
+    write_log(&renewal.path().join(LOG), VoteV1 { term: last.term, node_id, committed: false }).await?;
+    let state_dir = renewal.path().join(STATE);
+    std::fs::create_dir(&state_dir)?;
+    checkpoint::write_first(&state_dir, &state)?;
+    // 0 stands for no cluster.
+    let cluster_id = rand::random::<u128>().max(1);
+    let identity = Identity {
+        cluster_id,
+        node_id,
+        name: member.name.clone(),
+        initial_members: vec![(node_id, member)],
+        to_found: Vec::new(),
+        level: LEVEL_LATEST,
+    };
+    marker::write_atomically(&renewal.path().join(IDENTITY), identity.to_json().as_bytes())?;
+    Ok((cluster_id, renewal.commit()?))
+}
+
+/// An empty log. Its vote keeps the first leader's term above that of the state's last entry.
+async fn write_log(dir: &Path, vote: VoteV1) -> io::Result<()> {
+    std::fs::create_dir(dir)?;
+    LogStore::create(dir)?;
+    let mut log = LogStore::open(dir, &LogOptions::default(), &Registry::new())?;
+    log.save_vote(&vote.into()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_new_cluster_starts_above_all_earlier_ones() {
+        let now_ms = CLOCK_MIN_MS;
+        let (first, _) = first_revision(500, now_ms);
+        // The first restored cluster has written 900,000 entries a second for ten seconds.
+        let reached = first + 9_000_000;
+        for source in [0, 500, first, reached] {
+            let (second, is_clock_behind) = first_revision(source, now_ms + 10_000);
+            assert!(second > reached && second < 1 << 53 && !is_clock_behind, "{source}: {second}");
+        }
+        let (after_clock_error, is_clock_behind) = first_revision(reached, now_ms);
+        assert!(after_clock_error > reached + 1_000_000_000_000 && is_clock_behind);
+    }
+}

@@ -1,0 +1,128 @@
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::command::Command;
+use crate::command::op::{Txn, TxnOp};
+use crate::state::tests::{apply, apply_at, context_of, create_token, put, state_after};
+
+const OPEN: Op = Op::OpenSession { ttl_ms: 1000, about: Bytes::new() };
+
+fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
+    apply_at(state, state.revision() + 1, 0, Command::encode_with(&context_of(name), op).unwrap()).reply
+}
+
+fn with_tokens() -> State {
+    state_after([create_token("a", 0), create_token("b", 0), create_token("short", 5000)])
+}
+
+fn acquire(session: u64) -> Op {
+    Op::AcquireLock { lock: "l".into(), session, permits: 1, value: Bytes::new(), wait: true }
+}
+
+/// Revokes the token `b` and lets `short` expire.
+fn invalidate(state: &mut State) {
+    apply_as(state, "a", &Op::RevokeToken { name_or_id: "b".into() });
+    apply_at(state, state.revision() + 1, 10_000, Command::encode(&Op::Expire { keys_max: 9 }).unwrap());
+}
+
+#[test]
+fn an_invalid_token_neither_writes_nor_replays() {
+    let mut state = with_tokens();
+    let write = |state: &mut State, name| {
+        let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
+        let command = Command::encode_once(&context_of(name), &put(name, b""), &key, window).unwrap();
+        apply_at(state, state.revision() + 1, 0, command).reply
+    };
+    for name in ["a", "b", "short"] {
+        assert_eq!(
+            write(&mut state, name),
+            Reply::Written { created: true },
+            "keys are scoped to principals"
+        );
+    }
+    invalidate(&mut state);
+    let hash = state.hash;
+    for (name, rejection) in [("b", Rejection::TokenRevoked), ("short", Rejection::TokenExpired)] {
+        assert_eq!(write(&mut state, name), Reply::Rejected(rejection));
+        assert_eq!(apply_as(&mut state, name, &create_token("new", 0)), Reply::Rejected(rejection));
+    }
+    assert_eq!(state.hash, hash);
+}
+
+#[test]
+fn a_restricted_principal_uses_only_its_own_sessions() {
+    let mut state = with_tokens();
+    apply_as(&mut state, "a", &OPEN);
+    let session = state.revision();
+    let attach = TxnOp::Put {
+        key: "k".into(),
+        value: Bytes::new(),
+        content_type: String::new(),
+        ttl_ms: None,
+        session: Some(session),
+    };
+    for op in [
+        Op::PutInSession {
+            key: "k".into(),
+            value: Bytes::new(),
+            content_type: String::new(),
+            session,
+            only_if: vec![],
+        },
+        Op::Txn(Txn { or_else: vec![attach], ..Txn::default() }),
+        acquire(session),
+        Op::ReleaseLock { lock: "l".into(), session },
+        Op::EndSession { session, expired: false },
+    ] {
+        assert_eq!(apply_as(&mut state, "b", &op), Reply::Rejected(Rejection::ForeignSession(session)));
+        assert!(!matches!(apply_as(&mut state, "a", &op), Reply::Rejected(_)), "{op:?}");
+    }
+}
+
+#[test]
+fn revocation_skips_waiters_and_leaves_holders() {
+    let mut state = with_tokens();
+    let sessions = ["b", "b", "short", "a"].map(|name| {
+        apply_as(&mut state, name, &OPEN);
+        let session = state.revision();
+        apply_as(&mut state, name, &acquire(session));
+        session
+    });
+    let queue = |state: &State| -> Vec<_> {
+        state.lock_entries("l").map(|entry| (entry.request.session, entry.granted)).collect()
+    };
+    invalidate(&mut state);
+    assert_eq!(queue(&state)[0], (sessions[0], true));
+    apply(&mut state, 99, Op::EndSession { session: sessions[0], expired: true });
+    assert_eq!(queue(&state), [(sessions[3], true)]);
+}
+
+#[test]
+fn one_principal_cannot_open_all_sessions() {
+    let mut state = with_tokens();
+    for (name, already_open, limit) in [("a", 74_999, 75_000), ("b", 24_999, 100_000)] {
+        state.session_usage.add(name, already_open);
+        assert_eq!(apply_as(&mut state, name, &OPEN), Reply::Written { created: true });
+        assert_eq!(apply_as(&mut state, name, &OPEN), Reply::Rejected(Rejection::TooManySessions(limit)));
+    }
+    apply_as(&mut state, "a", &Op::EndSession { session: 4, expired: false });
+    assert_eq!(apply_as(&mut state, "a", &OPEN), Reply::Written { created: true });
+}
+
+#[test]
+fn expired_tokens_give_up_their_names_and_their_capacity() {
+    let mut state = state_after((0..TOKENS_MAX).map(|number| create_token(&number.to_string(), 5000)));
+    let create = |name: &str| Op::CreateToken {
+        id: "new".into(),
+        name: name.into(),
+        ttl_ms: None,
+        data: Bytes::new(),
+    };
+    assert_eq!(apply(&mut state, 2000, create("7")), Reply::Rejected(Rejection::TokenNameTaken));
+    assert_eq!(apply(&mut state, 2001, create("x")), Reply::Rejected(Rejection::TooManyTokens(1000)));
+    assert_eq!(apply(&mut state, 9000, create("7")), Reply::Written { created: true });
+    assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
+    assert_eq!(state.check_token("7", state.clock_ms), Err(Rejection::TokenExpired));
+}

@@ -1,0 +1,219 @@
+//! Locks, semaphores and elections.
+//!
+//! A lock is a FIFO queue of entries. Each entry is an internal key that is attached to a session. The
+//! log index that created the entry is its fencing token, so tokens increase from holder to holder.
+//!
+//! **Invariants.**
+//! - The first `permits` entries of a queue are granted, and no others.
+//! - A granted entry is removed only by an explicit release or by the end of its session.
+//! - A lock is never granted to a request whose API token was revoked or has expired.
+
+use std::ops::Bound;
+
+use crate::command::op::LOCK_WAITING_MAX;
+use crate::command::reply::{Reply, SessionRefusal};
+use crate::mutation;
+use crate::state::contents::State;
+use crate::state::event::{Change, Changes, LOCKS};
+use crate::state::record::Record;
+use crate::state::row::Row;
+use crate::state::sessions::bound;
+
+/// Marks a granted entry in [`Row::number`], whose lower bits are the permits.
+const GRANTED: u64 = 1 << 32;
+
+/// A session's request for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockRequest<'a> {
+    /// The session ID.
+    pub session: u64,
+    /// Maximum number of concurrent holders.
+    pub permits: u32,
+    /// The value that the session announces.
+    pub value: &'a [u8],
+    /// The ID of the API token that sent the request; empty if it used no replicated token.
+    pub(crate) token_id: &'a str,
+}
+
+/// An entry in the queue of a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockEntry<'a> {
+    /// The fencing token.
+    pub token: u64,
+    /// Whether the session holds the lock. Otherwise it is waiting.
+    pub granted: bool,
+    /// The session's latest request.
+    pub request: LockRequest<'a>,
+    /// The revision of that request, or of the grant.
+    pub(crate) revision: u64,
+}
+
+impl LockRequest<'_> {
+    fn encode(&self, granted: bool) -> Vec<u8> {
+        let number = u64::from(self.permits) | if granted { GRANTED } else { 0 };
+        Row { number, label: self.token_id, data: self.value }.encode()
+    }
+}
+
+impl<'a> LockEntry<'a> {
+    fn decode(record: &'a Record) -> Self {
+        let Row { number, label: token_id, data: value } = Row::decode(record);
+        let permits = u32::try_from(number & !GRANTED).unwrap_or(1);
+        let request = LockRequest { session: record.session().unwrap_or_default(), permits, value, token_id };
+        Self {
+            token: record.created_revision,
+            granted: number & GRANTED != 0,
+            request,
+            revision: record.revision,
+        }
+    }
+}
+
+/// Returns the key prefix of a lock's entries. Watch it to observe the lock.
+pub fn lock_prefix(lock: &str) -> String {
+    format!("{LOCKS}{lock}\0")
+}
+
+/// Returns the key of the entry with this fencing token. Watch it to observe its grant or removal.
+pub fn lock_entry_key(lock: &str, token: u64) -> String {
+    format!("{LOCKS}{lock}\0{token:016x}")
+}
+
+/// Returns the name of the lock if `key` is a lock entry.
+pub fn lock_of_key(key: &str) -> Option<&str> {
+    key.strip_prefix(LOCKS)?.split('\0').next()
+}
+
+/// Returns a key that sorts after the entries of `lock` and before those of the next lock.
+fn lock_end(lock: &str) -> String {
+    format!("{LOCKS}{lock}\u{1}")
+}
+
+impl State {
+    /// Returns the queue of a lock: first the holders, then the waiters.
+    pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
+        let (start, end) = (lock_prefix(lock), lock_end(lock));
+        let range =
+            self.keys.range::<_, str>((Bound::Included(start.as_str()), Bound::Excluded(end.as_str())));
+        range.map(|(_, record)| LockEntry::decode(record))
+    }
+
+    /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte order.
+    pub fn locks<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        let mut from = match after {
+            Some(after) if after >= prefix => lock_end(after),
+            _ => format!("{LOCKS}{prefix}"),
+        };
+        std::iter::from_fn(move || {
+            let (key, _) =
+                self.keys.range::<_, str>((Bound::Included(from.as_str()), Bound::Unbounded)).next()?;
+            let name = lock_of_key(key)?;
+            from = lock_end(name);
+            name.starts_with(prefix).then_some(name)
+        })
+    }
+
+    /// Returns whether the entry with this fencing token is granted, or `None` if it does not exist.
+    pub fn holds_lock(&self, lock: &str, token: u64) -> Option<bool> {
+        Some(LockEntry::decode(self.keys.get(lock_entry_key(lock, token).as_str())?).granted)
+    }
+
+    pub(super) fn entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
+        let prefix = lock_prefix(lock);
+        let key = self.bound_from(session, &prefix).next().filter(|key| key.starts_with(&prefix))?;
+        self.keys.get(key).map(LockEntry::decode)
+    }
+
+    pub(super) fn acquire_lock(
+        &mut self,
+        changes: &mut Changes,
+        lock: &str,
+        request: LockRequest<'_>,
+        wait: bool,
+    ) -> Result<Reply, SessionRefusal> {
+        let existing = self.entry_of(lock, request.session);
+        if existing.is_none() {
+            self.check_capacity(request.session)?;
+        }
+        if let Some(first) = self.lock_entries(lock).next()
+            && first.request.permits != request.permits
+        {
+            return Err(SessionRefusal::OtherPermits { permits: first.request.permits });
+        }
+        let (token, granted) = match existing {
+            // A request that does not wait must not supersede one that does.
+            Some(LockEntry { token, granted: false, .. }) if !wait => {
+                return Ok(Reply::Lock { token, granted: false });
+            }
+            Some(entry) => (entry.token, entry.granted),
+            None => match self.lock_entries(lock).count().checked_sub(request.permits as usize) {
+                None => (changes.revision(), true),
+                Some(_) if !wait => return Err(SessionRefusal::LockTaken),
+                Some(LOCK_WAITING_MAX..) => {
+                    return Err(SessionRefusal::TooManyWait { waiting_max: LOCK_WAITING_MAX as u64 });
+                }
+                Some(_) => (changes.revision(), false),
+            },
+        };
+        let key = lock_entry_key(lock, token).into();
+        self.put_until(changes, key, &request.encode(granted), "", Some(bound(request.session)));
+        Ok(Reply::Lock { token, granted })
+    }
+
+    pub(super) fn release_lock(&mut self, changes: &mut Changes, lock: &str, session: u64) -> Reply {
+        let key = self.entry_of(lock, session).map(|entry| lock_entry_key(lock, entry.token));
+        if let Some(key) = &key {
+            self.remove_attached(changes, key, Change::Deleted);
+        }
+        Reply::Deleted { existed: key.is_some() }
+    }
+
+    /// Replies with [`Reply::Lock`] if the entry stays, because it was granted or requested again.
+    pub(super) fn cancel_wait(
+        &mut self,
+        changes: &mut Changes,
+        lock: &str,
+        session: u64,
+        revision: u64,
+    ) -> Reply {
+        match self.entry_of(lock, session).filter(|_| !mutation::is("cancel-releases")) {
+            Some(entry) if entry.granted || entry.revision != revision => {
+                Reply::Lock { token: entry.token, granted: entry.granted }
+            }
+            _ => self.release_lock(changes, lock, session),
+        }
+    }
+
+    /// Removes a key of a session. If it is a granted lock entry, the permit passes to the next waiter.
+    pub(super) fn remove_attached(&mut self, changes: &mut Changes, key: &str, change: Change) {
+        let is_granted = |record| LockEntry::decode(record).granted;
+        let released = lock_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
+        self.remove(changes, key, change);
+        if let Some(lock) = released {
+            self.grant_next(changes, lock);
+        }
+    }
+
+    /// Grants a free permit to the first waiter that is still authorized, and drops those before it.
+    fn grant_next(&mut self, changes: &mut Changes, lock: &str) {
+        let (mut unauthorized, mut next) = (Vec::new(), None);
+        for LockEntry { token, request, .. } in self.lock_entries(lock).skip_while(|entry| entry.granted) {
+            let key = lock_entry_key(lock, token);
+            if request.token_id.is_empty() || self.check_token(request.token_id, self.clock_ms).is_ok() {
+                next = Some((key, request.encode(true), request.session));
+                break;
+            }
+            unauthorized.push(key);
+        }
+        for key in unauthorized {
+            self.remove(changes, &key, Change::Deleted);
+        }
+        if let Some((key, value, session)) = next {
+            self.put_until(changes, key.into(), &value, "", Some(bound(session)));
+        }
+    }
+}

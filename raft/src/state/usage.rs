@@ -1,0 +1,54 @@
+//! Per-principal accounting of replicated resources.
+
+use imbl::OrdMap;
+use smol_str::SmolStr;
+
+use crate::command::context::principal_share;
+
+/// The use of one resource. The empty name stands for writes without a principal, which count towards
+/// the total only.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Usage {
+    total: u64,
+    /// Contains no zeros.
+    by_principal: OrdMap<SmolStr, u64>,
+}
+
+impl Usage {
+    pub(crate) fn total(&self) -> u64 {
+        self.total
+    }
+
+    /// Returns the limit that prevents `principal` from using more, if any: `capacity`, or its share of it.
+    pub(crate) fn limit_reached(&self, principal: &str, capacity: u64) -> Option<u64> {
+        let share = principal_share(capacity);
+        if self.by_principal.get(principal).is_some_and(|used| *used >= share) {
+            return Some(share);
+        }
+        (self.total >= capacity).then_some(capacity)
+    }
+
+    pub(super) fn add(&mut self, principal: &str, amount: u64) {
+        self.total += amount;
+        if !principal.is_empty() {
+            *self.by_principal.entry(principal.into()).or_default() += amount;
+        }
+    }
+
+    pub(super) fn subtract(&mut self, principal: &str, amount: u64) {
+        self.total -= amount;
+        if let Some(used) = self.by_principal.get_mut(principal) {
+            *used -= amount;
+            if *used == 0 {
+                self.by_principal.remove(principal);
+            }
+        }
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.total += other.total;
+        for (principal, amount) in other.by_principal {
+            *self.by_principal.entry(principal).or_default() += amount;
+        }
+    }
+}

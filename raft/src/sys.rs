@@ -1,0 +1,67 @@
+//! System calls that differ between Linux and macOS.
+//!
+//! Durability needs no code here, provided that every flush uses [`std::fs::File::sync_all`] or
+//! [`std::fs::File::sync_data`]. On macOS both call `fcntl(F_FULLFSYNC)`, whereas a plain `fsync` leaves the
+//! data in the drive's cache; `clippy.toml` therefore forbids the direct calls. sled's own flush is not
+//! relied on: a checkpoint syncs each of sled's files before the manifest refers to it.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use socket2::Socket;
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+compile_error!("Hearth supports only Linux and macOS");
+
+/// Returns the monotonic time since boot, including the time spent suspended.
+pub(crate) fn time_since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    // Unlike on Linux, this clock advances while the system sleeps.
+    #[cfg(target_os = "macos")]
+    let clock = ClockId::Monotonic;
+    // The value is never negative.
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+/// Gives the calling thread about a tenth of a fully loaded CPU. Niceness is per thread on Linux.
+#[cfg(target_os = "linux")]
+pub(crate) fn lower_thread_priority() -> io::Result<()> {
+    rustix::process::nice(10)?;
+    Ok(())
+}
+
+/// Moves the calling thread to the utility class. `nice` would slow down the whole process.
+#[cfg(target_os = "macos")]
+pub(crate) fn lower_thread_priority() -> io::Result<()> {
+    #[allow(unsafe_code, reason = "there is no safe wrapper")]
+    // SAFETY: the call takes no pointers.
+    match unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0) } {
+        0 => Ok(()),
+        errno => Err(io::Error::from_raw_os_error(errno)),
+    }
+}
+
+/// Drops the connection when sent data stays unacknowledged for `timeout`.
+#[cfg(target_os = "linux")]
+pub(crate) fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
+    socket.set_tcp_user_timeout(Some(timeout))
+}
+
+/// Drops the connection when retransmissions stay unacknowledged for `timeout`, in whole seconds.
+#[cfg(target_os = "macos")]
+pub(crate) fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
+    use std::os::fd::AsRawFd;
+
+    /// From `<netinet/tcp.h>`; the libc crate does not define it.
+    const TCP_RXT_CONNDROPTIME: libc::c_int = 0x80;
+    let seconds = libc::c_int::try_from(timeout.as_secs()).map_err(io::Error::other)?;
+    let (value, length) = ((&raw const seconds).cast(), libc::c_int::BITS / 8);
+    #[allow(unsafe_code, reason = "there is no safe wrapper")]
+    // SAFETY: `value` points to `length` bytes that outlive the call.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, value, length)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}

@@ -1,0 +1,54 @@
+//! Store options and shutdown, shared by all tests.
+
+use std::path::Path;
+use std::time::Duration;
+
+use hearth_raft::{Member, MemberOptions, Role, Store, StoreOptions};
+
+/// Options for `n1`, the only member of a new cluster, with peer address `peer`.
+pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
+    StoreOptions {
+        name: "n1".into(),
+        data_dir: data_dir.to_owned(),
+        initial_cluster: vec![Member::new("n1", peer)],
+        http_advertise: "127.0.0.1:0".into(),
+        peer_advertise: String::new(),
+        bootstrap: Default::default(),
+        peer_security: None,
+        join: Vec::new(),
+        replace: None,
+        members: MemberOptions {
+            role: Role::Voter,
+            auto_promote: true,
+            promote_lag_entries: 100,
+            remove_dead_after: None,
+        },
+        heartbeat_interval: Duration::from_millis(100),
+        election_timeout_min: Duration::from_millis(300),
+        election_timeout_max: Duration::from_millis(600),
+        // A store is open before it has a leader, and a slow disk holds the first election up.
+        request_timeout: Duration::from_secs(60),
+        data_bytes_max: 1 << 20,
+        disk_free_min: 0,
+        proposals_max: 100,
+        checkpoint_entries: 10,
+        checkpoint_bytes: 1 << 20,
+        stall_timeout: Duration::from_secs(60),
+        checkpoint_interval: Duration::from_secs(60),
+        log_keep_entries: 5,
+        log_catch_up_bytes: 1 << 30,
+        idempotency_window: Duration::from_secs(600),
+        idempotency_bytes_max: 1 << 20,
+        idempotency_keys_max: 1000,
+        verify_interval: Duration::ZERO,
+        history_events: 1000,
+        history_bytes: 1 << 20,
+        backlog_bytes: 0,
+        tracer: None,
+    }
+}
+
+pub async fn close(store: Store) {
+    store.hand_over().await;
+    store.close(Duration::from_secs(60)).await.unwrap();
+}
