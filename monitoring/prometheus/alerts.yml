@@ -11,6 +11,13 @@ groups:
           summary: No leader reaches a majority of the voters. Writes and linearizable reads fail.
           runbook: docs/operations.md#hearthnoquorum
 
+      - alert: HearthMultipleClusters
+        expr: count(count by (cluster_id) (hearth_cluster_info)) > 1
+        labels: {severity: critical}
+        annotations:
+          summary: 'The nodes belong to {{ $value }} different clusters. Clients may see different data.'
+          runbook: docs/operations.md#hearthmultipleclusters
+
       - alert: HearthQuorumAtRisk
         expr: job:hearth_raft_voters:spare == 0 and on () max(hearth_raft_voters) > 1
         for: 1m
@@ -113,8 +120,8 @@ groups:
 
       - alert: HearthOverloaded
         expr: |
-          sum by (node) (rate(hearth_http_requests_total{status="429"}[5m]))
-            / sum by (node) (rate(hearth_http_requests_total[5m])) > 0.05
+          sum by (node) (rate(hearth_http_responses_total{class="429"}[5m]))
+            / sum by (node) (rate(hearth_http_responses_total[5m])) > 0.05
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -180,6 +187,14 @@ groups:
           summary: '{{ $labels.node }} wrote its last checkpoint {{ $value | humanizeDuration }} ago. Its log grows.'
           runbook: docs/operations.md#hearthcheckpointold
 
+      - alert: HearthBackupFailing
+        expr: hearth_backup_failing == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The scheduled backup on {{ $labels.node }} is failing.'
+          runbook: docs/operations.md#hearthbackupfailing
+
       - alert: HearthBackupOld
         expr: |
           min(hearth_backup_age_seconds) > 2 * max(hearth_limit{key="backup.interval"})
@@ -199,14 +214,24 @@ groups:
           summary: 'The certificate of {{ $labels.key }} of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.'
           runbook: docs/operations.md#hearthcertificateends
       - alert: HearthCertificateEnds
-        expr: hearth_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        expr: hearth_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: 'The certificate of {{ $labels.key }} of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.'
           runbook: docs/operations.md#hearthcertificateends
 
+      # The delay excludes short-lived tokens.
+      - alert: HearthTokenExpiring
+        expr: min by (name) (hearth_token_expiry_timestamp_seconds) - time() < 7 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'The token {{ $labels.name }} expires in {{ $value | humanizeDuration }}.'
+          runbook: docs/operations.md#hearthtokenexpiring
+
       - alert: HearthAnswersFull
-        expr: hearth_store_idempotency_bytes > on (node) 0.9 * hearth_limit{key="idempotency.bytes_max"}
+        # One principal may use only 0.75 of the table.
+        expr: hearth_store_idempotency_bytes > on (node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
         labels: {severity: warning}
         annotations:
           summary: 'Soon writes with idempotency keys are refused, because there is no memory for more answers.'

@@ -11,20 +11,20 @@ groups:
 
       - record: job:hearth_http_errors:ratio_rate5m
         expr: |
-          (sum(rate(hearth_http_requests_total{status=~"5..", route!~"/livez|/readyz|/leader|/metrics"}[5m])) or vector(0))
-            / (sum(rate(hearth_http_requests_total{route!~"/livez|/readyz|/leader|/metrics"}[5m])) > 0)
+          sum(rate(hearth_http_responses_total{class="5xx"}[5m]))
+            / (sum(rate(hearth_http_responses_total[5m])) > 0)
       - record: job:hearth_http_errors:ratio_rate30m
         expr: |
-          (sum(rate(hearth_http_requests_total{status=~"5..", route!~"/livez|/readyz|/leader|/metrics"}[30m])) or vector(0))
-            / (sum(rate(hearth_http_requests_total{route!~"/livez|/readyz|/leader|/metrics"}[30m])) > 0)
+          sum(rate(hearth_http_responses_total{class="5xx"}[30m]))
+            / (sum(rate(hearth_http_responses_total[30m])) > 0)
       - record: job:hearth_http_errors:ratio_rate1h
         expr: |
-          (sum(rate(hearth_http_requests_total{status=~"5..", route!~"/livez|/readyz|/leader|/metrics"}[1h])) or vector(0))
-            / (sum(rate(hearth_http_requests_total{route!~"/livez|/readyz|/leader|/metrics"}[1h])) > 0)
+          sum(rate(hearth_http_responses_total{class="5xx"}[1h]))
+            / (sum(rate(hearth_http_responses_total[1h])) > 0)
       - record: job:hearth_http_errors:ratio_rate6h
         expr: |
-          (sum(rate(hearth_http_requests_total{status=~"5..", route!~"/livez|/readyz|/leader|/metrics"}[6h])) or vector(0))
-            / (sum(rate(hearth_http_requests_total{route!~"/livez|/readyz|/leader|/metrics"}[6h])) > 0)
+          sum(rate(hearth_http_responses_total{class="5xx"}[6h]))
+            / (sum(rate(hearth_http_responses_total[6h])) > 0)
 
       - record: job:hearth_http_slow:ratio_rate5m
         expr: |

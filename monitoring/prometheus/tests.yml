@@ -39,8 +39,8 @@ tests:
       - {series: 'hearth_backup_age_seconds{node="n2"}', values: 0+15x200 0+15x199}
       - {series: 'hearth_limit{node="n1", key="backup.interval"}', values: 3600x400}
       - {series: 'hearth_log_lines_dropped_total{node="n1", output="stdout"}', values: 3x400}
-      - {series: 'hearth_http_requests_total{node="n1", route="/v1/kv/{key}", status="200"}', values: 0+1000x400}
-      - {series: 'hearth_http_requests_total{node="n1", route="/readyz", status="503"}', values: 0+100x400}
+      - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+1000x400}
+      - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0x400}
       - {series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/v1/kv/{key}", le="0.1024"}', values: 0+999x400}
       - {series: 'hearth_http_request_duration_seconds_count{node="n1", route="/v1/kv/{key}"}', values: 0+1000x400}
       - {series: 'up{job="hearth", instance="10.0.0.1:8080"}', values: 1x400}
@@ -205,8 +205,8 @@ tests:
   - name: two of a hundred requests fail, and a quarter of those about data is slow
     interval: 15s
     input_series:
-      - {series: 'hearth_http_requests_total{node="n1", route="/age", status="200"}', values: 0+98x300}
-      - {series: 'hearth_http_requests_total{node="n1", route="/age", status="503"}', values: 0+2x300}
+      - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+98x300}
+      - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0+2x300}
       - {series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/age", le="0.1024"}', values: 0+75x300}
       - {series: 'hearth_http_request_duration_seconds_count{node="n1", route="/age"}', values: 0+100x300}
     alert_rule_test:
@@ -228,8 +228,8 @@ tests:
   - name: refused requests, and answers that nodes broke off
     interval: 15s
     input_series:
-      - {series: 'hearth_http_requests_total{node="n1", route="/age", status="200"}', values: 0+90x40}
-      - {series: 'hearth_http_requests_total{node="n1", route="/age", status="429"}', values: 0+10x40}
+      - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+90x40}
+      - {series: 'hearth_http_responses_total{node="n1", class="429"}', values: 0+10x40}
       - {series: 'haproxy_backend_response_errors_total{proxy="ready"}', values: 0x20 4x20}
       - {series: 'haproxy_backend_server_aborts_total{proxy="ready"}', values: 0x40}
     alert_rule_test:
@@ -340,7 +340,7 @@ tests:
   - name: a certificate that ends is told of in time, and one that does not is not
     interval: 1m
     input_series:
-      - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n1", key="security.tls_cert"}', values: 1814700x20}
+      - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n1", key="security.tls_cert"}', values: 2592300x20}
       - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.tls_cert"}', values: 259500x20}
       - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.client_ca"}', values: 315360000x20}
     alert_rule_test:
@@ -353,8 +353,36 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, key: security.tls_cert}
-            exp_annotations: {summary: The certificate of security.tls_cert of n1 ends in 20d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
+            exp_annotations: {summary: The certificate of security.tls_cert of n1 ends in 29d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
             exp_annotations: {summary: The certificate of security.tls_cert of n2 ends in 2d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
           - exp_labels: {severity: critical, node: n2, key: security.tls_cert}
             exp_annotations: {summary: The certificate of security.tls_cert of n2 ends in 2d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
+
+  - name: two clusters, a failing backup and an expiring token
+    interval: 1m
+    input_series:
+      - {series: 'hearth_cluster_info{node="n1", cluster_id="a"}', values: 1x70}
+      - {series: 'hearth_cluster_info{node="n2", cluster_id="a"}', values: 1x70}
+      - {series: 'hearth_cluster_info{node="n3", cluster_id="b"}', values: _x5 1x65}
+      - {series: 'hearth_backup_failing{node="n2"}', values: 0x5 1x65}
+      - {series: 'hearth_token_expiry_timestamp_seconds{node="n1", name="shop"}', values: 90300x70}
+      - {series: 'hearth_token_expiry_timestamp_seconds{node="n1", name="ci"}', values: 9000000x70}
+    alert_rule_test:
+      - {alertname: HearthMultipleClusters, eval_time: 3m}
+      - alertname: HearthMultipleClusters
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: The nodes belong to 2 different clusters. Clients may see different data., runbook: docs/operations.md#hearthmultipleclusters}
+      - {alertname: HearthBackupFailing, eval_time: 3m}
+      - alertname: HearthBackupFailing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n2}
+            exp_annotations: {summary: The scheduled backup on n2 is failing., runbook: docs/operations.md#hearthbackupfailing}
+      - alertname: HearthTokenExpiring
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, name: shop}
+            exp_annotations: {summary: The token shop expires in 1d 0h 0m 0s., runbook: docs/operations.md#hearthtokenexpiring}

@@ -29,4 +29,5 @@
 pub mod exemplars;
 pub mod logs;
 pub mod registry;
+mod sys;
 pub mod traces;

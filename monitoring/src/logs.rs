@@ -6,17 +6,18 @@
 
 mod dropped;
 mod fields;
+mod files;
 mod line;
 pub mod recent;
 mod subscriber;
 mod writer;
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::panic;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -28,13 +29,13 @@ use prometheus::Registry;
 use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
-use tracing_appender::rolling::{RollingFileAppender, Rotation};
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use dropped::{Dropped, DroppedLines};
 pub use fields::FIELD_BYTES_MAX;
+use files::DailyFiles;
 use line::Style;
 use recent::{Recent, RecentLimits};
 use subscriber::{Lines, Sink};
@@ -54,8 +55,7 @@ pub struct LogConfig {
     /// `log.dir`: where the daily files `hearthd.<date>.log` go, by UTC date; created when missing.
     /// Without it there are no files.
     pub dir: Option<PathBuf>,
-    /// `log.files_max`: how many daily files are kept, today's among them; at least 2, because at a start
-    /// room is made for one new file even when today's exists.
+    /// `log.files_max`: how many daily files are kept, today's among them; at least 2.
     pub files_max: usize,
     /// `log.lines_max`: how many lines wait for an output before lines are dropped; at least 1, for each
     /// of the outputs.
@@ -111,7 +111,7 @@ pub enum LogError {
         /// What is wrong with it.
         reason: String,
     },
-    /// `log.files_max` is too small to keep today's file over a restart.
+    /// `log.files_max` is less than 2.
     #[error("log.files_max: {0} is too few: at least 2")]
     FilesMax(usize),
     /// `log.lines_max` is zero.
@@ -179,7 +179,11 @@ fn assemble(
         LogFormat::Text => Sink::Text(queue, Style::plain()),
     }];
     if let Some(dir) = &config.dir {
-        let files = daily_files(dir, config.files_max)?;
+        if config.files_max < 2 {
+            return Err(LogError::FilesMax(config.files_max));
+        }
+        let files = DailyFiles::open(dir, config.files_max)
+            .map_err(|source| LogError::Dir { path: dir.clone(), source })?;
         sinks.push(Sink::Json(guard.add_output("file", config.lines_max, files)));
     }
     let lines = Lines::new(config.node.clone(), sinks, recent);
@@ -211,22 +215,6 @@ fn filter(level: &str) -> Result<Targets, String> {
         }
     }
     directives.join(",").parse().map_err(|error: ParseError| error.to_string())
-}
-
-/// The writer of the daily files `hearthd.<date>.log` in `dir`.
-fn daily_files(dir: &Path, files_max: usize) -> Result<RollingFileAppender, LogError> {
-    if files_max < 2 {
-        return Err(LogError::FilesMax(files_max));
-    }
-    let error = |source| LogError::Dir { path: dir.to_owned(), source };
-    fs::create_dir_all(dir).map_err(error)?;
-    RollingFileAppender::builder()
-        .rotation(Rotation::DAILY)
-        .filename_prefix("hearthd")
-        .filename_suffix("log")
-        .max_log_files(files_max)
-        .build(dir)
-        .map_err(|failed| error(io::Error::other(failed)))
 }
 
 /// Keeps the writing threads alive, writes out what waits when dropped, and knows how much was lost.

@@ -2,15 +2,16 @@
 
 use std::collections::HashMap;
 
-use prometheus::process_collector::ProcessCollector;
 use prometheus::{IntGauge, Opts, Registry, TextEncoder};
+
+use crate::sys;
 
 /// The content type of what [`encode`] returns: Prometheus' text exposition format 0.0.4.
 ///
 /// <https://prometheus.io/docs/instrumenting/exposition_formats/#basic-info>
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A new registry with what every process has: `hearth_build_info{version}`, always 1, and the
+/// A new registry with what every process has: `hearth_build_info{version}`, always 1, and on Linux the
 /// process metrics (`process_cpu_seconds_total`, `process_open_fds`, `process_resident_memory_bytes`, …).
 ///
 /// `version` is the version of the binary. Every series has the label `node`, the configured name of the
@@ -23,7 +24,9 @@ pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error
     )?;
     build_info.set(1);
     registry.register(Box::new(build_info))?;
-    registry.register(Box::new(ProcessCollector::for_self()))?;
+    if let Some(collector) = sys::process_collector() {
+        registry.register(collector)?;
+    }
     Ok(registry)
 }
 
@@ -47,6 +50,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
     fn process_metrics_are_there() {
         let text = encode(&registry("1.2.3", "n1").unwrap()).unwrap();
         let wanted = [

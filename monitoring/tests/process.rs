@@ -1,5 +1,5 @@
 //! The log of a whole process: this test program runs itself again and looks at what comes out.
-#![allow(clippy::unwrap_used, reason = "helpers of tests may panic: that is how tests fail")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may panic: that is how tests fail")]
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -9,17 +9,15 @@ use hearth_monitoring::logs::recent::RecentLimits;
 use hearth_monitoring::logs::{LogConfig, LogFormat, init};
 use serde_json::Value;
 
-/// Names the directory for the files; its presence makes [`child`] the logging process.
+/// Names the directory for the files; its presence makes a test run [`child`].
 const DIR: &str = "HEARTH_TEST_LOG_DIR";
 /// Its presence makes the child panic on a thread in the end.
 const PANIC: &str = "HEARTH_TEST_PANIC";
 /// How many lines the child logs.
 const LINES: usize = 500;
 
-/// Not a test of its own: the process that the tests below start.
-#[test]
-fn child() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
+/// The body of the child process: logs to standard output and to `dir`, then exits.
+fn child(dir: &std::path::Path) -> ! {
     let config = LogConfig {
         level: "info".to_owned(),
         format: LogFormat::Json,
@@ -50,10 +48,17 @@ fn child() {
     std::process::exit(0);
 }
 
-fn run_child(dir: &std::path::Path) -> Command {
+/// Returns a command that re-executes the calling test, named `test`, and the directory for its log files.
+/// In the re-executed process this call runs [`child`] instead.
+fn reexecute(test: &str) -> (Command, tempfile::TempDir) {
+    if let Some(dir) = std::env::var_os(DIR) {
+        child(dir.as_ref());
+    }
+    let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "child", "--nocapture"]).env(DIR, dir).stdout(Stdio::piped());
-    command
+    // Without `--quiet`, a single-threaded harness prints the test's name in front of the first log line.
+    command.args(["--exact", test, "--nocapture", "--quiet"]).env(DIR, dir.path()).stdout(Stdio::piped());
+    (command, dir)
 }
 
 fn check(lines: &[Value]) {
@@ -80,8 +85,8 @@ fn file_lines(dir: &std::path::Path) -> Vec<Value> {
 
 #[test]
 fn every_line_reaches_standard_output_and_the_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = run_child(dir.path()).output().unwrap();
+    let (mut command, dir) = reexecute("every_line_reaches_standard_output_and_the_file");
+    let output = command.output().unwrap();
     assert!(output.status.success());
     let text = String::from_utf8(output.stdout).unwrap();
     // The harness of the child says a few words of its own.
@@ -92,8 +97,8 @@ fn every_line_reaches_standard_output_and_the_file() {
 
 #[test]
 fn a_closed_standard_output_ends_neither_the_process_nor_the_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut child = run_child(dir.path()).stderr(Stdio::piped()).spawn().unwrap();
+    let (mut command, dir) = reexecute("a_closed_standard_output_ends_neither_the_process_nor_the_file");
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut stdout = BufReader::new(child.stdout.take().unwrap());
     // The harness announces the test before it runs: what follows meets a closed pipe.
     let mut line = String::new();
@@ -110,8 +115,8 @@ fn a_closed_standard_output_ends_neither_the_process_nor_the_file() {
 
 #[test]
 fn a_panic_is_a_line_of_the_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = run_child(dir.path()).env(PANIC, "1").output().unwrap();
+    let (mut command, dir) = reexecute("a_panic_is_a_line_of_the_log");
+    let output = command.env(PANIC, "1").output().unwrap();
     assert!(output.status.success());
     assert!(String::from_utf8(output.stderr).unwrap().contains("out of luck"));
     let mut lines = file_lines(dir.path());

@@ -9,24 +9,40 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::options::NodeOptions;
 use crate::limits::ADMIN_CONNECTIONS_MAX;
+use crate::sys;
 
 /// For the state, the log, connections between nodes, and what is open always; far more than they take.
 const OWN: usize = 192;
 /// The least that a node starts with.
 const LEAST: usize = 256;
 /// What a running program takes: its output, and what tells its end.
-const PER_PROGRAM: usize = 2;
+const PER_PROGRAM: usize = 1 + sys::EXIT_NOTIFIER_FDS;
+
+/// Returns how many of `connections_max` connections and `running_max` programs fit within the limit that
+/// [`share_out`] will set, or `None` if the limit is too low for a node.
+pub(crate) fn available(
+    admin_listen: Option<&str>,
+    connections_max: usize,
+    running_max: usize,
+) -> Option<Shares> {
+    let limit = number(sys::descriptor_limit_max());
+    Shares::of(limit.saturating_sub(reserved_for_admin(admin_listen)), connections_max, running_max)
+}
+
+fn reserved_for_admin(admin_listen: Option<&str>) -> usize {
+    admin_listen.map_or(0, |_| ADMIN_CONNECTIONS_MAX)
+}
 
 /// Refuses what [`share_out`] would refuse, and changes nothing.
 ///
 /// # Errors
 /// As there.
 pub(crate) fn check(options: &NodeOptions) -> anyhow::Result<()> {
-    shares(number(getrlimit(Resource::Nofile).maximum), options).map(drop)
+    shares(number(sys::descriptor_limit_max()), options).map(drop)
 }
 
 /// Raises the limit of this process as far as it may, and lowers `http.connections_max` and
-/// `compute.local_program.running_max` to what it allows.
+/// `compute.local_program.running_max` to what it allows, with a warning. The defaults already fit: see [`available`].
 ///
 /// # Errors
 /// When there are not enough for a node.
@@ -40,10 +56,10 @@ pub(crate) fn share_out(options: &mut NodeOptions) -> anyhow::Result<()> {
         if share < *wanted {
             tracing::warn!(
                 key,
-                wanted = *wanted,
-                now = share,
+                configured = *wanted,
+                effective = share,
                 limit,
-                "the limit on descriptors (ulimit -n) does not allow as many"
+                "the configured value needs more file descriptors than are available; raise the limit (ulimit -n) or lower the value"
             );
             *wanted = share;
         }
@@ -52,7 +68,7 @@ pub(crate) fn share_out(options: &mut NodeOptions) -> anyhow::Result<()> {
 }
 
 fn shares(limit: usize, options: &NodeOptions) -> anyhow::Result<Shares> {
-    let admin = options.admin_listen.as_ref().map_or(0, |_| ADMIN_CONNECTIONS_MAX);
+    let admin = reserved_for_admin(options.admin_listen.as_deref());
     let for_others = limit.saturating_sub(admin);
     Shares::of(for_others, options.connections_max, options.local_program.running_max).with_context(|| {
         format!(
@@ -67,14 +83,15 @@ fn number(limit: Option<u64>) -> usize {
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// Raises the soft limit to the hard one, and gives the limit that holds then.
+/// Raises the soft limit as far as the system allows, and gives the limit that holds then.
 fn raise() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let (soft, hard) = (number(current), number(maximum));
-    if soft == hard {
+    let highest = sys::descriptor_limit_max();
+    let (soft, hard) = (number(current), number(highest));
+    if soft >= hard {
         return hard;
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    match setrlimit(Resource::Nofile, Rlimit { current: highest, maximum }) {
         Ok(()) => {
             tracing::info!(from = soft, to = hard, "raised the limit on descriptors");
             hard
@@ -88,9 +105,9 @@ fn raise() -> usize {
 
 /// Who may take how many.
 #[derive(Debug, PartialEq, Eq)]
-struct Shares {
-    connections: usize,
-    programs: usize,
+pub(crate) struct Shares {
+    pub(crate) connections: usize,
+    pub(crate) programs: usize,
 }
 
 impl Shares {
@@ -111,9 +128,11 @@ mod tests {
     fn what_the_node_needs_is_set_aside() {
         let of = |limit| Shares::of(limit, 20_000, 256).map(|shares| (shares.connections, shares.programs));
         assert_eq!(of(1_048_576), Some((20_000, 256)));
-        assert_eq!(of(4096), Some((3392, 256)));
-        assert_eq!(of(1024), Some((416, 208)));
-        assert_eq!(of(256), Some((32, 16)));
+        if cfg!(target_os = "linux") {
+            assert_eq!(of(4096), Some((3392, 256)));
+            assert_eq!(of(1024), Some((416, 208)));
+            assert_eq!(of(256), Some((32, 16)));
+        }
         assert_eq!(of(255), None);
         for limit in 256..3000 {
             let (connections, programs) = of(limit).unwrap();

@@ -16,6 +16,7 @@
 
 mod addresses;
 mod allocator;
+mod audit;
 mod backups;
 pub mod compute;
 pub mod config;
@@ -28,3 +29,4 @@ pub mod orphans;
 pub mod recovery;
 pub mod runtime;
 mod security;
+mod sys;

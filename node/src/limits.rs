@@ -37,6 +37,10 @@ pub(crate) struct AdmissionLimits {
     pub(crate) waiting_timeout: Duration,
     /// Bytes of memory for bodies and for large answers.
     pub(crate) buffer_bytes_max: usize,
+    /// The share of time that bulk requests get beside ordinary writes, 1 to 100.
+    pub(crate) bulk_share_percent: u32,
+    /// Maximum time that a bulk request waits for its turn.
+    pub(crate) bulk_timeout: Duration,
 }
 
 /// What bounds watch streams, from the `watch.` keys.

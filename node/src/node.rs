@@ -10,15 +10,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use axum::http::HeaderValue;
 use hearth_monitoring::logs::{self, LogError};
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use hearth_raft::{Store, StoreOptions};
+use hearth_raft::{Store, StoreOptions, stored_name};
+use prometheus::{IntGauge, Opts};
+use sd_notify::NotifyState;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::backups::location::{BackupDirectory, BackupLocation};
 use crate::backups::{self, BackupMetrics, Schedule};
 use crate::compute::endpoints::Compute;
 use crate::config::options::NodeOptions;
@@ -31,7 +35,7 @@ use crate::http::edge::{Edge, Surface, listener};
 use crate::http::endpoints;
 use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::security::{Security, SecurityMetrics};
-use crate::{allocator, config, descriptors};
+use crate::{allocator, config, descriptors, recovery};
 
 /// How long another process may still have the data directory. One that was killed gives everything back only after
 /// its memory, of which it may have had many gibibytes.
@@ -66,7 +70,7 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
     if let Some(path) = &options.log.dir {
         hearth_raft::writable(path).map_err(|source| LogError::Dir { path: path.clone(), source })?;
     }
-    check_backups(options)?;
+    backup_directory(options)?;
     Security::load(&options.security)?;
     Ok(Store::check(&options.store)?)
 }
@@ -103,7 +107,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &options.log.dir {
         keep_logs_private(dir)?;
     }
-    check_backups(&options)?;
+    let backup_directory = backup_directory(&options)?;
     tokio::select! {
         () = hearth_raft::data_dir_released(&options.store.data_dir, RELEASED_MAX) => {}
         () = told_to_stop(&mut interrupt, &mut terminate) => return Ok(ExitCode::SUCCESS),
@@ -148,7 +152,16 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         tracer: tracer.clone(),
         ..options.store
     };
+    // A node without a cluster may wait indefinitely for other nodes, or for the operator's next command.
+    if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
+        notify(&[NotifyState::Ready, NotifyState::Status("waiting to bootstrap or join a cluster")]);
+    }
     let opening = async {
+        if let Some(backup) = &options.bootstrap_backup
+            && Store::await_bootstrap(&store_options, &peer_listener).await?
+        {
+            recovery::restore_at_startup(backup, &store_options).await?;
+        }
         if options.rejoin {
             hearth_raft::rejoin(&store_options).await?;
         }
@@ -161,6 +174,13 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
+    let cluster_id = format!("{:032x}", store.identity().cluster_id);
+    let info = Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
+    let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
+    info.set(1);
+    registry.register(Box::new(info))?;
+    // Every response clones it, which is free only for a static value. It lives as long as the process.
+    app.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
     app.store.set(Gate::new(Arc::clone(&store), options.admission))?;
     // The store must not keep itself open.
     let answering = Arc::downgrade(&app);
@@ -168,16 +188,12 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         let app = answering.upgrade();
         async move { endpoints::answer_member(&app.ok_or("it stops")?, &topic, &question).await }
     });
-    let identity = store.identity();
-    tracing::info!(
-        cluster_id = format!("{:032x}", identity.cluster_id),
-        node_id = identity.node_id,
-        "the store is open"
-    );
+    tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
+    notify(&[NotifyState::Ready, NotifyState::Status(&format!("member of cluster {cluster_id}"))]);
     allocator::started();
-    let backups = options
-        .backups
-        .map(|schedule| tokio::spawn(backups::keep(schedule, Arc::clone(&store), backup_metrics)));
+    let backups = options.backups.zip(backup_directory).map(|(schedule, directory)| {
+        tokio::spawn(backups::keep(schedule, directory, Arc::clone(&store), backup_metrics))
+    });
 
     let (code, delay) = tokio::select! {
         () = told_to_stop(&mut interrupt, &mut terminate) => (ExitCode::SUCCESS, options.stop_delay),
@@ -187,6 +203,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         }
     };
     end_at_interrupt();
+    notify(&[NotifyState::Stopping]);
     app.stopping.store(true, Ordering::Relaxed);
     tracing::info!(?stop_max, "stopping");
     backups.inspect(JoinHandle::abort);
@@ -219,10 +236,20 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// Refuses a directory for backups that cannot be written to.
-fn check_backups(options: &NodeOptions) -> anyhow::Result<()> {
-    let Some(Schedule { directory, .. }) = &options.backups else { return Ok(()) };
-    hearth_raft::writable(directory).with_context(|| format!("backup.directory {}", directory.display()))
+/// Reports the node's state to systemd, if it runs under systemd.
+fn notify(state: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(state) {
+        tracing::warn!(%error, "failed to notify the service manager");
+    }
+}
+
+/// Returns the directory for scheduled backups, if any. An unreachable S3 server does not prevent startup.
+fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<BackupDirectory>> {
+    let Some(Schedule { directory, .. }) = &options.backups else { return Ok(None) };
+    if let BackupLocation::Path(path) = directory {
+        hearth_raft::writable(path).with_context(|| format!("backup.directory {directory}"))?;
+    }
+    directory.directory().map(Some).context("backup.directory")
 }
 
 /// Closes the directory of the logs to other users, unless there is something else in it, as in `/var/log`.

@@ -10,17 +10,19 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use rustix::process::{WaitOptions, child_subreaper, wait};
+use rustix::process::wait;
 use tokio::signal::unix::{SignalKind, signal};
+
+use crate::sys;
 
 /// A zombie costs next to nothing for so long, and busy local programs end thousands of times a second.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Waits for orphans, if this process inherits any. To be awaited on the main thread.
 pub async fn reap() -> Infallible {
-    if std::process::id() != 1 && !child_subreaper().is_ok_and(|setting| setting.is_some()) {
+    let Some(of_this_thread) = sys::orphan_wait_options() else {
         return std::future::pending().await;
-    }
+    };
     let mut ended = match signal(SignalKind::child()) {
         Ok(ended) => ended,
         Err(error) => {
@@ -28,8 +30,6 @@ pub async fn reap() -> Infallible {
             return std::future::pending().await;
         }
     };
-    let of_this_thread =
-        WaitOptions::NOHANG | WaitOptions::from_bits_retain(libc::__WNOTHREAD.cast_unsigned());
     loop {
         // An error means that there are none.
         while let Ok(Some(_)) = wait(of_this_thread) {}

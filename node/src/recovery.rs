@@ -1,20 +1,33 @@
-//! `hearthd restore` and `hearthd recover`: for a node that does not run.
+//! `hearthd bootstrap`, `restore` and `recover`, which work on a data directory without running a node.
 
+use std::fmt::Write as _;
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
-use hearth_raft::{Founded, Remains, Survivor};
+use hearth_raft::{Inventory, Member, NewCluster, Remains, StoreOptions, Survivor, TokenPolicy};
+use tokio::runtime::Handle;
 
 use crate::addresses::{address, name};
+use crate::backups::location::BackupLocation;
+use crate::{audit, sys};
 
-/// What `hearthd restore` is told.
+/// The arguments of `hearthd bootstrap`.
+#[derive(Debug, clap::Args)]
+pub struct BootstrapOptions {
+    /// The data directory of the initial member whose name sorts first
+    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
+    data_dir: PathBuf,
+}
+
+/// The arguments of `hearthd restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
-    /// The backup
-    #[arg(value_name = "FILE")]
-    backup: PathBuf,
+    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled backup
+    #[arg(value_name = "BACKUP")]
+    backup: BackupLocation,
     /// The node's data directory, new or empty
     #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
@@ -24,9 +37,12 @@ pub struct RestoreOptions {
     /// How other nodes will reach it
     #[arg(long, env = "HEARTH_PEER_ADVERTISE", default_value = "127.0.0.1:7080", value_name = "HOST:PORT", value_parser = address)]
     peer_advertise: String,
+    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    #[arg(long)]
+    keep_tokens: bool,
 }
 
-/// What `hearthd recover` is told.
+/// The arguments of `hearthd recover`.
 #[derive(Debug, clap::Args)]
 pub struct RecoverOptions {
     /// The data directory of the node that is left
@@ -35,18 +51,70 @@ pub struct RecoverOptions {
     /// Do not ask
     #[arg(long)]
     yes: bool,
+    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    #[arg(long)]
+    keep_tokens: bool,
 }
 
-/// Makes a node of a new cluster from a backup, and says so.
+/// Permits one bootstrap, and returns the text for the operator.
 ///
 /// # Errors
-/// What is wrong with the backup or the directory, as one line. Nothing is changed then.
+/// The directory already belongs to a cluster or cannot be written.
+pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Result<String> {
+    become_owner(data_dir)?;
+    let is_new = !data_dir.exists();
+    hearth_raft::request_bootstrap(data_dir)?;
+    if is_new {
+        writeln!(
+            io::stderr(),
+            "hearthd: note: created {}. Check that it is the node's data_dir",
+            data_dir.display()
+        )?;
+    }
+    Ok(format!(
+        "The node in {} may now create a new cluster, if its name sorts first in initial_cluster.\n\
+         The cluster is created when the initial members are running. Check with `hearth health`.\n",
+        data_dir.display()
+    ))
+}
+
+/// Restores a backup into an empty data directory, and returns the report.
+///
+/// # Errors
+/// The backup is unreadable or invalid, or the directory is not empty. Nothing is changed then.
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
-    let RestoreOptions { backup, data_dir, name, peer_advertise } = options;
-    let (founded, header) = hearth_raft::restore(&backup, &data_dir, &name, &peer_advertise).await?;
-    let (keys, names, from) = (header.keys, header.names, header.revision);
-    let what = format!("{keys} keys and {names} lists of ages, as of revision {from}");
-    Ok(format!("restored {what}\n{}", told(&founded, &data_dir)))
+    let RestoreOptions { backup, data_dir, name, peer_advertise, keep_tokens } = options;
+    // First, because only root may be able to read the file.
+    let (reader, source) = backup.open().await?;
+    become_owner(&data_dir)?;
+    let taken = timestamp(reader.header.clock_ms);
+    let member = Member::new(name, peer_advertise);
+    let cluster = hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
+    warn(&cluster, &data_dir)?;
+    Ok(format!(
+        "Restored {source}, taken at {taken}.\n{}\n{}",
+        summary(&cluster),
+        next_steps(&cluster, &data_dir)
+    ))
+}
+
+/// Restores `bootstrap_backup` into the data directory of a starting node.
+pub(crate) async fn restore_at_startup(backup: &BackupLocation, store: &StoreOptions) -> anyhow::Result<()> {
+    let (reader, source) = backup.open().await.context("bootstrap_backup")?;
+    tracing::info!(source, taken = timestamp(reader.header.clock_ms), "restoring a backup");
+    let (data_dir, member) = (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
+    // On its own thread, so that the node still responds to signals.
+    let restore = move || {
+        Handle::current().block_on(hearth_raft::restore(reader, &data_dir, member, TokenPolicy::Drop))
+    };
+    let restored = tokio::task::spawn_blocking(restore).await?;
+    audit::record_internal("restore", &source, restored.is_ok());
+    let cluster = restored.context("bootstrap_backup")?;
+    tracing::info!("{} Remove the bootstrap_backup setting now", summary(&cluster).replace('\n', " "));
+    if cluster.is_clock_behind {
+        tracing::warn!("{CLOCK_WARNING}");
+    }
+    Ok(())
 }
 
 /// Says what a stopped node has, asks, and makes it the only member of a new cluster.
@@ -54,7 +122,8 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
 /// # Errors
 /// What is in the way, as one line, or that the answer was no. Nothing is changed then.
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
-    let RecoverOptions { data_dir, yes } = options;
+    let RecoverOptions { data_dir, yes, keep_tokens } = options;
+    become_owner(&data_dir)?;
     let survivor = Survivor::examine(&data_dir).await?;
     if let Remains { name, cluster_id, leads_alone: true, .. } = &survivor.remains {
         // Also when a script asks for the second time. Another cluster would shut out who has joined this one.
@@ -68,9 +137,35 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     if !yes {
         confirm(&survivor.remains.name)?;
     }
-    let founded = survivor.recover().await?;
-    let aside = founded.aside.as_ref().map(|aside| format!("what it had before is in {}\n", aside.display()));
-    Ok(format!("{}{}", told(&founded, &data_dir), aside.unwrap_or_default()))
+    let cluster = survivor.recover(token_policy(keep_tokens)).await?;
+    warn(&cluster, &data_dir)?;
+    let mut text = format!("{}\n{}", summary(&cluster), next_steps(&cluster, &data_dir));
+    if let Some(aside) = &cluster.aside {
+        writeln!(text, "The previous data is kept in {}", aside.display())?;
+    }
+    Ok(text)
+}
+
+fn token_policy(keep_tokens: bool) -> TokenPolicy {
+    if keep_tokens { TokenPolicy::Keep } else { TokenPolicy::Drop }
+}
+
+/// Switches from root to the owner of `data_dir`, or of its closest existing parent, so that the node can
+/// use the files that this process creates.
+fn become_owner(data_dir: &Path) -> anyhow::Result<()> {
+    let owner = std::path::absolute(data_dir)?.ancestors().find_map(|path| path.metadata().ok());
+    match owner.filter(|owner| owner.uid() != 0 && rustix::process::geteuid().is_root()) {
+        Some(owner) => sys::switch_user(owner.uid(), owner.gid()).with_context(|| {
+            format!("cannot switch to user {}, the owner of {}", owner.uid(), data_dir.display())
+        }),
+        None => Ok(()),
+    }
+}
+
+fn timestamp(unix_ms: u64) -> String {
+    /// The last second of the year 9999, beyond which formatting fails. The header is not verified yet.
+    const MAX_MS: u64 = 253_402_300_799_000;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_MS))).to_string()
 }
 
 fn report(remains: &Remains) -> String {
@@ -88,10 +183,7 @@ fn report(remains: &Remains) -> String {
     } = remains;
     let newest = match clock_ms {
         0 => "There was no write".to_owned(),
-        ms => {
-            let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*ms));
-            format!("Its newest write is of {time}")
-        }
+        ms => format!("Its last write was at {}", timestamp(*ms)),
     };
     format!(
         "\
@@ -104,12 +196,62 @@ Writes after index {last_log_index} that other nodes acknowledged will be lost. 
     )
 }
 
-fn told(founded: &Founded, data_dir: &std::path::Path) -> String {
-    let Founded { cluster_id, name, revision, .. } = founded;
-    let data_dir = data_dir.display();
+const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. Revisions still increase, \
+                             but could repeat if an older backup is restored later. Check the clock";
+
+/// Prints warnings about a new cluster to standard error.
+fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
+    let mut stderr = io::stderr();
+    if cluster.inventory.kept_tokens > 0 {
+        writeln!(
+            stderr,
+            "hearthd: warning: tokens that were revoked after revision {} are valid again. Review `hearth token list` \
+             and revoke them before clients connect",
+            cluster.source_revision
+        )?;
+    }
+    if cluster.is_clock_behind {
+        writeln!(stderr, "hearthd: warning: {CLOCK_WARNING}")?;
+    }
+    if rustix::process::geteuid().is_root() {
+        let dir = data_dir.display();
+        writeln!(
+            stderr,
+            "hearthd: note: {dir} belongs to root. If the node runs as another user, run `chown -R USER: {dir}`"
+        )?;
+    }
+    Ok(())
+}
+
+fn summary(cluster: &NewCluster) -> String {
+    let NewCluster { cluster_id, name, revision, source_revision, inventory, .. } = cluster;
+    let Inventory {
+        keys,
+        age_lists,
+        expired_keys,
+        session_keys,
+        sessions,
+        locks,
+        kept_tokens,
+        dropped_tokens,
+    } = inventory;
     format!(
-        "{name} in {data_dir} is the only member of the new cluster {cluster_id:032x}, at revision {revision}: start it, \
-         then others with --join\n"
+        "{name} is the only member of the new cluster {cluster_id:032x}.\n\
+         It has the data of revision {source_revision}, and continues at revision {revision}.\n\
+         Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
+         Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys {expired_keys}, \
+         API tokens {dropped_tokens}.\n"
+    )
+}
+
+fn next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
+    format!(
+        "Next steps:\n  \
+           1. Stop all nodes of the old cluster.\n  \
+           2. Start {name} with its usual configuration and data_dir {}.\n  \
+           3. On each other node, delete the contents of data_dir, and start the node with --join set to\n     \
+              the peer address of {name}. Do not bootstrap.\n",
+        data_dir.display()
     )
 }
 
@@ -149,7 +291,7 @@ mod tests {
         let expected = "\
 n1 belongs to cluster 000000000000000000000000000000ab with the voters n1, n2, n3.
 Its log ends at index 4711, of term 3; it knows of 4700 that it is committed.
-Its newest write is of 2001-09-09T01:46:40Z. It has 2 keys, 96 bytes of data.
+Its last write was at 2001-09-09T01:46:40Z. It has 2 keys, 96 bytes of data.
 Writes after index 4711 that other nodes acknowledged will be lost. If a majority of them can be started, do that instead.
 ";
         assert_eq!(report(&remains(1_000_000_000_000)), expected);
@@ -157,10 +299,32 @@ Writes after index 4711 that other nodes acknowledged will be lost. If a majorit
     }
 
     #[test]
-    fn the_result_says_what_to_do_next() {
-        let founded = Founded { cluster_id: 0xcd, name: "n1".to_owned(), revision: 7, aside: None };
-        let expected = "n1 in /data is the only member of the new cluster 000000000000000000000000000000cd, \
-                        at revision 7: start it, then others with --join\n";
-        assert_eq!(told(&founded, std::path::Path::new("/data")), expected);
+    fn the_summary_lists_what_was_kept_and_dropped() {
+        let inventory = Inventory {
+            keys: 1,
+            age_lists: 2,
+            expired_keys: 3,
+            session_keys: 4,
+            sessions: 5,
+            locks: 6,
+            kept_tokens: 0,
+            dropped_tokens: 7,
+        };
+        let cluster = NewCluster {
+            cluster_id: 0xcd,
+            name: "n1".to_owned(),
+            revision: 900,
+            source_revision: 8,
+            inventory,
+            is_clock_behind: false,
+            aside: None,
+        };
+        let expected = "\
+n1 is the only member of the new cluster 000000000000000000000000000000cd.
+It has the data of revision 8, and continues at revision 900.
+Kept: keys 1, age lists 2, API tokens 0.
+Dropped: sessions 5, locks 6, session keys 4, expired keys 3, API tokens 7.
+";
+        assert_eq!(summary(&cluster), expected);
     }
 }

@@ -1,3 +1,4 @@
+use std::fs;
 use std::sync::Mutex;
 
 use serde_json::Value;
@@ -178,9 +179,14 @@ fn files_are_json_daily_appended_to_and_limited_in_number() {
     for day in 1..=4 {
         fs::write(logs.join(format!("hearthd.2001-01-0{day}.log")), "").unwrap();
     }
-    shown(&config, || info!("third"));
-    let left = fs::read_dir(&logs).unwrap().count();
-    assert!(left <= config.files_max, "{left} files are left");
+    let foreign = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
+    foreign.iter().for_each(|name| fs::write(logs.join(name), "").unwrap());
+    for _restart in 0..2 {
+        shown(&config, || info!("third"));
+        let mut left: Vec<_> = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        left.sort();
+        assert_eq!(left, [foreign[0], foreign[1], "hearthd.2001-01-04.log", name]);
+    }
 }
 
 /// An output that is stuck until the test lets it go.

@@ -30,6 +30,7 @@ fn main() -> ExitCode {
         }),
         Task::VeryImportantValue { lock } => Ok(ExitCode::from(very_important_value::run(lock.into_iter()))),
         Task::Dev(options) => run(dev::run(options)),
+        Task::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
         Task::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
         Task::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
         Task::Node(options) => run(node::run(*options)),

@@ -228,21 +228,12 @@ impl<S> Queue<S> {
     }
 }
 
-/// Makes this thread so much nicer than it is, and what it starts: on Linux niceness is an attribute of
-/// threads, see nice(2).
-///
-/// And has it run under `SCHED_IDLE`, see sched(7). Niceness says who gets how much, but a thread that is woken
-/// may still have to wait until a nicer one has had its few milliseconds. Before one of this kind it goes at
-/// once, and the scheduler takes a processor that has only such threads for idle when it looks for one. Niceness
-/// counts where the policy is not to be had.
+/// Lowers the priority of the calling thread if `niceness` is positive. A failure only affects latency.
 pub(super) fn be_nice(niceness: i32) {
-    if niceness > 0 {
-        // Neither needs a privilege; if one fails, work is only less considerate.
-        let _ = rustix::process::nice(niceness);
-        let no_priority = libc::sched_param { sched_priority: 0 };
-        #[allow(unsafe_code, reason = "there is no safe wrapper")]
-        // SAFETY: 0 is this thread, and the kernel only reads the parameter.
-        let _ = unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const no_priority) };
+    if niceness > 0
+        && let Err(error) = crate::sys::lower_thread_priority(niceness)
+    {
+        tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
 

@@ -75,6 +75,12 @@ pub(super) fn check(s: &Settings) -> Result<(), Wrong> {
     if uri > head || uri > 65_534 {
         return Err(Wrong::new("http.uri_bytes_max", "must be at most http.head_bytes_max, and 65534"));
     }
+    if !(1..=100).contains(&s.http_bulk_share_percent) {
+        return Err(Wrong::new(
+            "http.bulk_share_percent",
+            format!("must be between 1 and 100, got {}", s.http_bulk_share_percent),
+        ));
+    }
     if s.log_files_max < 2 {
         return Err(Wrong::new("log.files_max", "must be at least 2, today's file and one before it"));
     }
@@ -149,6 +155,10 @@ fn check_timeouts(s: &Settings) -> Result<(), Wrong> {
 fn check_members(s: &Settings) -> Result<(), Wrong> {
     if s.replace.is_some() && s.join.is_empty() {
         return Err(Wrong::new("replace", "needs join: the addresses of the cluster that it is a member of"));
+    }
+    if s.bootstrap_backup.is_some() && (s.rejoin || !s.join.is_empty()) {
+        let reason = "creates a new cluster, but join and rejoin need an existing one. Remove either it, or join and rejoin";
+        return Err(Wrong::new("bootstrap_backup", reason));
     }
     let Some(list) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty()) else { return Ok(()) };
     let wrong = |reason: String| Err(Wrong::new("initial_cluster", reason));

@@ -30,8 +30,9 @@ use crate::config::options::NodeOptions;
 use crate::config::print::Secrets;
 use crate::config::settings::Settings;
 use crate::config::sources::{Source, Sources, documented};
+use crate::descriptors;
 use crate::dev::options::DevOptions;
-use crate::recovery::{RecoverOptions, RestoreOptions};
+use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
 
 /// One node of a Hearth cluster: a replicated key-value store and compute endpoints over HTTP.
 ///
@@ -66,6 +67,8 @@ struct Cli {
 enum Command {
     /// Run a cluster of several nodes on this machine, for trying things out
     Dev(DevOptions),
+    /// Permit an empty node with bootstrap = "manual" to create a new cluster, once
+    Bootstrap(BootstrapOptions),
     /// Make a node of a new cluster from a backup, in an empty data directory
     Restore(RestoreOptions),
     /// Make the only member of a new cluster from a stopped node whose cluster has lost its majority
@@ -87,6 +90,8 @@ pub enum Task {
     Check(Box<NodeOptions>),
     /// Run a cluster on this machine.
     Dev(DevOptions),
+    /// Permit one bootstrap.
+    Bootstrap(BootstrapOptions),
     /// Make a node from a backup.
     Restore(RestoreOptions),
     /// Make a cluster from the node that is left.
@@ -159,6 +164,7 @@ fn task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>) -> R
 
     match command {
         Some(Command::Dev(options)) => return Ok(Task::Dev(options)),
+        Some(Command::Bootstrap(options)) => return Ok(Task::Bootstrap(options)),
         Some(Command::Restore(options)) => return Ok(Task::Restore(options)),
         Some(Command::Recover(options)) => return Ok(Task::Recover(options)),
         Some(Command::VeryImportantValue { lock }) => return Ok(Task::VeryImportantValue { lock }),
@@ -167,6 +173,7 @@ fn task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>) -> R
     if !sources.has("name") {
         settings.name = settings.usual_name();
     }
+    fit_defaults_to_descriptor_limit(&mut settings, &sources);
     let options = NodeOptions::new(&settings, |key| sources.name_of(key))
         .map_err(|wrong| ConfigError(format!("{}: {}", sources.name_of(wrong.key), wrong.reason)))?;
     Ok(if print_config {
@@ -176,6 +183,24 @@ fn task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>) -> R
     } else {
         Task::Node(Box::new(options))
     })
+}
+
+/// Lowers the defaults that need more file descriptors than are available. Explicit values are kept, so that
+/// the node can warn about them at startup.
+fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) {
+    let available = descriptors::available(
+        settings.http_admin_listen.as_deref(),
+        settings.http_connections_max,
+        settings.compute_local_program_running_max,
+    );
+    // Startup and --check-config report a limit that is too low for any node.
+    let Some(available) = available else { return };
+    if !sources.has("http_connections_max") {
+        settings.http_connections_max = available.connections;
+    }
+    if !sources.has("compute_local_program_running_max") {
+        settings.compute_local_program_running_max = available.programs;
+    }
 }
 
 /// Flags for those `keys` that are in a variable or in `entries` of the file, and not on the command line. Notes where
@@ -290,7 +315,7 @@ fn reason(error: &clap::Error, sources: &Sources) -> String {
         (ErrorKind::InvalidSubcommand, _) => {
             let command = context(ContextKind::InvalidSubcommand).unwrap_or_default();
             format!(
-                "unexpected argument {command}: there are only flags, and the commands dev, restore and recover"
+                "unexpected argument {command}: there are only flags, and the commands dev, bootstrap, restore and recover"
             )
         }
         (ErrorKind::ArgumentConflict, _) => match context(ContextKind::PriorArg) {

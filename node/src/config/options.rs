@@ -7,10 +7,12 @@ use std::time::Duration;
 use hearth_monitoring::logs::recent::RecentLimits;
 use hearth_monitoring::logs::{self, LogConfig};
 use hearth_monitoring::traces::{self, TraceOptions};
-use hearth_raft::{Member, MemberOptions, StoreOptions, TRANSFER_TIMEOUT};
+use hearth_raft::{BootstrapPolicy, Member, MemberOptions, StoreOptions, TRANSFER_TIMEOUT};
 
 use crate::addresses::Trust;
+use crate::audit;
 use crate::backups::Schedule;
+use crate::backups::location::BackupLocation;
 use crate::compute::cpu::CpuConfig;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::pool::PoolConfig;
@@ -19,6 +21,7 @@ use crate::compute::very_important_value::steps::LOCK_VARIABLE;
 use crate::config::checks::{self, Leads, Wrong};
 use crate::config::print::{self, Secrets};
 use crate::config::settings::Settings;
+use crate::config::values::Bootstrap;
 use crate::limits::{AdmissionLimits, RequestLimits, StreamLimits};
 use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 
@@ -28,6 +31,12 @@ const SHIPPED_PROGRAM_POOL: usize = 16;
 
 /// Names of backups have the second in them.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// How long the only initial member listens for an existing cluster before it bootstraps. A leader calls a
+/// member at least every 400 ms, and a member without a leader every 2 s.
+const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
+/// The same for a node without `initial_cluster`, which is on loopback and usually a trial.
+const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
 
 /// What a node is started with. Everything is checked that does not depend on the disk and on who else listens.
 #[derive(Debug)]
@@ -57,6 +66,7 @@ pub struct NodeOptions {
     pub(crate) admin_listen: Option<String>,
     pub(crate) security: SecurityFiles,
     pub(crate) backups: Option<Schedule>,
+    pub(crate) bootstrap_backup: Option<BackupLocation>,
     /// Whether damaged data is to be replaced.
     pub(crate) rejoin: bool,
     pub(crate) cpu: CpuConfig,
@@ -94,6 +104,7 @@ impl NodeOptions {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
             peer_listen: s.peer_listen.clone(),
+            security: security(s, http_advertise.as_ref().unwrap_or(&s.http_listen)),
             http_advertise,
             stop_delay: s.stop_delay,
             stop_timeout: s.stop_timeout,
@@ -116,8 +127,8 @@ impl NodeOptions {
                 proxies: s.http_proxies.clone(),
             },
             admin_listen: s.http_admin_listen.clone(),
-            security: security(s),
             backups: backups(s)?,
+            bootstrap_backup: s.bootstrap_backup.clone(),
             rejoin: s.rejoin,
             cpu: cpu(s),
             local_program: local_program(s)?,
@@ -167,18 +178,45 @@ fn admission(s: &Settings) -> Result<AdmissionLimits, Wrong> {
         waiting_max: s.http_waiting_max,
         waiting_timeout: s.http_waiting_timeout,
         buffer_bytes_max: bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
+        bulk_share_percent: s.http_bulk_share_percent,
+        bulk_timeout: s.request_timeout,
     })
 }
 
-fn security(s: &Settings) -> SecurityFiles {
+/// Returns host names, of which the HTTPS certificate must cover at least one. Empty if the node does not know its address.
+fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
+    let host = http_address.rsplit_once(':').map_or(http_address, |(host, _)| host).trim_matches(['[', ']']);
+    let mut hosts = match Leads::of(http_address) {
+        Leads::ToWhoeverAsks => return Vec::new(),
+        Leads::Elsewhere => vec![host.to_owned()],
+        Leads::ToThisMachine => [host, "localhost", "127.0.0.1"].map(str::to_owned).to_vec(),
+    };
+    hosts.extend(s.http_hosts.iter().filter(|host| *host != "*").cloned());
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}
+
+fn security(s: &Settings, http_address: &str) -> SecurityFiles {
+    let (hosts, node_name) = (certificate_hosts(s, http_address), s.name.clone());
     let https = s.security_tls_cert.clone().zip(s.security_tls_key.clone());
     let certificate = s.security_peer_cert.clone().zip(s.security_peer_key.clone());
     let certificate = certificate.zip(s.security_peer_ca.clone());
     let secret = s.security_peer_secret.clone().map(PeerFiles::Secret);
     SecurityFiles {
-        https: https.map(|(cert, key)| HttpsFiles { cert, key, client_ca: s.security_client_ca.clone() }),
+        https: https.map(|(cert, key)| HttpsFiles {
+            cert,
+            key,
+            client_ca: s.security_client_ca.clone(),
+            hosts,
+        }),
         tokens: s.security_tokens.clone(),
-        peers: secret.or(certificate.map(|((cert, key), ca)| PeerFiles::Certificate { cert, key, ca })),
+        peers: secret.or(certificate.map(|((cert, key), ca)| PeerFiles::Certificate {
+            cert,
+            key,
+            ca,
+            node_name,
+        })),
         peer_plain: s.security_peer_plain,
     }
 }
@@ -203,7 +241,7 @@ fn backups(s: &Settings) -> Result<Option<Schedule>, Wrong> {
 fn log(s: &Settings) -> Result<LogConfig, Wrong> {
     let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     Ok(LogConfig {
-        level: log_directives(&s.log_level),
+        level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
         format: s.log_format,
         dir: s.log_dir.clone(),
         files_max: s.log_files_max,
@@ -313,6 +351,16 @@ fn store(s: &Settings) -> StoreOptions {
         name: s.name.clone(),
         data_dir: s.data_dir.clone(),
         initial_cluster: founders(s),
+        bootstrap: BootstrapPolicy {
+            // With a backup, an empty cluster is never the intended result.
+            is_manual: s.bootstrap == Bootstrap::Manual || s.bootstrap_backup.is_some(),
+            restores_backup: s.bootstrap_backup.is_some(),
+            listen_for: match &s.initial_cluster {
+                Some(list) if list.0.len() > 1 => Duration::ZERO,
+                Some(_) => BOOTSTRAP_LISTEN_TIME,
+                None => LOCAL_BOOTSTRAP_LISTEN_TIME,
+            },
+        },
         peer_advertise: s.peer_told(),
         // Read when the node starts.
         peer_security: None,
@@ -344,6 +392,7 @@ fn store(s: &Settings) -> StoreOptions {
         verify_interval: s.cluster_verify_interval,
         history_events: s.watch_history_events,
         history_bytes: s.watch_history_bytes.as_u64(),
+        backlog_bytes: s.watch_backlog_bytes.as_u64(),
         // Made when the node starts.
         tracer: None,
     }

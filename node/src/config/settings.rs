@@ -13,9 +13,10 @@ use hearth_raft::{Member, Role, stored_name};
 use ipnet::IpNet;
 
 use crate::addresses::{address, host_name, name, network};
+use crate::backups::location::BackupLocation;
 use crate::config::values::{
-    InFile, InitialCluster, Variable, duration, log_level, origin, percent, pool_size, reachable, role, size,
-    truth, variable,
+    Bootstrap, InFile, InitialCluster, Variable, bootstrap, duration, log_level, origin, percent, pool_size,
+    reachable, role, size, truth, variable,
 };
 
 /// The sections of the file, in this order; the keys of the others are at the top.
@@ -90,6 +91,14 @@ keys! {
         /// order. Later it only says where members are found; of no effect with join [default: this node alone]
         #[arg(long, env = "HEARTH_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
         pub initial_cluster: Option<InitialCluster>,
+        /// When empty nodes create a cluster: auto, as soon as the initial members agree that none exists; or manual,
+        /// only after `hearth cluster bootstrap`, so that a node that lost its disk never creates a second one
+        #[arg(long, env = "HEARTH_BOOTSTRAP", default_value = "auto", value_name = "auto|manual", value_parser = bootstrap)]
+        pub bootstrap: Bootstrap,
+        /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix whose
+        /// newest scheduled backup is used. Overrides manual bootstrap, so remove it once the cluster runs
+        #[arg(long, env = "HEARTH_BOOTSTRAP_BACKUP", value_name = "PATH|URL")]
+        pub bootstrap_backup: Option<BackupLocation>,
         /// Peer addresses of members of a cluster that an empty node joins, one of which has to answer; in the variable
         /// separated by commas. Of no effect once it has joined
         #[arg(long, env = "HEARTH_JOIN", value_name = "HOST:PORT,…", value_parser = reachable, value_delimiter = ',')]
@@ -111,8 +120,8 @@ keys! {
         /// How long requests in progress may take at a stop, and then as long again the storage to close
         #[arg(long, env = "HEARTH_STOP_TIMEOUT", default_value = "10s", value_name = "TIME", value_parser = duration)]
         pub stop_timeout: Duration,
-        /// Client connections open at once; further ones wait to be accepted. Less when the limit on descriptors
-        /// (ulimit -n) does not allow as many
+        /// Maximum number of open client connections; further ones wait to be accepted. The default is lowered to fit
+        /// the file descriptor limit (ulimit -Hn)
         #[arg(long, env = "HEARTH_HTTP_CONNECTIONS_MAX", default_value_t = 20_000, value_name = "N")]
         pub http_connections_max: usize,
         /// How long a client may take to send the head of a request
@@ -153,6 +162,10 @@ keys! {
         /// http_waiting_timeout gets 429
         #[arg(long, env = "HEARTH_HTTP_BUFFER_BYTES_MAX", default_value = "256MiB", value_name = "SIZE", value_parser = size)]
         pub http_buffer_bytes_max: ByteSize,
+        /// Share of time for bulk requests (over 512 KiB or 128 keys) while ordinary writes are active. A higher
+        /// value speeds up bulk requests and raises the latency of other writes; 100 disables pacing
+        #[arg(long, env = "HEARTH_HTTP_BULK_SHARE_PERCENT", default_value_t = 20, value_name = "PERCENT")]
+        pub http_bulk_share_percent: u32,
         /// Web origins whose scripts may use this node, as browsers send them (scheme://host:port), or * for
         /// all; in the variable separated by commas [default: none]
         #[arg(long, env = "HEARTH_HTTP_CORS_ORIGINS", value_name = "ORIGIN", value_parser = origin, value_delimiter = ',')]
@@ -314,16 +327,20 @@ keys! {
         #[arg(long, env = "HEARTH_IDEMPOTENCY_KEYS_MAX", value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 
-        /// Watch streams open at once; further ones get 429. To be well below http_connections_max: each takes a
-        /// connection
+        /// Maximum number of open watches, election streams and lock waits; further ones get 429. Keep it well
+        /// below http_connections_max
         #[arg(long, env = "HEARTH_WATCH_STREAMS_MAX", default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
-        /// The newest changes of keys that are kept for watchers, to resume after and to be slow in
+        /// Maximum number of recent events kept so that watches can resume
         #[arg(long, env = "HEARTH_WATCH_HISTORY_EVENTS", default_value_t = 65_536, value_name = "N")]
         pub watch_history_events: usize,
         /// Bytes of those, values included; they lie in memory, where the newest values are shared with the store
         #[arg(long, env = "HEARTH_WATCH_HISTORY_BYTES", default_value = "16MiB", value_name = "SIZE", value_parser = size)]
         pub watch_history_bytes: ByteSize,
+        /// Maximum additional memory for events that have left the history limits but that an open watch has not
+        /// read yet. The default holds the largest prefix delete
+        #[arg(long, env = "HEARTH_WATCH_BACKLOG_BYTES", default_value = "128MiB", value_name = "SIZE", value_parser = size)]
+        pub watch_backlog_bytes: ByteSize,
         /// How long a watch stream is quiet before it says that it is still there
         #[arg(long, env = "HEARTH_WATCH_HEARTBEAT_INTERVAL", default_value = "15s", value_name = "TIME", value_parser = duration)]
         pub watch_heartbeat_interval: Duration,
@@ -331,9 +348,9 @@ keys! {
         /// Time from one backup to the next, on every node the same: one of them writes it [default: no backups]
         #[arg(long, env = "HEARTH_BACKUP_INTERVAL", value_name = "TIME", value_parser = duration)]
         pub backup_interval: Option<Duration>,
-        /// Where backups are written; a directory that several nodes share will do
-        #[arg(long, env = "HEARTH_BACKUP_DIRECTORY", value_name = "DIR")]
-        pub backup_directory: Option<PathBuf>,
+        /// Directory or s3://BUCKET/PREFIX for scheduled backups. S3 is configured by the AWS_* environment variables
+        #[arg(long, env = "HEARTH_BACKUP_DIRECTORY", value_name = "DIR|URL")]
+        pub backup_directory: Option<BackupLocation>,
         /// Backups to keep in it; the oldest is removed when a new one was written and read again
         #[arg(long, env = "HEARTH_BACKUP_KEEP", default_value_t = 7, value_name = "N")]
         pub backup_keep: usize,
@@ -369,7 +386,8 @@ keys! {
         /// How long it may run; then it is killed with everything it started
         #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_TIMEOUT", default_value = "10s", value_name = "TIME", value_parser = duration)]
         pub compute_local_program_timeout: Duration,
-        /// How many may run at once
+        /// Maximum number of local programs running at once. The default is lowered to fit the file descriptor limit
+        /// (ulimit -Hn)
         #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_RUNNING_MAX", default_value_t = 256, value_name = "N")]
         pub compute_local_program_running_max: usize,
         /// How many requests may wait for it; further ones get 429

@@ -67,7 +67,7 @@ fn a_node_without_a_name_has_that_of_its_data_or_of_its_machine() {
         format!("{machine:?}")
     );
 
-    let identity = r#"{"format":1,"cluster_id":"00000000000000a1","node_id":3,"name":"n3","initial_members":[],"to_found":[]}"#;
+    let identity = r#"{"format":5,"cluster_id":"00000000000000a1","node_id":3,"name":"n3","initial_members":[],"to_found":[]}"#;
     std::fs::write(dir.path().join("identity.json"), identity).unwrap();
     assert_eq!(named(&[]), "\"n3\"");
     assert_eq!(named(&["--name", "other"]), "\"other\"");
@@ -355,7 +355,7 @@ fn what_is_printed_gives_the_same_again() {
         "--trace-percent=0.25",
         "--storage-data-bytes-max=1MiB",
         "--storage-checkpoint-bytes=1500",
-        "--compute-local-program-path=/bin/true",
+        "--compute-local-program-path=/bin/sh",
         "--compute-local-program-args=-a",
         "--compute-local-program-env=A=B=C",
         "--compute-local-program-pool=3",
@@ -382,8 +382,8 @@ fn what_is_printed_gives_the_same_again() {
     assert_eq!(printed(&[], &["--config", file.path().to_str().unwrap()]), text);
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
-        if id == "security_peer_secret" {
-            // Instead of the certificate.
+        if ["security_peer_secret", "bootstrap_backup"].contains(&id) {
+            // These exclude the peer certificate and `join`.
             continue;
         }
         let key = id.trim_start_matches("log_").trim_start_matches("raft_").trim_start_matches("cluster_");
@@ -459,7 +459,7 @@ fn the_shipped_program_looks_for_one_file() {
         (&[][..], Some("/tmp/very_important_value.lock")),
         (&[variable], Some("/run/a")),
         (&[variable, "--compute-local-program-args=b"], Some("/b")),
-        (&["--compute-local-program-path=/bin/true"], None),
+        (&["--compute-local-program-path=/bin/sh"], None),
     ] {
         assert_eq!(lock_file(args), expected.map(PathBuf::from), "{args:?}");
     }
@@ -492,9 +492,9 @@ fn supervisors_wait_longer_than_a_stop_may_take() {
     );
 
     let compose = include_str!("../../../cluster/compose.yaml");
-    let kubernetes = include_str!("../../../cluster/kubernetes.yaml");
-    let unit = include_str!("../../../cluster/hearthd.service");
-    let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/hearthd.toml");
+    let kubernetes = include_str!("../../../cluster/kubernetes/hearth.yaml");
+    let unit = include_str!("../../../cluster/systemd/hearthd.service");
+    let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/systemd/hearthd.toml");
     for file in [compose, kubernetes, unit] {
         let is_set = ["STOP_TIMEOUT: ", "STOP_TIMEOUT, value"].iter().any(|setting| file.contains(setting));
         assert!(!is_set, "read it here as well");

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use toml::Value;
 
 use crate::addresses::{address, name};
+use crate::backups::location::BackupLocation;
 
 /// A value that can be written into the file.
 pub(super) trait InFile {
@@ -41,6 +42,8 @@ in_file! {
     Duration: |time| humantime::format_duration(*time).to_string();
     String: |text| text.clone();
     PathBuf: |path| path.display().to_string();
+    BackupLocation: |location| location.to_string();
+    Bootstrap: |mode| match mode { Bootstrap::Auto => "auto", Bootstrap::Manual => "manual" };
     IpNet: |network| network.to_string();
     LogFormat: |format| format.to_string();
     Role: |role| match role { Role::Voter => "voter", Role::Learner => "learner" };
@@ -65,6 +68,23 @@ fn exact(bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let unit = units.into_iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
     unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
+}
+
+/// The value of `bootstrap`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bootstrap {
+    /// Empty nodes create a cluster as soon as they agree that none exists.
+    Auto,
+    /// They also wait for `hearth cluster bootstrap`.
+    Manual,
+}
+
+pub(super) fn bootstrap(text: &str) -> Result<Bootstrap, String> {
+    match text {
+        "auto" => Ok(Bootstrap::Auto),
+        "manual" => Ok(Bootstrap::Manual),
+        _ => Err("must be auto or manual".to_owned()),
+    }
 }
 
 /// `NAME=VALUE` of an environment.

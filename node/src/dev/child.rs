@@ -1,7 +1,7 @@
 //! One node as a child process.
 //!
-//! Invariant: no child outlives the supervisor, also when that is killed with SIGKILL. The kernel sends each
-//! child SIGTERM when its parent ends (`PR_SET_PDEATHSIG`). To the kernel the parent is the *thread* that
+//! Invariant: no child outlives the supervisor, also when that is killed with SIGKILL. Each child receives
+//! SIGTERM when its parent ends ([`sys::spawn_supervised`]). On Linux the parent is the *thread* that
 //! forked, not the process: tokio's worker threads come and go, so all children are started by one thread
 //! that lives as long as the [`Spawner`].
 //!
@@ -13,7 +13,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::dev::output::Source;
+use crate::sys;
 
 /// How long output may still come after a child ended: what it started may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,7 +70,7 @@ impl Spawner {
             let _context = runtime.enter();
             for mut request in queue {
                 // Who asked may be gone; the child is killed on drop then.
-                let _ = request.reply.send(request.command.spawn());
+                let _ = request.reply.send(sys::spawn_supervised(&mut request.command));
             }
         });
         Self { requests }
@@ -88,7 +89,6 @@ impl Running {
     pub(super) async fn start(spawner: &Spawner, mut command: Command, source: &Source) -> io::Result<Self> {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
-        end_with_parent(&mut command);
         let mut child = spawner.spawn(command).await?;
         let mut copying = JoinSet::new();
         if let Some(stdout) = child.stdout.take() {
@@ -139,18 +139,4 @@ impl Running {
     fn group(&self) -> Option<Pid> {
         Pid::from_raw(i32::try_from(self.child.id()?).ok()?)
     }
-}
-
-/// Has the kernel send SIGTERM to the child when the thread that starts it ends.
-#[allow(unsafe_code, reason = "the parent-death signal can only be set between fork and exec")]
-fn end_with_parent(command: &mut Command) {
-    let supervisor = getpid();
-    let prepare = move || {
-        rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
-        // A supervisor that ended before the call above is not noticed by the kernel any more.
-        if getppid() == Some(supervisor) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
-    };
-    // SAFETY: between fork and exec only async-signal-safe calls are allowed. `prepare` makes two bare
-    // system calls, and neither allocates, locks nor panics: an `io::Error` of an error number is inline.
-    unsafe { command.pre_exec(prepare) };
 }

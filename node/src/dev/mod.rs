@@ -8,7 +8,7 @@
 //! - No node outlives the supervisor, however that ends: `child`.
 //! - A line of output is printed whole or not at all: `output`.
 //!
-//! Known shortcomings: Linux only (parent-death signals). A folder belongs to one number of nodes and one
+//! Known shortcomings: a folder belongs to one number of nodes and one
 //! range of peer ports, because the members' addresses are part of the cluster's data.
 
 mod child;

@@ -134,10 +134,8 @@ mod tests {
     async fn says_which_node_is_not_ready_in_time_and_why() {
         let failing = serve(|| NOT_READY).await;
         let ready = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
-        let closed = {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            listener.local_addr().unwrap()
-        };
+        // Outside the ephemeral range, so no concurrent test can bind it.
+        let closed = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
         let nodes = [("n1".to_owned(), failing), ("n2".to_owned(), ready), ("n3".to_owned(), closed)];
         let reason = wait(&nodes, Duration::from_millis(1), Duration::from_millis(20)).await.unwrap_err();
         assert_eq!(reason, "n1: leader failed: none; n3: connection refused");

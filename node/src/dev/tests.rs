@@ -357,25 +357,27 @@ async fn a_second_request_kills_at_once() {
     assert_eq!(cluster.ended().await.0, Ended::Asked);
 }
 
-/// The process that the next test kills. Does nothing when it is not started by it.
-#[tokio::test]
-#[ignore = "a part of children_do_not_outlive_a_killed_supervisor"]
-async fn supervisor_process() {
-    let Some(file) = std::env::var_os(PID_FILE) else { return };
+/// Supervises one node, which writes its process ID to `file`, until this process is killed.
+async fn supervise_until_killed(file: &Path) -> ! {
     // Replaces the shell, so that nothing is left of it to end on its own.
     let script = format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600", file.display());
-    Fixture::start(1, &script).await.running.await.unwrap();
+    let ended = Fixture::start(1, &script).await.running.await;
+    panic!("the supervisor stopped before it was killed: {ended:?}");
 }
 
+/// Set when the test below re-executes itself as the supervisor.
 const PID_FILE: &str = "HEARTH_TEST_PID_FILE";
 
 #[tokio::test]
 async fn children_do_not_outlive_a_killed_supervisor() {
+    if let Some(file) = std::env::var_os(PID_FILE) {
+        supervise_until_killed(file.as_ref()).await;
+    }
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let mut supervisor = KillOnDrop(
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "dev::tests::supervisor_process", "--ignored", "--nocapture"])
+            .args(["--exact", "dev::tests::children_do_not_outlive_a_killed_supervisor", "--nocapture"])
             .env(PID_FILE, &file)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -434,9 +436,7 @@ async fn until(condition: impl Fn() -> bool) -> bool {
 
 /// Whether there is such a process; one that ended and was not yet waited for does not count.
 fn is_running(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let state = stat.rsplit(") ").next().and_then(|rest| rest.chars().next());
-    state.is_some_and(|state| state != 'Z')
+    Pid::from_raw(pid.try_into().unwrap()).is_some_and(crate::sys::is_running)
 }
 
 fn kill(pid: u32, signal: Signal) {

@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use hearth_raft::Store;
 use serde::{Serialize, Serializer};
 
-const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
+pub(crate) const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
 const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
 /// On local reads: how many milliseconds of writes the answer may lack at most.
 pub(crate) const HEARTH_STALENESS_MS: HeaderName = HeaderName::from_static("hearth-staleness-ms");
@@ -32,6 +32,33 @@ pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {
         headers.insert(HEARTH_LEADER, leader);
     }
     headers
+}
+
+/// Returns an upper bound of the length of `text` as a JSON string.
+pub(crate) fn json_string_bytes(text: impl AsRef<[u8]>) -> usize {
+    let text = text.as_ref();
+    // The longest escape is `\u0000`.
+    let escaped = text.iter().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count();
+    text.len() + 5 * escaped + 2
+}
+
+/// Takes the items of one page: at most `limit`, and none after the one that reaches 4 MiB. Returns them with
+/// their total size.
+pub(crate) fn take_page<T>(
+    items: impl Iterator<Item = T>,
+    limit: usize,
+    size_bytes: impl Fn(&T) -> usize,
+) -> (Vec<T>, usize) {
+    const PAGE_BYTES: usize = 4 * 1024 * 1024;
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for item in items.take(limit) {
+        bytes += size_bytes(&item);
+        page.push(item);
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+    }
+    (page, bytes)
 }
 
 /// Bytes that are base64 (RFC 4648) as JSON, written without a copy of its own, and bytes in CBOR.

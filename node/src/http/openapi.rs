@@ -170,6 +170,8 @@ fn complete(operation: &mut Operation) {
             operation,
             problems(&[Code::ClientTimeout, Code::UnsupportedEncoding, Code::UnsupportedMediaType]),
         );
+    } else {
+        merge(operation, problems(&[Code::InvalidBody]));
     }
     merge(operation, problems(&EVERYWHERE));
     let is_data = operation.tags.iter().flatten().any(|tag| DATA_TAGS.contains(&tag.as_str()));
@@ -184,6 +186,11 @@ fn complete(operation: &mut Operation) {
             response,
             "cache-control",
             header(text(), "`no-cache` where the ETag can be asked with, else `no-store`"),
+        );
+        add_header(
+            response,
+            "hearth-cluster-id",
+            header(text(), "The ID of the cluster; absent while the node is starting"),
         );
         add_header(response, "hearth-node", header(text(), "The node that answers"));
         add_header(response, "hearth-request-id", header(text(), "Names this request in logs"));

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use hearth_raft::{ChangeRefusal, ReadError, WatchError, WriteError};
+use hearth_raft::{ChangeRefusal, ReadError, Rejection, WatchError, WriteError};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
@@ -21,6 +21,8 @@ use crate::http::refusals::Limit;
 
 /// The media type of problem details.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
+/// Maximum length of a detail, which may quote megabytes of a request.
+const DETAIL_BYTES_MAX: usize = 2048;
 /// On 410 `compacted`: the oldest revision after which this node can resume a watch.
 const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
 /// On 409 `risky_change`: the name to accept the risk by.
@@ -122,6 +124,7 @@ codes! {
     NoQuorum         "no_quorum"          SERVICE_UNAVAILABLE   "Too few voters answer"                      retry
     RevisionNotReached "revision_not_reached" SERVICE_UNAVAILABLE "The node is not that far yet"             retry
     StateDamaged     "state_damaged"      SERVICE_UNAVAILABLE   "The node's data is wrong, and it is out of service" retry
+    WaitInterrupted  "wait_interrupted"   SERVICE_UNAVAILABLE   "Lock wait interrupted"                      retry
     OutcomeUnknown   "outcome_unknown"    GATEWAY_TIMEOUT       "The write may or may not be applied"        stop
     ProgramTimeout   "program_timeout"    GATEWAY_TIMEOUT       "The local program took too long"            stop
     StorageFull      "storage_full"       INSUFFICIENT_STORAGE  "The store is full"                          retry
@@ -132,7 +135,9 @@ impl Code {
     pub(super) fn outcome(self) -> Outcome {
         match self {
             // A program that ran may have done anything.
-            Self::OutcomeUnknown | Self::ProgramFailed | Self::ProgramTimeout => Outcome::Unknown,
+            Self::OutcomeUnknown | Self::WaitInterrupted | Self::ProgramFailed | Self::ProgramTimeout => {
+                Outcome::Unknown
+            }
             _ => Outcome::NotApplied,
         }
     }
@@ -142,6 +147,7 @@ impl Code {
         let soon = matches!(
             self,
             Self::NoLeader
+                | Self::WaitInterrupted
                 | Self::RevisionNotReached
                 | Self::Overloaded
                 | Self::IdempotencyFull
@@ -231,14 +237,30 @@ pub(crate) struct Problem {
 impl Problem {
     /// `detail` names the field and the limit, or says what to do.
     pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
+        let mut detail = detail.into();
+        if detail.len() > DETAIL_BYTES_MAX {
+            detail = format!("{}…", &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]).into();
+        }
         Self {
             code,
-            detail: detail.into(),
+            detail,
             retry_after: code.retry_after(),
             headers: None,
             limit: None,
             waited: Waited::default(),
         }
+    }
+
+    /// Returns whether the request failed authentication or authorization.
+    pub(crate) fn is_denial(&self) -> bool {
+        self.code == Code::TooManyAttempts || matches!(self.code.status().as_u16(), 401 | 403)
+    }
+
+    /// Returns a 401 with its challenge (RFC 9110, section 15.5.2).
+    pub(crate) fn unauthenticated(detail: impl Into<Cow<'static, str>>) -> Self {
+        let bearer = HeaderValue::from_static("Bearer realm=\"hearth\"");
+        Self::new(Code::Unauthenticated, detail)
+            .with_headers(HeaderMap::from_iter([(WWW_AUTHENTICATE, bearer)]))
     }
 
     /// For a reply of the store that does not fit the write: a mistake of ours.
@@ -286,7 +308,6 @@ impl Problem {
     }
 
     /// What is wrong, in one word.
-    #[cfg(test)]
     pub(super) fn code(&self) -> Code {
         self.code
     }
@@ -344,7 +365,7 @@ impl From<WriteError> for Problem {
         let (code, limit) = match &error {
             WriteError::NoLeader { .. } | WriteError::Removed(_) => (Code::NoLeader, None),
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
-            WriteError::StorageFull { .. } => (Code::StorageFull, Some(Limit::DataBytes)),
+            WriteError::Rejected(rejection) => return (*rejection).into(),
             WriteError::DiskLow { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
             WriteError::AnswersFull { .. } => (Code::IdempotencyFull, Some(Limit::AnswersBytes)),
             WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
@@ -355,6 +376,20 @@ impl From<WriteError> for Problem {
             problem.retry_after = Some(ends_in);
         }
         problem
+    }
+}
+
+impl From<Rejection> for Problem {
+    fn from(rejection: Rejection) -> Self {
+        let detail = rejection.to_string();
+        match rejection {
+            Rejection::TokenRevoked | Rejection::TokenExpired => Self::unauthenticated(detail),
+            Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
+            Rejection::QuotaExceeded(_) => Self::new(Code::StorageFull, detail).at(Limit::DataBytes),
+            Rejection::TooManySessions(_) => Self::new(Code::Overloaded, detail),
+            Rejection::TooManyTokens(_) => Self::new(Code::TokensFull, detail),
+            Rejection::TokenNameTaken => Self::new(Code::NameTaken, detail),
+        }
     }
 }
 
@@ -372,8 +407,7 @@ impl From<ReadError> for Problem {
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Self {
         match error {
-            WatchError::Behind { .. } => Self::new(Code::RevisionNotReached, error.to_string()),
-            WatchError::Quarantined(_) => Self::new(Code::StateDamaged, error.to_string()),
+            WatchError::Read(error) => error.into(),
             WatchError::Compacted { oldest, .. } => {
                 let headers = HeaderMap::from_iter([(HEARTH_OLDEST_REVISION, HeaderValue::from(oldest))]);
                 Self::new(Code::Compacted, format!("after: {error}")).with_headers(headers)
@@ -450,11 +484,11 @@ mod tests {
 
     use super::*;
 
-    /// Those that `tests/transcripts.rs` cannot bring about.
+    /// Those that `tests/integration/transcripts.rs` cannot bring about.
     #[test]
     fn refusals_without_a_transcript_are_as_written() {
         let difference = Difference { index: 77, own: 0xab, agreed: 0xaa };
-        let level = "a place for a new member needs level 2, and the cluster is at level 1";
+        let level = "the cluster is at level 5, and n4 knows 4 at most: upgrade it first";
         let late = ChangeRefusal::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };
         for (problem, status, code, title, detail, is_retryable) in [
             (

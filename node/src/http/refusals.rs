@@ -24,6 +24,7 @@ limits! {
     CpuWaiting       "compute.cpu.waiting_max"
     ProgramsWaiting  "compute.local_program.waiting_max"
     BufferBytes      "http.buffer_bytes_max"
+    BulkShare        "http.bulk_share_percent"
     HeadBytes        "http.head_bytes_max"
     Headers          "http.headers_max"
     Reads            "http.reads_max"

@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, Uri};
 
 use crate::http::app::access::{Access, Holder};
 use crate::http::problem::Problem;
-use crate::http::request::conditions::fenced;
+use crate::http::request::conditions::fences;
 use crate::http::request::parameters::first;
 use crate::http::request::path;
 use crate::security::grant::Role;
@@ -33,7 +33,7 @@ pub(crate) enum Touched {
     Lock,
     /// All that begin with the parameter `prefix`.
     Prefix,
-    /// The body says it: the handler checks, by [`Asker`](crate::http::request::asker::Asker).
+    /// The body says it: the handler checks, by [`Caller`](crate::http::request::caller::Caller).
     Body,
 }
 
@@ -44,6 +44,11 @@ impl Right {
             Self::Open => None,
             Self::Role(role) | Self::Keys(role, _) | Self::Operate(role) => Some(role),
         }
+    }
+
+    /// Returns whether the audit log records these requests: administration and prefix deletes.
+    pub(crate) fn is_audited(self) -> bool {
+        matches!(self, Self::Operate(Role::Admin) | Self::Keys(Role::Write, Touched::Prefix))
     }
 
     /// Whether `holder` may ask for `uri`, as far as that and the `headers` say it.
@@ -62,7 +67,9 @@ impl Right {
         }
         if !holder.grant.prefixes.is_empty() {
             // Whether a lock is held, and by which token, is told by what becomes of the write.
-            fenced(headers)?.iter().try_for_each(|(lock, _)| access.check_start(holder, "If-Fence", lock))?;
+            fences(headers)?
+                .iter()
+                .try_for_each(|fence| access.check_start(holder, "If-Fence", &fence.lock))?;
         }
         match self {
             Self::Keys(_, touched) if !holder.grant.prefixes.is_empty() => match touched {

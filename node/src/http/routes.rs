@@ -6,7 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::header::{ALLOW, CONTENT_TYPE};
@@ -20,12 +20,15 @@ use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
 use crate::http::format::{CBOR, Format};
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::check_json_type;
+use crate::http::request::body::{check_json_type, reject_body};
 use crate::http::request::conditions::Honoured;
 use crate::http::rights::Right;
 
 /// The path that may change something when it is only read: nobody knows what the program does.
 pub(crate) const ACTS_ON_GET: &str = "/local_program";
+
+/// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
+const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
 
 type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
 type Answering = Box<dyn Fn(Request, Arc<App>) -> Answer + Send + Sync>;
@@ -35,12 +38,19 @@ struct Endpoint {
     right: Right,
     answering: Answering,
     conditions: Honoured,
+    takes_body: bool,
     takes_json: bool,
     takes_cbor: bool,
 }
 
 impl Endpoint {
-    async fn answer(&self, request: Request, app: &Arc<App>) -> Response {
+    async fn answer(&self, mut request: Request, app: &Arc<App>) -> Response {
+        if !self.takes_body
+            && !request.body().is_end_stream()
+            && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
+        {
+            return problem.into_response();
+        }
         let checked = self.conditions.check(request.method(), request.headers());
         let checked = checked.and_then(|()| {
             let is_cbor = self.takes_cbor && Format::named(request.headers(), &CONTENT_TYPE) == Format::Cbor;
@@ -100,6 +110,7 @@ where
     let endpoint = Endpoint {
         right,
         conditions: Honoured::among(|name| names.contains(&name)),
+        takes_body: operation.request_body.is_some(),
         takes_json,
         takes_cbor,
         answering: Box::new(move |request, app| handler.clone().call(request, app)),
@@ -224,6 +235,12 @@ fn route(served: Vec<(HttpMethod, Endpoint)>, metrics: RouteMetrics) -> anyhow::
         };
         anyhow::ensure!(endpoints[slot].replace(endpoint).is_none(), "two handlers for {names} of one path");
         allow.push(names);
+    }
+    if LATENCY_ALERT_PREFIXES.iter().any(|prefix| metrics.template.starts_with(prefix)) {
+        let methods = [Method::GET, Method::PUT, Method::POST, Method::DELETE].into_iter().zip(&endpoints);
+        methods
+            .filter(|(_, endpoint)| endpoint.is_some())
+            .for_each(|(method, _)| metrics.initialize(&method));
     }
     allow.push("OPTIONS");
     Ok(Route { endpoints, allow: HeaderValue::try_from(allow.join(", "))?, metrics })

@@ -2,8 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
-use rustls::pki_types::CertificateDer;
+use anyhow::{Context, bail, ensure};
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
+use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 use x509_parser::parse_x509_certificate;
 
 use crate::security::grant::Grant;
@@ -16,6 +21,113 @@ pub(crate) fn ends_at(certificate: &CertificateDer<'_>) -> anyhow::Result<System
     let (_, certificate) = parse_x509_certificate(certificate).context("not a certificate")?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).context("ends too late")
+}
+
+/// The purpose of a node certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Accepting HTTPS connections.
+    Server,
+    /// Accepting and opening peer connections.
+    Peer,
+}
+
+/// Checks the validity period, issuers and key usage of the first certificate in `chain`. That
+/// certificate must also be valid for one of `names`, if there are any.
+pub(super) fn validate_chain(
+    chain: &[CertificateDer<'_>],
+    purpose: Purpose,
+    names: &[String],
+) -> anyhow::Result<()> {
+    let parsed = chain.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
+    let (Some(leaf_der), Some(leaf)) = (chain.first(), parsed.first()) else {
+        bail!("the file has no certificate")
+    };
+    check_period(leaf)?;
+    ensure!(
+        !leaf.is_ca(),
+        "{} is a CA certificate. List the node's own certificate, with CA:FALSE, first",
+        leaf.subject()
+    );
+    check_issuers(leaf, &parsed)?;
+    let allows_purpose = leaf.extended_key_usage()?.is_none_or(|usage| {
+        usage.value.server_auth && (usage.value.client_auth || purpose == Purpose::Server)
+    });
+    let allows_signing = leaf.key_usage()?.is_none_or(|usage| usage.value.digital_signature());
+    let needed = if purpose == Purpose::Server { "serverAuth" } else { "serverAuth and clientAuth" };
+    ensure!(
+        allows_purpose && allows_signing,
+        "the key usage of {} does not allow {needed} with digitalSignature. Issue a certificate that does",
+        leaf.subject()
+    );
+    let leaf_der = ParsedCertificate::try_from(leaf_der)?;
+    let covers = |name: &String| {
+        ServerName::try_from(name.as_str()).is_ok_and(|name| verify_server_name(&leaf_der, &name).is_ok())
+    };
+    ensure!(
+        names.is_empty() || names.iter().any(covers),
+        "{} is not valid for {}. Issue a certificate with one of these subject alternative names",
+        leaf.subject(),
+        names.join(" or ")
+    );
+    Ok(())
+}
+
+/// Follows the issuers of `leaf` through `bundle`, which may have any order and omit the root.
+fn check_issuers<'a>(leaf: &'a X509Certificate<'a>, bundle: &'a [X509Certificate<'a>]) -> anyhow::Result<()> {
+    let mut certificate = leaf;
+    for depth in 0..bundle.len() {
+        let mut others = bundle.iter().filter(|other| other.subject() != certificate.subject()).peekable();
+        let has_others = others.peek().is_some();
+        let mut candidates = others.filter(|other| other.subject() == certificate.issuer()).peekable();
+        // Only the leaf must have its issuer in the file, and only if there is a chain at all.
+        if candidates.peek().is_none() && (depth > 0 || !has_others) {
+            break;
+        }
+        let is_issuer = |issuer: &&X509Certificate<'_>| {
+            issuer.is_ca() && issuer.validity().is_valid() && is_signed_by(certificate, issuer)
+        };
+        certificate = candidates.find(is_issuer).with_context(|| {
+            format!(
+                "the file has no valid CA certificate that issued {}. Append the certificate of {}",
+                certificate.subject(),
+                certificate.issuer()
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// Accepts signatures that clients may support but x509-parser cannot verify, including some RSA-PSS variants.
+fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+    let verified = certificate.verify_signature(Some(issuer.public_key()));
+    matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm))
+        || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
+}
+
+/// Checks that a CA file holds a CA certificate that is valid now. It may hold expired ones during a rotation.
+pub(super) fn validate_roots(roots: &[CertificateDer<'_>]) -> anyhow::Result<()> {
+    let parsed = roots.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
+    // A self-signed certificate is a trust anchor even without the CA flag.
+    let authorities = parsed.iter().filter(|root| root.is_ca() || root.subject() == root.issuer());
+    let checked = authorities.map(check_period).reduce(Result::or);
+    checked.context("the file has no CA certificate. Use the certificate of the issuer")?
+}
+
+fn parse<'a>(der: &'a CertificateDer<'_>) -> anyhow::Result<X509Certificate<'a>> {
+    Ok(parse_x509_certificate(der).context("not a certificate")?.1)
+}
+
+fn check_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()> {
+    let validity = certificate.validity();
+    ensure!(
+        validity.is_valid(),
+        "{} is valid only from {} to {}. Renew the certificate, or correct the system clock",
+        certificate.subject(),
+        validity.not_before,
+        validity.not_after
+    );
+    Ok(())
 }
 
 /// Who a client is by its certificate, and what it may do: the common name (CN) is its name, an organisational unit (OU)
@@ -51,6 +163,68 @@ mod tests {
         }
         params.not_after = rcgen::date_time_ymd(2040, 1, 2);
         params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
+    }
+
+    #[test]
+    fn unusable_certificates_are_rejected() {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        use rcgen::{BasicConstraints, CertifiedIssuer, IsCa, KeyUsagePurpose, date_time_ymd};
+
+        let authority = |end_year| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, "CA");
+            (params.is_ca, params.not_after) =
+                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(end_year, 1, 1));
+            CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+        };
+        let (ca, other, expired) = (authority(3000), authority(3000), authority(2001));
+        let leaf = |change: fn(&mut CertificateParams)| {
+            let mut params = CertificateParams::new(["n1".to_owned()]).unwrap();
+            params.extended_key_usages = vec![ServerAuth];
+            change(&mut params);
+            params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap().der().clone()
+        };
+        let good = leaf(|_| {});
+        let check = |chain: &[CertificateDer<'_>], purpose, name: &str| {
+            validate_chain(chain, purpose, &[name.to_owned()])
+        };
+        check(&[good.clone(), good.clone(), expired.der().clone(), ca.der().clone()], Purpose::Server, "n1")
+            .unwrap();
+        for (chain, purpose, name, expected) in [
+            (
+                vec![leaf(|params| params.not_after = date_time_ymd(2001, 1, 1))],
+                Purpose::Server,
+                "n1",
+                "valid only from",
+            ),
+            (
+                vec![leaf(|params| params.not_before = date_time_ymd(3000, 1, 1))],
+                Purpose::Server,
+                "n1",
+                "valid only from",
+            ),
+            (
+                vec![leaf(|params| params.extended_key_usages = vec![ClientAuth])],
+                Purpose::Server,
+                "n1",
+                "key usage",
+            ),
+            (
+                vec![leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign])],
+                Purpose::Server,
+                "n1",
+                "key usage",
+            ),
+            (vec![good.clone()], Purpose::Peer, "n1", "serverAuth and clientAuth"),
+            (vec![good.clone()], Purpose::Server, "n2", "not valid for n2"),
+            (vec![good.clone(), other.der().clone()], Purpose::Server, "n1", "no valid CA certificate"),
+            (vec![ca.der().clone()], Purpose::Server, "n1", "is a CA certificate"),
+        ] {
+            let error = check(&chain, purpose, name).unwrap_err().to_string();
+            assert!(error.contains(expected), "{expected}: {error}");
+        }
+        validate_roots(&[expired.der().clone(), ca.der().clone()]).unwrap();
+        assert!(validate_roots(&[expired.der().clone()]).is_err() && validate_roots(&[good]).is_err());
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! Reading what the keys under `security` name. Every error names the key and the file.
+//!
+//! Startup, reload and `--check-config` all read and validate the files here.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,11 +10,11 @@ use std::time::SystemTime;
 use anyhow::{Context, ensure};
 use hearth_raft::PeerCredentials;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 
-use crate::security::certificates;
+use crate::security::certificates::{self, Purpose, validate_chain, validate_roots};
 use crate::security::tokens::TokenList;
 
 /// What clients may speak, the first one that they speak as well.
@@ -35,13 +37,15 @@ pub(crate) struct HttpsFiles {
     pub(crate) key: PathBuf,
     /// The CAs whose certificates say who a client is.
     pub(crate) client_ca: Option<PathBuf>,
+    /// The names by which clients reach the node. The certificate must cover one, if any are known.
+    pub(crate) hosts: Vec<String>,
 }
 
 /// What a node proves with that it is one.
 #[derive(Debug, Clone)]
 pub(crate) enum PeerFiles {
     Secret(PathBuf),
-    Certificate { cert: PathBuf, key: PathBuf, ca: PathBuf },
+    Certificate { cert: PathBuf, key: PathBuf, ca: PathBuf, node_name: String },
 }
 
 /// When the first certificate of a file ends.
@@ -70,14 +74,14 @@ impl SecurityFiles {
     /// All files, each with its key, and whether it holds certificates.
     fn all(&self) -> Vec<(&'static str, &Path, bool)> {
         let mut all = Vec::new();
-        if let Some(HttpsFiles { cert, key, client_ca }) = &self.https {
+        if let Some(HttpsFiles { cert, key, client_ca, .. }) = &self.https {
             all.extend([("security.tls_cert", cert.as_path(), true), ("security.tls_key", key, false)]);
             all.extend(client_ca.iter().map(|path| ("security.client_ca", path.as_path(), true)));
         }
         all.extend(self.tokens.iter().map(|path| ("security.tokens", path.as_path(), false)));
         match &self.peers {
             Some(PeerFiles::Secret(path)) => all.push(("security.peer_secret", path, false)),
-            Some(PeerFiles::Certificate { cert, key, ca }) => all.extend([
+            Some(PeerFiles::Certificate { cert, key, ca, .. }) => all.extend([
                 ("security.peer_cert", cert.as_path(), true),
                 ("security.peer_key", key, false),
                 ("security.peer_ca", ca, true),
@@ -111,8 +115,10 @@ impl SecurityFiles {
     }
 
     pub(super) fn read_https(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
-        let Some(HttpsFiles { cert, key, client_ca }) = &self.https else { return Ok(None) };
+        let Some(HttpsFiles { cert, key, client_ca, hosts }) = &self.https else { return Ok(None) };
         let chain = certificates("security.tls_cert", cert)?;
+        validate_chain(&chain, Purpose::Server, hosts)
+            .with_context(|| format!("security.tls_cert {}", cert.display()))?;
         let private = private_key("security.tls_key", key)?;
         #[allow(deprecated, reason = "for the lack of ML-KEM alone: see raft/src/peer/secure.rs")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -122,11 +128,8 @@ impl SecurityFiles {
         let builder = match client_ca {
             None => builder.with_no_client_auth(),
             Some(path) => {
-                let mut roots = RootCertStore::empty();
-                for root in certificates("security.client_ca", path)? {
-                    roots.add(root).with_context(|| format!("security.client_ca {}", path.display()))?;
-                }
-                let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+                let (_, roots) = roots("security.client_ca", path)?;
+                let clients = WebPkiClientVerifier::builder_with_provider(roots, provider);
                 // Who has none may have a token.
                 builder.with_client_cert_verifier(clients.allow_unauthenticated().build()?)
             }
@@ -141,11 +144,7 @@ impl SecurityFiles {
     pub(super) fn read_tokens(&self) -> anyhow::Result<Option<TokenList>> {
         let Some(path) = &self.tokens else { return Ok(None) };
         let list = TokenList::parse(&text("security.tokens", path)?);
-        let list = list.with_context(|| format!("security.tokens {}", path.display()))?;
-        if list.0.is_empty() {
-            tracing::warn!("security.tokens {}: it lists no token", path.display());
-        }
-        Ok(Some(list))
+        list.map(Some).with_context(|| format!("security.tokens {}", path.display()))
     }
 
     pub(super) fn read_peers(&self) -> anyhow::Result<Option<PeerCredentials>> {
@@ -160,11 +159,23 @@ impl SecurityFiles {
                 ensure!(!secrets.is_empty(), "security.peer_secret {}: it is empty", path.display());
                 PeerCredentials::Secrets(secrets)
             }
-            Some(PeerFiles::Certificate { cert, key, ca }) => PeerCredentials::Certificate {
-                chain: certificates("security.peer_cert", cert)?,
-                key: private_key("security.peer_key", key)?,
-                roots: certificates("security.peer_ca", ca)?,
-            },
+            Some(PeerFiles::Certificate { cert, key, ca, node_name }) => {
+                let (chain, (roots, store)) =
+                    (certificates("security.peer_cert", cert)?, roots("security.peer_ca", ca)?);
+                let in_file = || format!("security.peer_cert {}", cert.display());
+                validate_chain(&chain, Purpose::Peer, std::slice::from_ref(node_name))
+                    .with_context(in_file)?;
+                #[allow(deprecated, reason = "as in read_https")]
+                let provider = Arc::new(rustls::crypto::ring::default_provider());
+                // The check that the other nodes will make. `certificates` returns at least one.
+                WebPkiClientVerifier::builder_with_provider(store, provider)
+                    .build()?
+                    .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+                    .with_context(|| {
+                        format!("{}: not issued by a CA in {}. Add the CA first", in_file(), ca.display())
+                    })?;
+                PeerCredentials::Certificate { chain, key: private_key("security.peer_key", key)?, roots }
+            }
         }))
     }
 }
@@ -180,6 +191,14 @@ fn certificates(key: &str, path: &Path) -> anyhow::Result<Vec<CertificateDer<'st
         .with_context(of_file)?;
     ensure!(!found.is_empty(), "{}: it has no certificate (-----BEGIN CERTIFICATE-----)", of_file());
     Ok(found)
+}
+
+fn roots(key: &str, path: &Path) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
+    let (roots, mut store) = (certificates(key, path)?, RootCertStore::empty());
+    validate_roots(&roots)
+        .and_then(|()| roots.iter().try_for_each(|root| Ok(store.add(root.clone())?)))
+        .with_context(|| format!("{key} {}", path.display()))?;
+    Ok((roots, Arc::new(store)))
 }
 
 fn private_key(key: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<'static>> {

@@ -22,6 +22,7 @@ use hearth_raft::PeerSecurity;
 use prometheus::{IntCounter, IntGaugeVec, Opts, Registry};
 use tokio::signal::unix::Signal;
 
+use crate::audit;
 use crate::security::files::{Ending, SecurityFiles};
 use crate::security::https::Https;
 use crate::security::tokens::TokenList;
@@ -147,9 +148,12 @@ impl Security {
             // It derives keys, which takes a moment.
             let reading = tokio::task::spawn_blocking(move || (this.reload(), this.files.endings()));
             let loaded = reading.await.map_err(anyhow::Error::from).and_then(|(loaded, found)| {
-                endings = found;
-                loaded
+                // A rejected file must not hide the expiry of the certificate that stays in use.
+                loaded.map(|()| endings = found)
             });
+            if has_changed || loaded.is_ok() {
+                audit::record_internal("reload credentials", "security files", loaded.is_ok());
+            }
             match loaded {
                 Ok(()) => {
                     tracing::info!("certificates, secrets and tokens were read again");

@@ -48,6 +48,16 @@ impl Token {
     }
 }
 
+/// Returns `text` without the secret of any token in it, for a client that sent a token in place of its ID.
+pub(crate) fn redact(text: &str) -> String {
+    let parts = text.split_inclusive(|c: char| !c.is_ascii_hexdigit());
+    let redacted = parts.map(|part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
+        rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
+        _ => part.to_owned(),
+    });
+    redacted.collect()
+}
+
 /// What is kept of a token.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Kept {
@@ -95,13 +105,27 @@ impl Listed {
     }
 }
 
-/// The tokens of that file, by id.
+/// The contents of the token file.
 #[derive(Default)]
-pub(crate) struct TokenList(pub(crate) HashMap<String, Listed>);
+pub(crate) struct TokenList {
+    /// Tokens by ID.
+    pub(crate) tokens: HashMap<String, Listed>,
+    /// Client certificates that are listed or revoked. A certificate need not be listed to be accepted.
+    pub(crate) certificates: Vec<CertificateEntry>,
+}
+
+/// The client certificates with one common name.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CertificateEntry {
+    pub(crate) name: String,
+    pub(crate) role: Option<Role>,
+    pub(crate) revoked: bool,
+}
 
 impl fmt::Debug for TokenList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} tokens", self.0.len())
+        write!(f, "{} tokens", self.tokens.len())
     }
 }
 
@@ -109,8 +133,9 @@ impl fmt::Debug for TokenList {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    token: Option<Vec<Entry>>,
     #[serde(default)]
-    token: Vec<Entry>,
+    certificate: Vec<CertificateEntry>,
 }
 
 #[derive(Deserialize)]
@@ -138,13 +163,21 @@ impl TokenList {
             let line = before.matches('\n').count() + 1;
             anyhow::anyhow!("line {line}: {}", error.message())
         })?;
+        // A file that is being rewritten is empty for a moment, and must not lock everyone out.
+        let entries =
+            file.token.context("the file lists no token. Add one, or write `token = []` to have none")?;
         let mut list = HashMap::new();
-        for (number, entry) in (1..).zip(file.token) {
+        for (number, entry) in (1..).zip(entries) {
             let (id, listed) = entry.read().with_context(|| format!("token {number}"))?;
             let is_new = list.insert(id.clone(), listed).is_none();
             anyhow::ensure!(is_new, "token {number}: id: {id} is there twice");
         }
-        Ok(Self(list))
+        Ok(Self { tokens: list, certificates: file.certificate })
+    }
+
+    /// Returns whether the client certificates with this common name are revoked.
+    pub(crate) fn revokes(&self, name: &str) -> bool {
+        self.certificates.iter().any(|entry| entry.revoked && entry.name == name)
     }
 }
 
@@ -212,6 +245,14 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_in_a_url_is_redacted() {
+        let token = Token::draw();
+        let url = format!("/v1/tokens/{}?x=1", token.reveal());
+        assert_eq!(redact(&url), format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id));
+        assert_eq!(redact("/v1/kv?prefix=hearth/a"), "/v1/kv?prefix=hearth/a");
+    }
+
+    #[test]
     fn what_is_no_token_is_none() {
         let good = Token::draw().reveal();
         let cases = [
@@ -239,11 +280,12 @@ mod tests {
             )
         };
         let list = TokenList::parse(&entry(&token.id, "expires = '2020-01-01T00:00:00Z'")).unwrap();
-        let listed = &list.0[&token.id];
+        let listed = &list.tokens[&token.id];
         assert!(listed.kept.is_of(&token) && listed.has_expired());
         assert_eq!(listed.kept.grant, grant());
-        assert!(TokenList::parse("").unwrap().0.is_empty());
+        assert!(TokenList::parse("token = []").unwrap().tokens.is_empty());
         for (text, expected) in [
+            ("# truncated".to_owned(), "lists no token"),
             ("hearth_1_2".to_owned(), "line 1: "),
             (entry("0123", ""), "token 1: id: not 16 hexadecimal digits"),
             (entry(&token.id, "") + &entry(&token.id, ""), "token 2: id: 0123456789abcdef is there twice"),

@@ -24,14 +24,14 @@ impl Kernel {
 
     /// All that this processor has, the fastest first, portable last.
     pub fn available() -> Vec<Self> {
-        let mut kernels = Vec::new();
-        #[cfg(target_arch = "x86_64")]
-        {
-            kernels.extend(vector::avx512().map(|run| Self { name: "AVX-512", run }));
-            kernels.extend(vector::avx2().map(|run| Self { name: "AVX2", run }));
-        }
-        kernels.push(Self::PORTABLE);
-        kernels
+        let kernels = [
+            #[cfg(target_arch = "x86_64")]
+            vector::avx512().map(|run| Self { name: "AVX-512", run }),
+            #[cfg(target_arch = "x86_64")]
+            vector::avx2().map(|run| Self { name: "AVX2", run }),
+            Some(Self::PORTABLE),
+        ];
+        kernels.into_iter().flatten().collect()
     }
 
     /// The fastest one that agrees with the portable one.

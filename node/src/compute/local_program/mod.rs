@@ -67,8 +67,8 @@ impl LocalProgram {
         metrics: &ComputeMetrics,
     ) -> Result<Self, LocalProgramSetupError> {
         config.check()?;
-        if let Err(error) = process::mark_close_on_exec() {
-            // Linux before 5.11. What this process opens itself is marked anyway.
+        // Descriptors inherited from a supervisor may lack close-on-exec.
+        if let Err(error) = crate::sys::mark_close_on_exec() {
             warn!(%error, "cannot keep inherited descriptors from local programs");
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);

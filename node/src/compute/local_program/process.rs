@@ -8,10 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_open,
-    prlimit, waitid,
-};
+use rustix::process::{Pid, Resource, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe;
@@ -19,6 +16,7 @@ use tokio::net::unix::pipe;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::output::Output;
+use crate::sys;
 
 /// How long a dropped [`Group`] blocks for the death of what it killed. SIGKILL takes effect in
 /// microseconds, except on a process that hangs in the kernel, and that must not hang us.
@@ -35,7 +33,7 @@ struct Group {
     id: Pid,
     /// Becomes readable when the program has exited, whoever else still holds its output open. Absent when the
     /// kernel gave none.
-    pidfd: Option<Arc<OwnedFd>>,
+    exit_fd: Option<Arc<OwnedFd>>,
     /// Whether the exit status was collected.
     reaped: bool,
 }
@@ -57,7 +55,7 @@ impl Started {
     /// the environment and the descriptors are among what it can do. All descriptors of this process are
     /// close-on-exec, the ones made here included.
     ///
-    /// Resource limits are not: they are set from here, when the program has been executed but has barely
+    /// Resource limits are not: on Linux they are set from here, when the program has been executed but has barely
     /// begun. What it forks within those microseconds would keep the node's limits; a launcher between us
     /// and the program would close that gap, and cost as much as the program itself.
     ///
@@ -84,15 +82,16 @@ impl Started {
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer);
+        sys::limit_before_spawn(&mut command, &limits(config));
         let child = command.spawn()?;
         // Our copies of the writing end are closed with the command.
-        Ok((Group { id: Pid::from_child(&child), pidfd: None, reaped: false }, output.into()))
+        Ok((Group { id: Pid::from_child(&child), exit_fd: None, reaped: false }, output.into()))
     }
 
     /// Sets the limits of the program, and gets what tells its end.
     fn prepare(mut self, config: &LocalProgramConfig) -> io::Result<Self> {
-        limit(self.group.id, config)?;
-        self.group.pidfd = Some(Arc::new(pidfd_open(self.group.id, PidfdFlags::empty())?));
+        sys::limit_after_spawn(self.group.id, &limits(config))?;
+        self.group.exit_fd = Some(Arc::new(sys::exit_notifier(self.group.id)?));
         Ok(self)
     }
 
@@ -101,9 +100,9 @@ impl Started {
     /// Must be called within a Tokio runtime.
     pub(super) fn watch(self, kept_bytes_max: usize) -> io::Result<(Process, Output)> {
         let Self { group, output } = self;
-        let pidfd = group.pidfd.clone().ok_or_else(|| io::Error::other("there is no pidfd"))?;
+        let exit_fd = group.exit_fd.clone().ok_or_else(|| io::Error::other("there is no exit notifier"))?;
         let output = Output::new(pipe::Receiver::from_owned_fd(output)?, kept_bytes_max);
-        Ok((Process { exited: watch(pidfd)?, group }, output))
+        Ok((Process { exited: watch(exit_fd)?, group }, output))
     }
 }
 
@@ -186,23 +185,14 @@ fn wait(id: Pid) -> io::Result<Option<Ended>> {
     Ok(Some(Ended { status: ExitStatus::from_raw(status), used }))
 }
 
-/// Sets the limits of a process that has just been started. Its children inherit them.
-fn limit(id: Pid, config: &LocalProgramConfig) -> io::Result<()> {
-    let limits = [
+/// Returns the resource limits of the program. Its children inherit them.
+fn limits(config: &LocalProgramConfig) -> [(Resource, u64); 4] {
+    [
         (Resource::Data, config.memory_bytes_max),
         (Resource::Nofile, config.files_max),
         (Resource::Fsize, config.file_bytes_max),
         (Resource::Core, 0),
-    ];
-    for (resource, limit) in limits {
-        let limit = Rlimit { current: Some(limit), maximum: Some(limit) };
-        match prlimit(Some(id), resource, limit) {
-            // Raising a limit above the node's own hard limit is not allowed: that one holds then.
-            Ok(_) | Err(rustix::io::Errno::PERM) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
+    ]
 }
 
 impl Drop for Group {
@@ -213,32 +203,18 @@ impl Drop for Group {
             return;
         }
         self.kill();
-        let _ = match &self.pidfd {
-            Some(pidfd) => poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop),
+        let _ = match &self.exit_fd {
+            Some(exit_fd) => poll(&mut [PollFd::new(exit_fd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop),
             None => waitid(WaitId::Pid(self.id), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).map(drop),
         };
         let _ = self.collect();
     }
 }
 
-fn watch(pidfd: Arc<OwnedFd>) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
+fn watch(exit_fd: Arc<OwnedFd>) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
     #[allow(unsafe_code, reason = "the safe constructors are deprecated")]
     // SAFETY: an OwnedFd is open and stays the same descriptor for as long as the AsyncFd shares it; nothing
     // here reaches into the AsyncFd to replace it.
-    let registered = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) };
+    let registered = unsafe { AsyncFd::register_with_interest(exit_fd, Interest::READABLE) };
     registered.map_err(io::Error::from)
-}
-
-/// Marks every open descriptor close-on-exec, so that no program inherits it.
-///
-/// Those of the standard library are so marked from the start. This is for those that this process has
-/// inherited itself, from a supervisor for example, and for those of careless libraries.
-pub(super) fn mark_close_on_exec() -> io::Result<()> {
-    const FIRST: libc::c_uint = libc::STDERR_FILENO as libc::c_uint + 1;
-    #[allow(clippy::cast_possible_wrap, reason = "the flag is 4")]
-    const FLAGS: libc::c_int = libc::CLOSE_RANGE_CLOEXEC as libc::c_int;
-    #[allow(unsafe_code, reason = "there is no safe wrapper")]
-    // SAFETY: with this flag no descriptor is closed or otherwise changed for this process.
-    let result = unsafe { libc::close_range(FIRST, libc::c_uint::MAX, FLAGS) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

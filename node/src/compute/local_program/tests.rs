@@ -12,9 +12,10 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::compute::pool::PoolConfig;
+use crate::sys::is_running;
 
 /// How long a condition may take to come true: far longer than it does.
-const BOUND: Duration = Duration::from_secs(20);
+const BOUND: Duration = Duration::from_secs(60);
 
 fn config(program: impl Into<PathBuf>, args: &[&str]) -> LocalProgramConfig {
     LocalProgramConfig {
@@ -91,13 +92,6 @@ async fn written_pid(file: &Path) -> Pid {
     pid().unwrap()
 }
 
-/// Whether the process exists and is not a zombie.
-fn alive(pid: Pid) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
-    // "pid (name) state …"; the name may hold anything.
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
-}
-
 /// Whether the process id is taken, by a zombie at least.
 fn exists(pid: Pid) -> bool {
     test_kill_process(pid).is_ok()
@@ -117,14 +111,20 @@ fn forking(dir: &TempDir, then: &str) -> (LocalProgramConfig, PathBuf, PathBuf) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_exit_status_is_answered() {
+    // Programs run at idle priority, so 256 consecutive runs take minutes on a busy machine.
+    let statuses: Vec<u8> = (0..=u8::MAX).collect();
+    futures_util::future::join_all(statuses.chunks(16).map(assert_statuses_are_returned)).await;
+}
+
+async fn assert_statuses_are_returned(statuses: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("status");
     let subject = Subject::new(shell(&format!("read status < {}; exit $status", file.display())));
-    for status in 0..=u8::MAX {
+    for &status in statuses {
         fs::write(&file, format!("{status}\n")).unwrap();
         assert_eq!(subject.run().await.unwrap(), status);
     }
-    assert_eq!(subject.exits("ok"), 256);
+    assert_eq!(subject.exits("ok"), statuses.len() as u64);
     subject.idle().await;
 }
 
@@ -133,7 +133,10 @@ async fn what_cannot_be_started_is_told_apart() {
     let dir = tempfile::tempdir().unwrap();
     let script = |name: &str, text: &str, mode| {
         let path = dir.path().join(name);
-        fs::write(&path, text).unwrap();
+        // If this process opened the file for writing, another test's child could inherit the descriptor
+        // and make exec fail with ETXTBSY.
+        let mut write = std::process::Command::new("/bin/sh");
+        assert!(write.args(["-c", r#"printf %s "$0" > "$1""#, text]).arg(&path).status().unwrap().success());
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         path
     };
@@ -147,9 +150,11 @@ async fn what_cannot_be_started_is_told_apart() {
     assert!(matches!(error, Missing { .. }), "{error}");
     let error = Subject::new(config(script("b", "#!/bin/sh\n", 0o644), &[])).run().await.unwrap_err();
     assert!(matches!(error, NotExecutable { .. }), "{error}");
-    // No shell takes it for a script.
-    let error = Subject::new(config(script("c", "exit 7\n", 0o755), &[])).run().await.unwrap_err();
-    assert!(matches!(error, NotExecutable { .. }), "{error}");
+    // No shell takes it for a script, except on macOS, where `execvp` falls back to one.
+    if cfg!(target_os = "linux") {
+        let error = Subject::new(config(script("c", "exit 7\n", 0o755), &[])).run().await.unwrap_err();
+        assert!(matches!(error, NotExecutable { .. }), "{error}");
+    }
     let error = Subject::new(config(dir.path(), &[])).run().await.unwrap_err();
     assert!(matches!(error, NotExecutable { .. }), "{error}");
 
@@ -187,6 +192,7 @@ fn bad_settings_name_their_key() {
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
 async fn the_program_sees_nothing_but_what_is_configured() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
@@ -211,7 +217,7 @@ async fn the_program_sees_nothing_but_what_is_configured() {
         let wanted = format!(
             "{environment}args 2 $HOME ; exit 9\n{dir}\n{pid} {nice} {policy}\n{pid}\n",
             dir = dir.display(),
-            nice = nice + NICENESS,
+            nice = (nice + NICENESS).min(19),
             policy = libc::SCHED_IDLE,
         );
         assert_eq!(seen, wanted);
@@ -219,8 +225,10 @@ async fn the_program_sees_nothing_but_what_is_configured() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn no_descriptor_is_inherited() {
     use std::os::fd::AsFd;
+    let _exclusive = crate::sys::tests::INHERITABLE_FD.lock().await;
     let _file = fs::File::open("/").unwrap();
     let _pair = std::os::unix::net::UnixStream::pair().unwrap();
     // As from whoever started this process: without close-on-exec.
@@ -242,19 +250,21 @@ async fn no_descriptor_is_inherited() {
 async fn a_program_that_hangs_is_killed_with_what_it_forked() {
     let dir = tempfile::tempdir().unwrap();
     let (config, leader, child) = forking(&dir, "wait");
-    // Long enough for the script to write its files: it is waited for.
-    let subject = Subject::new(LocalProgramConfig { timeout: Duration::from_secs(2), ..config });
-    let (answer, (leader, child)) = tokio::join!(subject.run(), async {
+    let timeout = Duration::from_secs(3600);
+    let subject = Subject::new(LocalProgramConfig { timeout, ..config });
+    let run = tokio::time::timeout(timeout + BOUND, subject.program.run());
+    let (answer, (leader, child)) = tokio::join!(run, async {
         let pids = (written_pid(&leader).await, written_pid(&child).await);
-        assert!(alive(pids.0) && alive(pids.1));
+        assert!(is_running(pids.0) && is_running(pids.1));
+        // The timeout expires only after the script has forked, however long that took.
+        tokio::time::pause();
+        tokio::time::advance(timeout).await;
+        tokio::time::resume();
         pids
     });
-    let error = answer.unwrap_err();
-    assert!(
-        matches!(error, LocalProgramError::Timeout { after } if after == Duration::from_secs(2)),
-        "{error}"
-    );
-    until("both are dead", || !alive(leader) && !alive(child)).await;
+    let error = answer.unwrap().unwrap_err();
+    assert!(matches!(error, LocalProgramError::Timeout { after } if after == timeout), "{error}");
+    until("both are dead", || !is_running(leader) && !is_running(child)).await;
     until("the program is reaped", || !exists(leader)).await;
     assert_eq!(subject.exits("timeout"), 1);
     subject.idle().await;
@@ -268,7 +278,7 @@ async fn what_a_program_leaves_behind_does_not_delay_the_answer_and_is_killed() 
     assert_eq!(subject.run().await.unwrap(), 42);
     let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
     assert!(!exists(leader));
-    until("the forked process is dead", || !alive(child)).await;
+    until("the forked process is dead", || !is_running(child)).await;
 }
 
 #[tokio::test]
@@ -283,7 +293,7 @@ async fn a_dropped_future_kills_and_reaps() {
     let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
     assert_eq!(subject.metric("hearth_local_program_running"), 1);
     caller.abort();
-    until("both are dead", || !alive(leader) && !alive(child)).await;
+    until("both are dead", || !is_running(leader) && !is_running(child)).await;
     until("the program is reaped", || !exists(leader)).await;
     subject.idle().await;
     assert_eq!(subject.exits("cancelled"), 1);
@@ -300,9 +310,10 @@ fn a_stopped_runtime_kills_and_reaps() {
         (written_pid(&leader).await, written_pid(&child).await)
     });
     drop(runtime);
-    assert!(!exists(leader));
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(until("the forked process is dead", || !alive(child)));
+    // The low-priority thread that started the program may not have handed it to the runtime yet.
+    runtime.block_on(until("the program is reaped", || !exists(leader)));
+    runtime.block_on(until("the forked process is dead", || !is_running(child)));
 }
 
 #[tokio::test]
@@ -325,7 +336,7 @@ async fn a_program_that_writes_without_end_is_killed() {
 
 #[tokio::test]
 async fn a_program_that_closes_its_output_is_waited_for() {
-    let subject = Subject::new(shell("exec >&- 2>&-; read line < /proc/self/stat; exit 5"));
+    let subject = Subject::new(shell("exec >&- 2>&-; read line < /etc/passwd; exit 5"));
     assert_eq!(subject.run().await.unwrap(), 5);
 }
 
@@ -405,6 +416,7 @@ async fn programs_run_ahead_and_each_status_is_handed_out_once() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: per-thread niceness")]
 async fn programs_that_run_ahead_are_nicer_and_few() {
     let dir = tempfile::tempdir().unwrap();
     let (lock, seen) = (dir.path().join("lock"), dir.path().join("seen"));
@@ -424,8 +436,11 @@ async fn programs_that_run_ahead_are_nicer_and_few() {
     let callers: Vec<_> = (0..6).map(|_| call()).collect();
     until("eight run", || lines() == 8).await;
     let niceness = fs::read_to_string(&seen).unwrap();
-    let niceness: Vec<&str> = niceness.lines().collect();
-    assert_eq!(niceness.iter().filter(|nice| **nice == "19").count(), 2, "{niceness:?}");
+    let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
+    // The tests themselves may run under `nice`.
+    let own = rustix::process::getpriority_process(None).unwrap();
+    assert_eq!(niceness[..2], [(own + PRODUCER_NICENESS).min(19); 2]);
+    assert_eq!(niceness[2..], [(own + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {
         assert_eq!(caller.await.unwrap().unwrap(), Answer { value: 8, source: Source::Live });
@@ -447,12 +462,13 @@ async fn what_runs_ahead_ends_with_the_last_owner() {
     let (config, leader, child) = forking(&dir, "wait");
     let subject = Subject::new(LocalProgramConfig { pool: pool(1), ..config });
     let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
-    assert!(alive(leader) && alive(child));
+    assert!(is_running(leader) && is_running(child));
     drop(subject);
-    until("both are dead", || !alive(leader) && !alive(child)).await;
+    until("both are dead", || !is_running(leader) && !is_running(child)).await;
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: RLIMIT_DATA")]
 async fn limits_are_set() {
     // They are set when the program has begun: it looks until it sees them.
     let script = "until [ \"$(ulimit -n) $(ulimit -d) $(ulimit -f) $(ulimit -c)\" = '77 524288 2048 0' ]; \
@@ -464,34 +480,4 @@ async fn limits_are_set() {
         ..shell(script)
     };
     assert_eq!(Subject::new(limits).run().await.unwrap(), 6);
-}
-
-/// `cargo test --profile dist -p hearth-node --lib local_program -- --ignored --nocapture`, after
-/// `cargo build --profile dist -p hearth-node`
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-async fn programs_per_second() {
-    const RUNS: u32 = 8000;
-    const CALLERS: u32 = 32;
-    let lock = tempfile::NamedTempFile::new().unwrap();
-    // target/release/deps/<this test> → target/release/very_important_value
-    let test = std::env::current_exe().unwrap();
-    let program = test.ancestors().nth(2).unwrap().join("very_important_value");
-    let config = config(program, &[lock.path().to_str().unwrap()]);
-    let subject = Subject::new(LocalProgramConfig { running_max: 32, ..config });
-    let start = Instant::now();
-    let callers: Vec<_> = (0..CALLERS)
-        .map(|_| {
-            let program = subject.program.clone();
-            tokio::spawn(async move {
-                for _ in 0..RUNS / CALLERS {
-                    assert!(program.run().await.unwrap().value < 100);
-                }
-            })
-        })
-        .collect();
-    for caller in callers {
-        caller.await.unwrap();
-    }
-    println!("{:.0} programs a second", f64::from(RUNS) / start.elapsed().as_secs_f64());
 }

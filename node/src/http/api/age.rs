@@ -1,38 +1,37 @@
 //! `/age`: lists of ages by name, with the paths and bodies of the service that Hearth replaces.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
+use std::convert::Infallible;
+use std::fmt::{self, Write};
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
-use axum::http::header::ETAG;
+use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use futures_util::stream;
 use hearth_raft::{AGE_YEARS_MAX, AgeList, Op, Reply};
 use serde::de::{Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::asker::Asker;
 use crate::http::request::body::{JSON_BYTES_MAX, Received, Whole, json_text, receive};
+use crate::http::request::caller::Caller;
 use crate::http::request::conditions::{self, OfRead, ReadConditions, Reading, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::idempotency::{self, OnceHeader};
 use crate::http::request::parameters::no_query;
-use crate::http::request::{RequestHead, path, session};
+use crate::http::request::write::{WriteHeaders, WriteOptions};
+use crate::http::request::{RequestHead, path};
 
-errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge, BodyTooLarge,
+errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge, LockLost, BodyTooLarge,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, Overloaded, NoLeader);
-errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, InvalidBody, PreconditionFailed, LockLost,
+errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// What an append did.
@@ -84,24 +83,40 @@ impl utoipa::PartialSchema for Ages {
 
 impl ToSchema for Ages {}
 
-/// The answer of a read, written straight from the list.
-struct Rows<'a> {
-    name: &'a str,
-    list: Option<&'a AgeList>,
+/// Maximum size of a chunk of a list response.
+const CHUNK_BYTES: usize = 32 * 1024;
+
+/// Encodes a list of ages as JSON, chunk by chunk. Every row repeats the name, so the response can be hundreds
+/// of times larger than the list.
+struct AgeRows {
+    /// The name as a JSON string.
+    name: String,
+    list: AgeList,
+    /// Number of rows encoded so far.
+    position: usize,
 }
 
-impl Rows<'_> {
-    /// About how long it is as JSON: exactly when nothing in the name is escaped and each age has three digits.
-    fn json_bytes(&self) -> usize {
-        let row = self.name.len() + r#"["",100],"#.len();
-        self.list.map_or(0, AgeList::len) * row + "[]".len()
+impl AgeRows {
+    fn row_bytes(&self) -> usize {
+        self.name.len() + ",[,100]".len()
     }
-}
 
-impl Serialize for Rows<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ages = self.list.iter().flat_map(|list| list.iter());
-        serializer.collect_seq(ages.map(|age| (self.name, age)))
+    fn is_finished(&self) -> bool {
+        self.position == self.list.len()
+    }
+
+    fn next_chunk(&mut self) -> String {
+        let mut chunk = String::new();
+        for age in self.list.iter_from(self.position).take(CHUNK_BYTES / self.row_bytes()) {
+            let separator = if self.position == 0 { '[' } else { ',' };
+            // Writing to a string cannot fail.
+            let _ = write!(chunk, "{separator}[{},{age}]", self.name);
+            self.position += 1;
+        }
+        if self.is_finished() {
+            chunk.push(']');
+        }
+        chunk
     }
 }
 
@@ -110,23 +125,21 @@ impl Serialize for Rows<'_> {
 /// The list of a name only grows at its end.
 #[utoipa::path(
     put, path = "/age", tag = "ages", operation_id = "age_append",
-    params(OnceHeader),
+    params(WriteHeaders),
     request_body(content = Append),
     responses((status = 200, description = "Appended", body = Appended), AppendErrors),
 )]
 pub(crate) async fn append(
-    State(app): State<Arc<App>>,
-    asker: Asker,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     no_query(&uri)?;
-    let store = app.store().await?;
-    let Received { bytes, reservation } = receive(store, "body", &headers, body, JSON_BYTES_MAX).await?;
+    let Received { bytes, reservation } = receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse(&bytes)?;
-    asker.check(&app, [("name", name.as_str())])?;
+    caller.check([("name", name.as_str())])?;
     let op = Op::AgeAppend { name: name.clone(), age };
-    let (written, headers) = idempotency::write(store, &headers, sent, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     drop(reservation);
     Ok((headers, Json(Appended { name, age, revision: written.revision })).into_response())
 }
@@ -149,14 +162,14 @@ pub(crate) async fn append(
     ),
 )]
 pub(crate) async fn list(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
     let consistency = Consistency::from_query(&uri)?;
     let conditions = OfRead::new(&headers)?;
-    let store = app.store().await?;
-    let (view, mut headers) = view(store, consistency).await?;
+    let store = caller.store().await?;
+    let (view, mut headers) = view(&caller, consistency).await?;
     let list = view.ages.get(name.as_str());
     if let Some(list) = list {
         headers.insert(ETAG, etag(list.revision()));
@@ -166,9 +179,22 @@ pub(crate) async fn list(
         Reading::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
         Reading::Failed => return Err(precondition_failed(&name, list.map(AgeList::revision), headers)),
     }
-    let rows = Rows { name: &name, list };
-    let answer = store.buffers.json(&rows, rows.json_bytes()).await?;
-    Ok((headers, answer).into_response())
+    let json = [(CONTENT_TYPE, "application/json")];
+    let Some(list) = list.cloned() else { return Ok((headers, json, "[]").into_response()) };
+    drop(view);
+    let mut rows = AgeRows { name: Value::String(name).to_string(), list, position: 0 };
+    let bytes = rows.list.len() * rows.row_bytes();
+    let reservation =
+        store.buffers.reserve_read(caller.name(), bytes.min(CHUNK_BYTES) + rows.list.len()).await?;
+    if bytes <= CHUNK_BYTES {
+        return Ok((headers, json, reservation.into_body(rows.next_chunk().into())).into_response());
+    }
+    let chunks = stream::unfold((rows, reservation), |(mut rows, reservation)| async {
+        // A fast reader must not monopolize the worker thread.
+        tokio::task::yield_now().await;
+        (!rows.is_finished()).then(|| (Ok::<_, Infallible>(rows.next_chunk()), (rows, reservation)))
+    });
+    Ok((headers, json, Body::from_stream(chunks)).into_response())
 }
 
 /// Remove the ages of a name
@@ -178,12 +204,12 @@ pub(crate) async fn list(
     delete, path = "/age/{name}", tag = "ages", operation_id = "age_delete",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded", min_length = 1, max_length = 256),
-        WriteConditions, OnceHeader,
+        WriteConditions, WriteHeaders,
     ),
     responses((status = 204, description = "It is gone"), DeleteErrors),
 )]
 pub(crate) async fn delete(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
@@ -193,11 +219,10 @@ pub(crate) async fn delete(
         true => Op::AgeDelete { name: name.clone() },
         false => Op::AgeDeleteIf { name: name.clone(), only_if },
     };
-    let (written, headers) = idempotency::write(app.store().await?, &headers, sent, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),
-        Reply::SessionRefused(_) => Err(session::not_held().with_headers(headers)),
         _ => Err(Problem::unexpected()),
     }
 }

@@ -2,11 +2,9 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
@@ -15,15 +13,11 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::http::app::App;
+use crate::backups::s3::ChunkWriter;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-
-/// Bytes that are handed on at once.
-const PIECE_BYTES: usize = 64 * 1024;
-/// Pieces that wait for the client. Then the writer does.
-const PIECES_WAITING: usize = 2;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
@@ -41,30 +35,15 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
         BackupErrors,
     ),
 )]
-pub(crate) async fn backup(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let consistency = Consistency::from_query(&uri)?;
-    let store = app.store().await?;
+    let store = caller.store().await?;
     let place = store.enter_backup()?;
-    let (view, mut headers) = view(store, consistency).await?;
-    let (sender, pieces) = mpsc::channel(PIECES_WAITING);
-    let written = Some(Box::pin(store.backup(view).write(Pieces(sender))) as BoxFuture<'static, _>);
+    let (view, mut headers) = view(&caller, consistency).await?;
+    let (writer, pieces) = ChunkWriter::new();
+    let written = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     Ok((headers, Body::new(Answer { pieces, written, _place: place })).into_response())
-}
-
-/// Hands on what is written, piece by piece. Blocks while the client takes nothing; fails when it has gone.
-struct Pieces(mpsc::Sender<Bytes>);
-
-impl io::Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
-        self.0.blocking_send(Bytes::copy_from_slice(piece)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(piece.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// The body. It breaks off, and is not ended, when the backup could not be written.

@@ -33,7 +33,7 @@ struct ExcludeQuery {
     exclude: Option<String>,
 }
 
-/// What `/readyz` checks, in the order of [`checks`]. `node/tests/openapi.rs` sees that none is missing.
+/// What `/readyz` checks, in the order of [`checks`]. `node/tests/integration/openapi.rs` sees that none is missing.
 const CHECKS: [&str; 8] = ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk"];
 
 /// Committed entries that a node may lack and still count as caught up.
@@ -147,7 +147,13 @@ fn checks(app: &App) -> Vec<Check> {
     let verdict = |ok: bool, why: &str| if ok { Ok(()) } else { Err(why.to_owned()) };
     let mut checks = vec![("running", verdict(!app.is_stopping(), "the node is stopping"))];
     let Some(store) = app.store.get() else {
-        checks.push(("store", Err("waiting for the cluster to be formed, or loading the state".to_owned())));
+        checks.push((
+            "store",
+            Err(
+                "waiting for the cluster to be formed (see `hearth cluster bootstrap`), or loading the state"
+                    .to_owned(),
+            ),
+        ));
         return checks;
     };
     let status = store.status();

@@ -1,11 +1,9 @@
 //! `/v1/kv/{key}`: values of any bytes under keys of UTF-8.
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
@@ -13,15 +11,14 @@ use hearth_raft::{CONTENT_TYPE_BYTES_MAX, Op, Reply, TTL_MS_MAX, VALUE_BYTES_MAX
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::asker::Asker;
 use crate::http::request::body::{Received, receive};
+use crate::http::request::caller::Caller;
 use crate::http::request::conditions::{self, OfRead, ReadConditions, Reading, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::idempotency::{self, OnceHeader};
 use crate::http::request::parameters::{Parameters, invalid, no_query};
+use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, session};
 
 /// The media type of a value that was put without one.
@@ -36,6 +33,8 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-
 const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
 /// The session with which a key goes away.
 const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session");
+/// A value up to this size counts as part of the fixed cost of a request, like its headers.
+const UNCHARGED_BYTES_MAX: usize = 4096;
 /// The longest time to live: a hundred years.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
@@ -105,14 +104,14 @@ pub(crate) struct Put {
     ),
 )]
 pub(crate) async fn get(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     let consistency = Consistency::from_query(&uri)?;
     let conditions = OfRead::new(&headers)?;
-    let store = app.store().await?;
-    let (view, mut headers) = view(store, consistency).await?;
+    let store = caller.store().await?;
+    let (view, mut headers) = view(&caller, consistency).await?;
     let Some(record) = view.keys.get(key.as_str()) else { return Err(not_found(&key, headers)) };
     headers.insert(ETAG, etag(record.revision));
     if let Some(session) = record.session() {
@@ -138,7 +137,13 @@ pub(crate) async fn get(
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, VALUE_POLICY);
     headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
-    Ok(answer(StatusCode::OK, headers, record.to_value()))
+    let mut value = record.to_value();
+    drop(view);
+    // An unread response keeps its value in memory after the key is overwritten.
+    if value.len() > UNCHARGED_BYTES_MAX {
+        value = store.buffers.reserve_read(caller.name(), value.len()).await?.into_body(value);
+    }
+    Ok(answer(StatusCode::OK, headers, value))
 }
 
 /// Write a key
@@ -148,7 +153,7 @@ pub(crate) async fn get(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(
         ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 1024),
-        PutQuery, WriteConditions, OnceHeader,
+        PutQuery, WriteConditions, WriteHeaders,
     ),
     request_body(content_type = "application/octet-stream", description = "The value; any Content-Type of up to 256 bytes"),
     responses(
@@ -160,8 +165,7 @@ pub(crate) async fn get(
     ),
 )]
 pub(crate) async fn put(
-    State(app): State<Arc<App>>,
-    asker: Asker,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
@@ -174,12 +178,8 @@ pub(crate) async fn put(
     }
     let only_if = conditions::of_write(&headers)?;
     let content_type = content_type(&headers)?;
-    let store = app.store().await?;
-    if let Some(id) = in_session {
-        session::check(store, &asker, id).await?;
-    }
     let Received { bytes: value, reservation } =
-        receive(store, "value", &headers, body, VALUE_BYTES_MAX).await?;
+        receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
     let op = match (in_session, ttl_ms, only_if.as_slice()) {
         (Some(session), ..) => {
             Op::PutInSession { key: key.as_str().into(), value, content_type, session, only_if }
@@ -187,7 +187,7 @@ pub(crate) async fn put(
         (None, None, []) => Op::Put { key: key.as_str().into(), value, content_type },
         _ => Op::PutWith { key: key.as_str().into(), value, content_type, ttl_ms, only_if },
     };
-    let (written, mut headers) = idempotency::write(store, &headers, sent, &op).await?;
+    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     drop(reservation);
     let created = match written.reply {
         Reply::Written { created } => created,
@@ -210,12 +210,12 @@ pub(crate) async fn put(
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_delete",
     params(
         ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 1024),
-        WriteConditions, OnceHeader,
+        WriteConditions, WriteHeaders,
     ),
     responses((status = 204, description = "It is gone"), DeleteErrors),
 )]
 pub(crate) async fn delete(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
@@ -225,12 +225,11 @@ pub(crate) async fn delete(
         true => Op::Delete { key: key.as_str().into() },
         false => Op::DeleteIf { key: key.as_str().into(), only_if },
     };
-    let (written, headers) = idempotency::write(app.store().await?, &headers, sent, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok(answer(StatusCode::NO_CONTENT, headers, Bytes::new())),
         Reply::Deleted { existed: false } => Err(not_found(&key, headers)),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
-        Reply::SessionRefused(_) => Err(session::not_held().with_headers(headers)),
         _ => Err(Problem::unexpected()),
     }
 }

@@ -1,35 +1,34 @@
 //! `/v1/kv?prefix=`: keys by prefix, page by page, and the removal of all of them.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use hearth_raft::{OWN_KEYS, Op, Record, Reply};
+use hearth_raft::{OWN_KEYS, Op, PREFIX_KEYS_MAX, Record, Reply};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{Base64, data_headers};
-use crate::http::app::App;
+use crate::http::answer::{Base64, HEARTH_REVISION, data_headers, json_string_bytes, take_page};
+use crate::http::app::pacer::Cost;
+use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
+use crate::http::request::caller::Caller;
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::idempotency::{self, OnceHeader};
 use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 
 /// Keys of one page, and how many there are when nothing is said.
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
-/// Bytes of keys and values of one page; a page ends behind the key that exceeds it.
-const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of a page as JSON without its items, and of an item without its key, type and value.
-const PAGE_JSON_BYTES: usize = 1200;
+const PAGE_JSON_BYTES: usize = 64;
 const ITEM_JSON_BYTES: usize = 200;
+/// Maximum number of keys that a prefix delete counts before its turn.
+const COUNTED_BEFORE_PACING: usize = 2048;
 
 errors!(ListErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
-errors!(DeleteErrors: InvalidParameter, InvalidHeader, PrefixTooLarge, KeyTooLong, IdempotencyKeyReused,
+errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// The query of a list, beside [`ReadQuery`].
@@ -102,13 +101,13 @@ pub(crate) struct Item<'a> {
 }
 
 impl Page<'_> {
-    /// About how long it is as JSON, when little is escaped.
+    /// Returns an upper bound of its size as JSON.
     fn json_bytes(&self) -> usize {
         let item = |item: &Item<'_>| {
-            let texts = item.key.len() + item.content_type.map_or(0, str::len);
+            let texts = json_string_bytes(item.key) + item.content_type.map_or(0, json_string_bytes);
             ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_bytes)
         };
-        PAGE_JSON_BYTES + self.items.iter().map(item).sum::<usize>()
+        PAGE_JSON_BYTES + self.next.map_or(0, json_string_bytes) + self.items.iter().map(item).sum::<usize>()
     }
 }
 
@@ -131,7 +130,7 @@ pub(crate) struct PrefixDeleted {
     params(ListQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = Page<'static>), ListErrors),
 )]
-pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     const OWN: [&str; 6] = ["prefix", "after", "limit", "values", "reverse", "at"];
     let known = [&OWN[..], &Consistency::PARAMETERS].concat();
     let given = Parameters::of(&uri, &known)?;
@@ -143,15 +142,17 @@ pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
         reverse: given.flag("reverse")?,
     };
     let at = given.number("at", 0, u64::MAX)?.unwrap_or(0);
-    let store = app.store().await?;
-    let (mut view, mut headers) = view(store, Consistency::of(&given)?).await?;
+    let store = caller.store().await?;
+    let (mut view, mut headers) = view(&caller, Consistency::of(&given)?).await?;
     if view.revision() < at {
-        view = store.view_from(view, at).await?;
-        headers = data_headers(store, view.revision());
+        drop(view);
+        view = caller.view_from(at).await?;
     }
+    let (view, reservation) =
+        caller.reserve_response(view, |view| page(view, 0, &wanted).json_bytes()).await?;
+    headers.insert(HEARTH_REVISION, view.revision().into());
     let page = page(&view, store.clock_ms(&view), &wanted);
-    let answer = store.buffers.json(&page, page.json_bytes()).await?;
-    Ok((headers, answer).into_response())
+    Ok((headers, reservation.into_response(&page, Format::Json)?).into_response())
 }
 
 /// What a page is to have.
@@ -164,25 +165,28 @@ struct Wanted<'a> {
 }
 
 fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, wanted: &'a Wanted<'_>) -> Page<'a> {
+    /// Sorts after all internal keys. They are skipped by seeking, because there may be millions.
+    const OWN_KEYS_END: &str = "\u{0}hearth/\u{10ffff}";
     let prefix = &wanted.prefix;
-    let keys: Box<dyn Iterator<Item = _>> = match (wanted.after, wanted.reverse) {
-        (None, false) => Box::new(view.with_prefix(prefix)),
-        (None, true) => Box::new(view.with_prefix_reversed(prefix)),
-        (Some(after), false) => Box::new(view.with_prefix_after(prefix, after)),
-        (Some(before), true) => Box::new(view.with_prefix_before(prefix, before)),
+    let keys: Box<dyn Iterator<Item = _>> = if wanted.reverse {
+        let keys: Box<dyn Iterator<Item = _>> = match wanted.after {
+            Some(before) => Box::new(view.with_prefix_before(prefix, before)),
+            None => Box::new(view.with_prefix_reversed(prefix)),
+        };
+        let rest = view.with_prefix_before(prefix, wanted.after.unwrap_or(OWN_KEYS).min(OWN_KEYS));
+        Box::new(keys.take_while(|(key, _)| key.as_str() > OWN_KEYS_END).chain(rest))
+    } else {
+        let after = wanted.after.unwrap_or_default();
+        let rest = view.with_prefix_after(prefix, after.max(OWN_KEYS_END));
+        Box::new(
+            view.with_prefix_after(prefix, after).take_while(|(key, _)| key.as_str() < OWN_KEYS).chain(rest),
+        )
     };
-    let mut keys = keys.filter(|(key, _)| !key.starts_with(OWN_KEYS)).peekable();
-    let mut items: Vec<Item<'a>> = Vec::new();
-    let mut bytes = 0;
-    while items.len() < wanted.limit && bytes < PAGE_BYTES {
-        let Some((key, record)) = keys.next() else { break };
-        bytes += key.len() + record.content_type.len();
-        if wanted.values {
-            bytes += record.value().len();
-        }
-        items.push(item(key, record, clock_ms, wanted.values));
-    }
-    let next = keys.peek().and_then(|_| items.last()).map(|last| last.key);
+    let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, wanted.values));
+    let (items, _) = take_page(&mut keys, wanted.limit, |item| {
+        item.key.len() + item.content_type.map_or(0, str::len) + if wanted.values { item.size } else { 0 }
+    });
+    let next = keys.next().and_then(|_| items.last()).map(|last| last.key);
     Page { revision: view.revision(), items, next }
 }
 
@@ -204,11 +208,11 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> It
 /// All of them at once, or none when there are more than one command may remove.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
-    params(DeleteQuery, OnceHeader),
+    params(DeleteQuery, WriteHeaders),
     responses((status = 200, description = "They are gone", body = PrefixDeleted), DeleteErrors),
 )]
 pub(crate) async fn delete(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let given = Parameters::of(&uri, &["prefix"])?;
@@ -216,18 +220,29 @@ pub(crate) async fn delete(
         None | Some("") => return Err(invalid("prefix: missing; it says what is deleted".to_owned())),
         Some(prefix) => path::not_too_long("prefix", prefix.to_owned())?,
     };
-    let (written, headers) =
-        idempotency::write(app.store().await?, &headers, sent, &Op::DeletePrefix { prefix: prefix.clone() })
-            .await?;
+    let too_large = |keys_max: u64| {
+        let detail = format!("prefix: {prefix:?} has more than {keys_max} keys; delete longer prefixes");
+        Problem::new(Code::PrefixTooLarge, detail)
+    };
+    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    let keys = caller.linearizable_view().await?.count_prefix(&prefix, COUNTED_BEFORE_PACING);
+    caller.pace(Cost(keys)).await?;
+    if keys == COUNTED_BEFORE_PACING {
+        // Rejected here, the request costs one node one scan and does not delay the log.
+        let store = caller.store().await?;
+        let view = caller.view_from(0).await?;
+        let is_retry = options.key.as_ref().is_some_and(|key| view.has_cached_reply(caller.name(), key));
+        if !is_retry && view.count_prefix(&prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
+            return Err(too_large(PREFIX_KEYS_MAX as u64).with_headers(data_headers(store, view.revision())));
+        }
+    }
+    let (written, headers) = options.write(&caller, &Op::DeletePrefix { prefix: prefix.clone() }).await?;
     match written.reply {
         Reply::PrefixDeleted { keys } => {
             let body = Json(PrefixDeleted { deleted: keys, revision: written.revision });
             Ok((headers, body).into_response())
         }
-        Reply::PrefixTooLarge { keys_max } => {
-            let detail = format!("prefix: {prefix:?} has more than {keys_max} keys; delete longer prefixes");
-            Err(Problem::new(Code::PrefixTooLarge, detail).with_headers(headers))
-        }
+        Reply::PrefixTooLarge { keys_max } => Err(too_large(keys_max).with_headers(headers)),
         _ => Err(Problem::unexpected()),
     }
 }

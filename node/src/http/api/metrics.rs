@@ -1,8 +1,5 @@
 //! `/metrics`: everything that this node counts.
 
-use std::sync::Arc;
-
-use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
@@ -11,9 +8,13 @@ use hearth_monitoring::{exemplars, registry};
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::no_query;
 
-errors!(ScrapeErrors: InvalidParameter);
+/// An upper bound of the size of a scrape.
+const RESPONSE_BYTES: usize = 256 * 1024;
+
+errors!(ScrapeErrors: Overloaded, InvalidParameter);
 
 /// Metrics of this node
 ///
@@ -23,21 +24,21 @@ errors!(ScrapeErrors: InvalidParameter);
     get, path = "/metrics", tag = "health", operation_id = "metrics",
     responses((status = 200, description = "All families", body = String, content_type = "text/plain"), ScrapeErrors),
 )]
-pub(crate) async fn scrape(
-    State(app): State<Arc<App>>,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+pub(crate) async fn scrape(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, Problem> {
     no_query(&uri)?;
+    let app = &caller.app;
+    let reservation = app.diagnostic_buffers.reserve(caller.name(), RESPONSE_BYTES).await?;
     let failed = |error: &dyn std::error::Error| Problem::new(Code::Internal, error.to_string());
     if app.tracer.is_some() && accepts_openmetrics(&headers) {
-        refresh(&app);
+        refresh(app);
         let text = exemplars::encode(&app.registry.gather(), &app.http_metrics.exemplars);
         let text = text.map_err(|error| failed(&error))?;
-        return Ok(([(CONTENT_TYPE, exemplars::CONTENT_TYPE)], text).into_response());
+        return Ok(
+            ([(CONTENT_TYPE, exemplars::CONTENT_TYPE)], reservation.into_body(text.into())).into_response()
+        );
     }
-    let text = all(&app).map_err(|error| failed(&error))?;
-    Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], text).into_response())
+    let text = all(app).map_err(|error| failed(&error))?;
+    Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], reservation.into_body(text.into())).into_response())
 }
 
 /// Whether it is among what a scraper takes. Prometheus lists what it prefers first, and that is OpenMetrics.
@@ -59,5 +60,8 @@ fn refresh(app: &App) {
     if let Some(store) = app.store.get() {
         store.refresh_metrics();
         app.http_metrics.observe(store);
+        if let Some(access) = &app.access {
+            access.observe(store);
+        }
     }
 }

@@ -1,40 +1,35 @@
-//! `/v1/tokens`: who may ask for what, on all nodes.
-//!
-//! A token is two keys that no client can address: what is kept of it under its id, and its id under its name, so that no
-//! name is given twice. Both go in one transaction, and by themselves when its time is up.
+//! `/v1/tokens`: API tokens, which are valid on all nodes.
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use hearth_raft::{Condition, Expect, KEY_BYTES_MAX, Op, Reply, State as Data, Test, Txn, TxnOp};
+use axum::{Extension, Json};
+use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::addresses;
+use crate::audit::AuditObject;
 use crate::http::api::kv::{TimeToLive, checked_ttl};
 use crate::http::app::App;
-use crate::http::app::access::TOKENS;
+use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
 use crate::http::request::body::read;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{duration, no_query};
 use crate::http::request::path::percent_decoded;
+use crate::http::request::write::WriteOptions;
 use crate::security::grant::{Grant, Role};
 use crate::security::tokens::{Kept, Token};
 
-/// What the keys begin with under which ids are, by name.
-const NAMES: &str = "\u{0}hearth/token-names/";
-/// Tokens of a cluster.
-const TOKENS_MAX: usize = 1000;
-/// Prefixes of one.
+/// Memory for one listed token, excluding its name and prefixes.
+const ITEM_BYTES: usize = 256;
+/// Maximum number of prefixes of one token.
 const PREFIXES_MAX: usize = 32;
 
 errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, TokensFull, BodyTooLarge, Overloaded, NoLeader,
@@ -79,6 +74,8 @@ pub(crate) struct AboutToken {
     prefixes: Vec<String>,
     /// Null when it stays until it is revoked.
     expires_in_ms: Option<u64>,
+    /// Whether it has expired. An expired token of the cluster is listed for up to 30 days.
+    expired: bool,
     source: Source,
 }
 
@@ -90,6 +87,8 @@ enum Source {
     Cluster,
     /// In the file of `security.tokens` of this node.
     Configuration,
+    /// A client certificate that this file lists. It has no ID, and its expiry is not shown.
+    Certificate,
 }
 
 /// All tokens.
@@ -108,47 +107,26 @@ pub(crate) struct Tokens {
     request_body(content = NewToken),
     responses((status = 201, description = "The token, with its secret", body = CreatedToken), CreateErrors),
 )]
-pub(crate) async fn create(
-    State(app): State<Arc<App>>,
-    head: RequestHead,
-    body: Body,
-) -> Result<Response, Problem> {
+pub(crate) async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
     no_query(&head.uri)?;
-    if app.access.is_none() {
+    if caller.app.access.is_none() {
         // Whoever reaches the node now would have a way in when it is closed.
         let detail =
             "this node asks nobody who they are: set security.tokens first, as hearth security init does";
         return Err(Problem::new(Code::Impossible, detail));
     }
-    let (grant, ttl_ms) = read::<NewToken>(&app, &head, body).await?.checked()?;
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
-    if view.with_prefix(TOKENS).count() >= TOKENS_MAX {
-        let detail = format!("there are {TOKENS_MAX} tokens, as many as may be: revoke some");
-        return Err(Problem::new(Code::TokensFull, detail));
-    }
-    let taken = || Problem::new(Code::NameTaken, format!("name: another token is called {}", grant.name));
-    if configured(&app).any(|known| known.name == grant.name) {
-        return Err(taken());
+    let (grant, ttl_ms) = read::<NewToken>(&caller, &head, body).await?.checked()?;
+    if configured(&caller.app).any(|known| known.name == grant.name) {
+        return Err(Rejection::TokenNameTaken.into());
     }
     let token = Token::draw();
     let kept =
         serde_json::to_vec(&Kept::new(grant.clone(), &token)).map_err(|error| Problem::unwritten(&error))?;
-    let put = |key: String, value: Bytes| TxnOp::Put { key, value, content_type: String::new(), ttl_ms };
-    let by_name = format!("{NAMES}{}", grant.name);
-    let txn = Txn {
-        conditions: vec![Condition { key: by_name.clone(), test: Test::Expect(Expect::Absent) }],
-        then: vec![put(format!("{TOKENS}{}", token.id), kept.into()), put(by_name, token.id.clone().into())],
-        or_else: Vec::new(),
-    };
-    match store.write(&Op::Txn(txn)).await?.reply {
-        Reply::Txn(reply) if reply.succeeded => {}
-        Reply::Txn(_) => return Err(taken()),
-        _ => return Err(Problem::unexpected()),
-    }
-    tracing::info!(name = grant.name, role = %grant.role, "a token was created");
+    let op = Op::CreateToken { id: token.id.clone(), name: grant.name.clone(), ttl_ms, data: kept.into() };
+    WriteOptions::new(&caller, &head.headers, head.sent)?.write(&caller, &op).await?;
+    let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
     let about = AboutToken::new(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), Source::Cluster);
-    Ok((StatusCode::CREATED, Json(CreatedToken { about, token: token.reveal() })).into_response())
+    Ok((StatusCode::CREATED, object, Json(CreatedToken { about, token: token.reveal() })).into_response())
 }
 
 /// List the tokens
@@ -158,19 +136,23 @@ pub(crate) async fn create(
     get, path = "/v1/tokens", tag = "cluster", operation_id = "token_list",
     responses((status = 200, description = "All of them", body = Tokens), ListErrors),
 )]
-pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Tokens>, Problem> {
+pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     no_query(&uri)?;
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
+    let store = caller.store().await?;
+    let view = caller.linearizable_view().await?;
+    let size_bytes =
+        |view: &hearth_raft::State| view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum();
+    let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
-    let mut items: Vec<AboutToken> = configured(&app).collect();
-    for (key, record) in view.with_prefix(TOKENS) {
-        let id = key.strip_prefix(TOKENS).unwrap_or_default().to_owned();
-        let left_ms = record.expires_in_ms(clock_ms);
-        items.push(match serde_json::from_slice::<Kept>(record.value()) {
+    let mut items: Vec<AboutToken> = configured(&caller.app).collect();
+    for token in view.tokens() {
+        let id = token.id.to_owned();
+        let left_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
+        items.push(match serde_json::from_slice::<Kept>(token.data) {
             Ok(kept) => AboutToken::new(id, kept.grant, left_ms, Source::Cluster),
             Err(_) => AboutToken {
-                name: name_of(&view, &id).unwrap_or_default(),
+                name: token.name.to_owned(),
+                expired: token.has_expired(clock_ms),
                 id,
                 role: None,
                 prefixes: Vec::new(),
@@ -179,8 +161,8 @@ pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<T
             },
         });
     }
-    items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    Ok(Json(Tokens { revision: view.revision(), items }))
+    items.sort_by(|a, b| a.name.cmp(&b.name));
+    reservation.into_response(&Tokens { revision: view.revision(), items }, Format::Json)
 }
 
 /// Revoke a token
@@ -191,72 +173,59 @@ pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<T
     params(("token" = String, Path, description = "Its name or id", min_length = 1)),
     responses((status = 204, description = "It is gone"), RevokeErrors),
 )]
-pub(crate) async fn revoke(State(app): State<Arc<App>>, uri: Uri) -> Result<StatusCode, Problem> {
+pub(crate) async fn revoke(
+    caller: Caller,
+    RequestHead { uri, headers, sent }: RequestHead,
+) -> Result<StatusCode, Problem> {
     no_query(&uri)?;
     let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let wanted = percent_decoded("token", Code::InvalidName, raw)?;
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
-    let Some((id, name)) = find(&view, &wanted) else {
-        if configured(&app).any(|known| known.id == wanted || known.name == wanted) {
-            let detail = format!("{wanted} is in the file of security.tokens of the nodes: remove it there");
-            return Err(Problem::new(Code::TokenConfigured, detail));
+    if (1..=NAME_BYTES_MAX).contains(&wanted.len()) {
+        let op = Op::RevokeToken { name_or_id: wanted.to_string() };
+        let (written, _) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+        if written.reply == (Reply::Deleted { existed: true }) {
+            return Ok(StatusCode::NO_CONTENT);
         }
-        return Err(Problem::new(
-            Code::TokenNotFound,
-            format!("token: {wanted:?} is neither a name nor an id of one"),
-        ));
-    };
-    match store.write(&Op::Txn(revocation(&id, &name))).await?.reply {
-        Reply::Txn(_) => {}
-        _ => return Err(Problem::unexpected()),
     }
-    tracing::info!(name, "a token was revoked");
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Id and name of the token that is called `wanted`, or has that id.
-fn find(view: &Data, wanted: &str) -> Option<(String, String)> {
-    let of_name = view.keys.get(format!("{NAMES}{wanted}").as_str());
-    if let Some(id) = of_name.and_then(|record| std::str::from_utf8(record.value()).ok().map(str::to_owned)) {
-        return Some((id, wanted.to_owned()));
+    if configured(&caller.app).any(|known| known.id == wanted || known.name == wanted) {
+        let detail = format!(
+            "{wanted} is in the nodes' security.tokens file. Run `hearth security revoke` and copy tokens.toml to every node"
+        );
+        return Err(Problem::new(Code::TokenConfigured, detail));
     }
-    // Not by what is kept of it: one that only a later release can read can be revoked all the same.
-    Some((wanted.to_owned(), name_of(view, wanted)?))
-}
-
-/// What the token with this id is called.
-fn name_of(view: &Data, id: &str) -> Option<String> {
-    let (key, _) = view.with_prefix(NAMES).find(|(_, record)| record.value() == id.as_bytes())?;
-    key.strip_prefix(NAMES).map(str::to_owned)
-}
-
-/// Takes a token away. Its name stays when it is that of another one by now.
-fn revocation(id: &str, name: &str) -> Txn {
-    let token = TxnOp::Delete { key: format!("{TOKENS}{id}") };
-    let by_name = format!("{NAMES}{name}");
-    Txn {
-        conditions: vec![Condition {
-            key: by_name.clone(),
-            test: Test::Value(Bytes::copy_from_slice(id.as_bytes())),
-        }],
-        then: vec![token.clone(), TxnOp::Delete { key: by_name }],
-        or_else: vec![token],
-    }
+    Err(Problem::new(Code::TokenNotFound, format!("token: {wanted:?} is neither a name nor an id of one")))
 }
 
 fn configured(app: &App) -> impl Iterator<Item = AboutToken> {
     let all = app.access.as_ref().map(|access| access.configured()).unwrap_or_default();
-    all.into_iter().map(|(id, grant, left)| {
+    let tokens = all.into_iter().map(|(id, grant, left)| {
         let left_ms = left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
         AboutToken::new(id, grant, left_ms, Source::Configuration)
-    })
+    });
+    let certificates = app.access.iter().flat_map(|access| access.certificates()).map(|entry| AboutToken {
+        id: String::new(),
+        name: entry.name,
+        role: entry.role,
+        prefixes: Vec::new(),
+        expires_in_ms: None,
+        expired: false,
+        source: Source::Certificate,
+    });
+    tokens.chain(certificates)
 }
 
 impl AboutToken {
     fn new(id: String, grant: Grant, expires_in_ms: Option<u64>, source: Source) -> Self {
         let Grant { name, role, prefixes } = grant;
-        Self { id, name, role: Some(role), prefixes, expires_in_ms, source }
+        Self {
+            id,
+            name,
+            role: Some(role),
+            prefixes,
+            expires_in_ms,
+            expired: expires_in_ms == Some(0),
+            source,
+        }
     }
 }
 

@@ -2,39 +2,39 @@
 //!
 //! Values are text in `text`, or any bytes in base64 in `value`.
 
-use std::sync::Arc;
-
 use axum::body::Body;
-use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearth_raft::{
-    Condition, Expect, Op, Reply, TXN_OPS_MAX, Test, Txn, TxnOp, TxnRefusal, TxnResult, VALUE_BYTES_MAX,
+    CACHED_READ_BYTES_MAX, Condition, Expect, Op, Reply, Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Test, Txn,
+    TxnOp, TxnRefusal, TxnResult, VALUE_BYTES_MAX,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::http::answer::Base64;
 use crate::http::api::kv::{TimeToLive, checked_content_type, checked_ttl};
-use crate::http::app::App;
+use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::asker::Asker;
 use crate::http::request::body::{Received, Whole, json_text, receive};
-use crate::http::request::idempotency::{self, OnceHeader};
-use crate::http::request::operation::{Binary, Fields};
+use crate::http::request::caller::Caller;
+use crate::http::request::operation::{Binary, BoundedList, Fields};
 use crate::http::request::parameters::{self, no_query};
-use crate::http::request::{RequestHead, path};
+use crate::http::request::write::{WriteHeaders, WriteOptions};
+use crate::http::request::{RequestHead, path, session};
 
 /// Bytes of a transaction's body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Bytes of a result as JSON without its key, type and value; also enough for what is around them.
-const RESULT_JSON_BYTES: usize = 200;
+/// Memory for one operation and its result, excluding the key and the value.
+pub(crate) const OPERATION_BYTES: usize = 1024;
+/// The cost of attaching a key to a session, which counts the session's keys.
+pub(crate) const SESSION_PUT_COST: usize = 4;
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow, BodyTooLarge,
     ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown,
-    StorageFull);
+    StorageFull, LockLost, SessionNotFound, SessionFull);
 
 /// What to apply: `then` and `else` have at most 128 operations together.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -43,16 +43,16 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
 pub(crate) struct Request {
     /// What must hold for `then`; without any condition it holds.
     #[serde(default, rename = "if")]
-    #[schema(max_items = 128)]
-    conditions: Vec<ConditionJson>,
+    #[schema(value_type = Vec<ConditionJson>, max_items = 128)]
+    conditions: BoundedList<ConditionJson, TXN_OPS_MAX>,
     /// What is done when it holds, in this order.
     #[serde(default)]
-    #[schema(max_items = 128)]
-    then: Vec<OpJson>,
+    #[schema(value_type = Vec<OpJson>, max_items = 128)]
+    then: BoundedList<OpJson, TXN_OPS_MAX>,
     /// What is done when it does not.
     #[serde(default, rename = "else")]
-    #[schema(max_items = 128)]
-    or_else: Vec<OpJson>,
+    #[schema(value_type = Vec<OpJson>, max_items = 128)]
+    or_else: BoundedList<OpJson, TXN_OPS_MAX>,
 }
 
 /// What must hold of a key: exactly one of the fields beside `key`.
@@ -102,6 +102,9 @@ pub(crate) enum OpJson {
         /// Like `30s`: the key goes away by itself after that time.
         #[schema(inline, value_type = Option<TimeToLive>)]
         ttl: Option<String>,
+        /// The session to attach the key to: the key is deleted when the session ends. Not together with `ttl`.
+        #[schema(value_type = Option<u64>, minimum = 1)]
+        session: Option<Whole<u64>>,
     },
     /// Deletes a key, if it exists.
     Delete {
@@ -134,6 +137,7 @@ impl TryFrom<Fields> for OpJson {
                 text: fields.text.take(),
                 content_type: fields.content_type.take(),
                 ttl: fields.ttl.take(),
+                session: fields.session.take(),
             },
             "delete" => Self::Delete { key: fields.key()? },
             "get" => Self::Get { key: fields.key()? },
@@ -198,18 +202,9 @@ pub(crate) struct Got {
     value: Base64<Bytes>,
 }
 
-impl Applied {
-    /// About how long it is as JSON, when little is escaped.
-    fn json_bytes(&self) -> usize {
-        let result = |done: &Done| match done {
-            Done::Put { key, .. } | Done::Delete { key, .. } | Done::Add { key, .. } => key.len(),
-            Done::Get { key, record: None, .. } => key.len(),
-            Done::Get { key, record: Some(got), .. } => {
-                key.len() + got.content_type.as_ref().map_or(0, String::len) + got.value.json_bytes()
-            }
-        };
-        self.results.iter().map(|done| RESULT_JSON_BYTES + result(done)).sum::<usize>() + RESULT_JSON_BYTES
-    }
+/// Returns the memory for `value_bytes` of values that are read: the values, and their base64.
+pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
+    usize::try_from(value_bytes + value_bytes.div_ceil(3) * 4).unwrap_or(usize::MAX)
 }
 
 /// Apply a transaction
@@ -219,28 +214,62 @@ impl Applied {
 /// nothing is applied then.
 #[utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
-    params(OnceHeader),
+    params(WriteHeaders),
     request_body(content = Request, description = "At most 4 MiB"),
     responses((status = 200, description = "Applied", body = Applied), ApplyErrors),
 )]
 pub(crate) async fn apply(
-    State(app): State<Arc<App>>,
-    asker: Asker,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     no_query(&uri)?;
-    let store = app.store().await?;
-    let Received { bytes, reservation } = receive(store, "body", &headers, body, BODY_BYTES_MAX).await?;
+    let store = caller.store().await?;
+    let Received { bytes, mut reservation } =
+        receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition tells about its key as well.
     let conditions = txn.conditions.iter().map(|condition| ("if", condition.key.as_str()));
     let touched = [("then", &keys.then), ("else", &keys.or_else)];
     let touched =
         touched.into_iter().flat_map(|(place, keys)| keys.iter().map(move |key| (place, key.as_str())));
-    asker.check(&app, conditions.chain(touched))?;
-    let (written, headers) = idempotency::write(store, &headers, sent, &Op::Txn(txn)).await?;
-    drop((bytes, reservation));
+    caller.check(conditions.chain(touched))?;
+
+    let operations = || txn.then.iter().chain(&txn.or_else);
+    let gets: Vec<&str> =
+        operations().filter_map(|op| if let TxnOp::Get { key } = op { Some(&**key) } else { None }).collect();
+    let attached = operations().filter(|op| matches!(op, TxnOp::Put { session: Some(_), .. })).count();
+    let expected_bytes = expected_read_bytes(store, &gets);
+    let cost = Cost::of_bytes(expected_bytes).max(Cost(attached * SESSION_PUT_COST));
+
+    // An applied write cannot be refused, so its response is reserved first. The state machine enforces the
+    // reserved size. If the local estimate was too low, the transaction is repeated with the maximum.
+    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    let read_bytes_max = if options.key.is_some() { CACHED_READ_BYTES_MAX } else { TXN_READ_BYTES_MAX };
+    let mut response_bytes = operations().count() * OPERATION_BYTES;
+    if !gets.is_empty() {
+        options.context.read_bytes_max = (expected_bytes as u64).clamp(CACHED_READ_BYTES_MAX, read_bytes_max);
+        response_bytes += read_memory_bytes(CACHED_READ_BYTES_MAX);
+    }
+    store.buffers.grow(caller.name(), &mut reservation, response_bytes).await?;
+    let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
+    let (written, headers) = loop {
+        let read_bytes = options.context.read_bytes_max;
+        let mut values = None;
+        if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
+            values = Some(store.buffers.reserve_read(caller.name(), read_memory_bytes(read_bytes)).await?);
+        }
+        caller.pace(cost).await?;
+        let (written, headers) = options.write(&caller, &op).await?;
+        if read_bytes >= read_bytes_max
+            || !matches!(written.reply, Reply::TxnRefused { reason: TxnRefusal::ResultTooLarge { .. }, .. })
+        {
+            values.into_iter().for_each(|values| reservation.merge(values));
+            break (written, headers);
+        }
+        options.context.read_bytes_max = read_bytes_max;
+    };
+    drop((bytes, op));
     match written.reply {
         Reply::Txn(reply) => {
             let keys = if reply.succeeded { keys.then } else { keys.or_else };
@@ -248,14 +277,25 @@ pub(crate) async fn apply(
                 keys.into_iter().zip(reply.results).map(|(key, result)| done(key, result)).collect();
             let (succeeded, revision) = (reply.succeeded, written.revision);
             let applied = Applied { succeeded, revision, results };
-            let answer = store.buffers.of_applied(&applied, applied.json_bytes(), Format::Json).await?;
-            Ok((headers, answer).into_response())
+            Ok((headers, reservation.into_response(&applied, Format::Json)?).into_response())
         }
         Reply::TxnRefused { succeeded, operation, reason } => {
             Err(refused(succeeded, operation, reason).with_headers(headers))
         }
         _ => Err(Problem::unexpected()),
     }
+}
+
+/// Returns the size of the values of `keys` on this node, up to the most that one request may read.
+pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
+    if keys.is_empty() {
+        // Taking a view makes the next writes copy parts of the state.
+        return 0;
+    }
+    let view = store.own_view();
+    let bytes: usize =
+        keys.iter().filter_map(|key| view.keys.get(*key)).map(|record| record.value().len()).sum();
+    bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 
 /// The keys of the operations, for the answer.
@@ -272,6 +312,10 @@ fn refused(succeeded: bool, operation: u32, reason: TxnRefusal) -> Problem {
 /// `place` comes before what is wrong.
 pub(crate) fn refusal(place: &str, reason: TxnRefusal) -> Problem {
     match reason {
+        TxnRefusal::Session(id, refusal) => {
+            let (code, detail) = session::refusal(id, refusal).into_parts();
+            Problem::new(code, format!("{place}{detail}"))
+        }
         TxnRefusal::NotAnInteger => {
             let detail = format!("{place}add: the value is not a decimal integer of 64 bits");
             Problem::new(Code::NotAnInteger, detail)
@@ -310,8 +354,8 @@ fn done(key: String, result: TxnResult) -> Done {
 fn parse(body: &[u8]) -> Result<(Txn, Keys), Problem> {
     let request: Request =
         read_json(json_text(body)?).map_err(|error| invalid(format!("body: not a transaction: {error}")))?;
-    let operations = request.then.len() + request.or_else.len();
-    for (field, count) in [("if", request.conditions.len()), ("then and else", operations)] {
+    let operations = request.then.count + request.or_else.count;
+    for (field, count) in [("if", request.conditions.count), ("then and else", operations)] {
         if count > TXN_OPS_MAX {
             return Err(Problem::new(
                 Code::BodyTooLarge,
@@ -319,8 +363,8 @@ fn parse(body: &[u8]) -> Result<(Txn, Keys), Problem> {
             ));
         }
     }
-    let keys = Keys { then: keys(&request.then), or_else: keys(&request.or_else) };
-    let conditions = request.conditions.into_iter().enumerate();
+    let keys = Keys { then: keys(&request.then.items), or_else: keys(&request.or_else.items) };
+    let conditions = request.conditions.items.into_iter().enumerate();
     let conditions = conditions.map(|(at, condition)| condition.checked(&format!("if[{at}]")));
     let branch = |name: &str, ops: Vec<OpJson>| {
         let ops = ops.into_iter().enumerate();
@@ -328,8 +372,8 @@ fn parse(body: &[u8]) -> Result<(Txn, Keys), Problem> {
     };
     let txn = Txn {
         conditions: conditions.collect::<Result<_, _>>()?,
-        then: branch("then", request.then)?,
-        or_else: branch("else", request.or_else)?,
+        then: branch("then", request.then.items)?,
+        or_else: branch("else", request.or_else.items)?,
     };
     Ok((txn, keys))
 }
@@ -368,13 +412,17 @@ impl ConditionJson {
 impl OpJson {
     pub(crate) fn checked(self, place: &str) -> Result<TxnOp, Problem> {
         Ok(match self {
-            Self::Put { key, value: binary, text, content_type, ttl } => TxnOp::Put {
+            Self::Put { ttl: Some(_), session: Some(_), .. } => {
+                return Err(invalid(format!("{place}: ttl and session cannot be combined. Remove one")));
+            }
+            Self::Put { key, value: binary, text, content_type, ttl, session } => TxnOp::Put {
                 key: checked_key(place, key)?,
                 value: value(place, binary, text)?
                     .ok_or_else(|| invalid(format!("{place}: one of value, text")))?,
                 content_type: checked_content_type(&content_type.unwrap_or_default())
                     .map_err(|what| invalid(format!("{place}: content_type: {what}")))?,
                 ttl_ms: ttl.map(|text| ttl_ms(place, &text)).transpose()?,
+                session: session.map(|Whole(id)| id),
             },
             Self::Delete { key } => TxnOp::Delete { key: checked_key(place, key)? },
             Self::Get { key } => TxnOp::Get { key: checked_key(place, key)? },
@@ -448,6 +496,7 @@ mod tests {
             value: Bytes::from_static(value),
             content_type: content_type.into(),
             ttl_ms: std::num::NonZeroU64::new(ttl_ms),
+            session: None,
         };
         let add = |by| TxnOp::Add { key: "n".into(), by };
         assert_eq!(txn.then, [put("a", b"\0\xff", "x/y", 1500), put("b", b"", "", 0), add(1)]);

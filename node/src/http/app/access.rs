@@ -1,9 +1,8 @@
 //! Who a request comes from, and whether that one may ask for it.
 //!
-//! **Where tokens are.** Those of the configuration are there from the start, also without a leader. The others are keys of
-//! the store that no client can address ([`OWN_KEYS`](hearth_raft::OWN_KEYS)): a token that is made or revoked counts on a
-//! node as soon as the entry is applied there. They are looked up in the node's own view; only for an id that is not in
-//! it the leader is asked, since it may be new.
+//! **Tokens** come from the node's configuration or from the replicated state. A replicated token is looked up
+//! locally; only an unknown ID causes a linearizable read, because the token may be new. The local state may
+//! lack a revocation, so this is only the first check: see [`Caller`](crate::http::request::caller::Caller).
 //!
 //! **Guessing.** Wrong tokens are counted by address, or by network where one client has a whole one. Who has sent too many is told to wait before anything is looked up;
 //! right ones always count, so that nobody can lock out others behind the same address.
@@ -14,9 +13,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
-use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, HeaderValue};
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use hearth_raft::{Principal, Rejection};
+use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
 use crate::http::app::admission::Gate;
@@ -24,36 +24,43 @@ use crate::http::app::opening::Opening;
 use crate::http::problem::{Code, Problem};
 use crate::security::grant::{Grant, Role};
 use crate::security::https::Certified;
-use crate::security::tokens::{Kept, Token, TokenList};
+use crate::security::tokens::{CertificateEntry, Kept, Token, TokenList};
 
-/// What the keys begin with under which tokens are, by id.
-pub(crate) const TOKENS: &str = "\u{0}hearth/tokens/";
+/// Idle streams and lock waits revalidate their credentials at this interval.
+pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Wrong tokens of one address within [`FAILURES_PERIOD`], beyond which it has to wait.
 const FAILURES_MAX: u32 = 20;
 const FAILURES_PERIOD: Duration = Duration::from_secs(60);
 /// Addresses that are counted at once.
 const ADDRESSES_MAX: usize = 10_000;
+/// Maximum number of series of the token expiry metric.
+const EXPIRING_TOKENS_MAX: usize = 32;
 
 /// Who asks.
 #[derive(Debug, Clone)]
 pub(crate) struct Holder {
     pub(crate) grant: Arc<Grant>,
+    pub(crate) principal: Arc<Principal>,
     proof: Proof,
 }
 
 /// What says so.
 #[derive(Debug, Clone)]
 enum Proof {
-    /// A token: its id, and what is kept of its secret.
-    Token { id: String, hash: String },
+    /// A token from the configuration, with the hash of its secret.
+    Configured { id: String, hash: String },
+    /// A replicated token, by ID.
+    Replicated(String),
     /// A certificate, until it ends.
     Certificate(SystemTime),
 }
 
 impl Holder {
-    fn with(token: &Token, kept: &Kept) -> Self {
-        let proof = Proof::Token { id: token.id.clone(), hash: kept.hash().to_owned() };
-        Self { grant: Arc::new(kept.grant.clone()), proof }
+    fn new(grant: Arc<Grant>, proof: Proof) -> Self {
+        let token_id = if let Proof::Replicated(id) = &proof { Some(id.clone()) } else { None };
+        let principal =
+            Principal { name: grant.name.clone(), token_id, restricted: !grant.prefixes.is_empty() };
+        Self { grant, principal: Arc::new(principal), proof }
     }
 }
 
@@ -63,6 +70,7 @@ pub(crate) struct Access {
     configured: Option<Arc<ArcSwap<TokenList>>>,
     failures: Failures,
     refused: [IntCounter; 4],
+    token_expiry: IntGaugeVec,
 }
 
 /// Why a request was refused, in the order of [`Access::refused`].
@@ -89,7 +97,15 @@ impl Access {
         registry.register(Box::new(refused.clone()))?;
         let refused =
             ["missing", "wrong", "too_many", "forbidden"].map(|reason| refused.with_label_values(&[reason]));
-        Ok(Self { configured, failures: Failures::default(), refused })
+        let token_expiry = IntGaugeVec::new(
+            Opts::new(
+                "hearth_token_expiry_timestamp_seconds",
+                "Expiry time of each of the 32 valid tokens that expire next.",
+            ),
+            &["name"],
+        )?;
+        registry.register(Box::new(token_expiry.clone()))?;
+        Ok(Self { configured, failures: Failures::default(), refused, token_expiry })
     }
 
     /// Who sent a request with these `headers`, from `client`; `certified` is what its connection has shown.
@@ -112,8 +128,11 @@ impl Access {
                 Some(Ok((_, ends_at))) if *ends_at <= SystemTime::now() => {
                     Err(self.denied(Why::Wrong, "the client's certificate has ended"))
                 }
+                Some(Ok((grant, _))) if self.is_revoked(grant) => {
+                    Err(self.denied(Why::Wrong, CredentialError::CertificateRevoked.to_string()))
+                }
                 Some(Ok((grant, ends_at))) => {
-                    Ok(Holder { grant: Arc::clone(grant), proof: Proof::Certificate(*ends_at) })
+                    Ok(Holder::new(Arc::clone(grant), Proof::Certificate(*ends_at)))
                 }
                 Some(Err(reason)) => {
                     Err(self.denied(Why::Wrong, format!("the client's certificate: {reason}")))
@@ -124,12 +143,15 @@ impl Access {
         let given = given.to_str().ok().and_then(|given| given.split_once(' '));
         let token = given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let token = token.and_then(|(_, token)| Token::parse(token.trim()));
-        let found = match &token {
+        let mut found = match &token {
             Some(token) => self.look_up(token, store.get()),
             None => Found::Nothing,
         };
-        if let Found::Holder(holder) = found {
-            return Ok(holder);
+        match found {
+            Found::Holder(holder) => return Ok(holder),
+            // The secret was right, so this is not a guess.
+            Found::Expired => return Err(self.denied(Why::Wrong, Rejection::TokenExpired.to_string())),
+            Found::Wrong | Found::Nothing => {}
         }
         if let Some(wait) = self.failures.wait(client, Instant::now()) {
             self.refused[Why::TooMany as usize].inc();
@@ -140,8 +162,10 @@ impl Access {
         // It may have been made on another node a moment ago.
         if let (Found::Nothing, Some(token)) = (&found, token) {
             let store = store.opened().await?;
-            let view = store.linearizable_view().await?;
-            if let Found::Holder(holder) = of_cluster(&token, &view, store.clock_ms(&view)) {
+            // All unauthenticated clients have one share of the read budget.
+            let view = store.linearizable_view(Some("")).await?;
+            found = of_cluster(&token, &view, store.clock_ms(&view));
+            if let Found::Holder(holder) = found {
                 return Ok(holder);
             }
         }
@@ -156,25 +180,30 @@ impl Access {
         Err(self.denied(Why::Wrong, reason))
     }
 
-    /// 401 for who was let in once.
-    pub(crate) fn ended(&self) -> Problem {
-        self.denied(Why::Wrong, Revoked.to_string())
-    }
-
-    /// Whether `holder` would be let in still: its token may have been revoked since.
-    pub(crate) fn holds(&self, holder: &Holder, store: Option<&Gate>) -> bool {
-        let (id, hash) = match &holder.proof {
-            Proof::Certificate(ends_at) => return *ends_at > SystemTime::now(),
-            Proof::Token { id, hash } => (id, hash),
+    /// Checks that the credentials of `holder` are still valid, as far as this node knows.
+    pub(crate) fn revalidate(&self, holder: &Holder, store: Option<&Gate>) -> Result<(), CredentialError> {
+        let checked = match &holder.proof {
+            Proof::Certificate(_) if self.is_revoked(&holder.grant) => {
+                Err(CredentialError::CertificateRevoked)
+            }
+            Proof::Certificate(ends_at) if *ends_at > SystemTime::now() => Ok(()),
+            Proof::Certificate(_) => Err(CredentialError::CertificateExpired),
+            Proof::Configured { id, hash } => {
+                let configured = self.configured.as_ref().map(|list| list.load());
+                match configured.as_ref().and_then(|list| list.tokens.get(id)) {
+                    Some(listed) if listed.has_expired() => Err(Rejection::TokenExpired.into()),
+                    Some(listed) if listed.kept.hash() == hash && listed.kept.grant == *holder.grant => {
+                        Ok(())
+                    }
+                    _ => Err(Rejection::TokenRevoked.into()),
+                }
+            }
+            Proof::Replicated(id) => match store {
+                Some(store) => store.own_view().check_token(id, store.now_ms()).map_err(Into::into),
+                None => Err(Rejection::TokenRevoked.into()),
+            },
         };
-        let configured = self.configured.as_ref().map(|list| list.load());
-        if let Some(listed) = configured.as_ref().and_then(|list| list.0.get(id)) {
-            return !listed.has_expired() && listed.kept.hash() == hash && listed.kept.grant == *holder.grant;
-        }
-        let Some(store) = store else { return false };
-        let view = store.own_view();
-        let kept = view.keys.get(format!("{TOKENS}{id}").as_str());
-        kept.is_some_and(|kept| kept.expires_at_ms().is_none_or(|at_ms| at_ms > store.clock_ms(&view)))
+        checked.inspect_err(|_| self.refused[Why::Wrong as usize].inc())
     }
 
     /// Whether `holder` has `role`.
@@ -215,17 +244,50 @@ impl Access {
         let Some(list) = self.configured.as_ref().map(|list| list.load_full()) else { return Vec::new() };
         let left = |at: SystemTime| at.duration_since(SystemTime::now()).unwrap_or_default();
         let all = list
-            .0
+            .tokens
             .iter()
             .map(|(id, listed)| (id.clone(), listed.kept.grant.clone(), listed.expires_at.map(left)));
         all.collect()
     }
 
+    /// Returns the client certificates that the token file lists and does not revoke.
+    pub(crate) fn certificates(&self) -> Vec<CertificateEntry> {
+        let Some(list) = self.configured.as_ref().map(|list| list.load()) else { return Vec::new() };
+        list.certificates.iter().filter(|entry| !list.revokes(&entry.name)).cloned().collect()
+    }
+
+    /// Updates the expiry metric with the valid tokens that expire next.
+    pub(crate) fn observe(&self, store: &Gate) {
+        let view = store.own_view();
+        let (clock_ms, now) = (store.clock_ms(&view), SystemTime::now());
+        let replicated = view.tokens().filter_map(|token| {
+            Some((Duration::from_millis(token.expires_at_ms?.checked_sub(clock_ms)?), token.name.to_owned()))
+        });
+        let configured =
+            self.configured().into_iter().filter_map(|(_, grant, left)| Some((left?, grant.name)));
+        let mut expiring: Vec<_> = replicated.chain(configured).filter(|(left, _)| !left.is_zero()).collect();
+        expiring.sort_unstable();
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        self.token_expiry.reset();
+        for (left, name) in expiring.iter().take(EXPIRING_TOKENS_MAX) {
+            let seconds = i64::try_from(now.saturating_add(*left).as_secs()).unwrap_or(i64::MAX);
+            self.token_expiry.with_label_values(&[name]).set(seconds);
+        }
+    }
+
+    fn is_revoked(&self, certificate: &Grant) -> bool {
+        self.configured.as_ref().is_some_and(|list| list.load().revokes(&certificate.name))
+    }
+
     fn look_up(&self, token: &Token, store: Option<&Gate>) -> Found {
         let configured = self.configured.as_ref().map(|list| list.load());
-        if let Some(listed) = configured.as_ref().and_then(|list| list.0.get(&token.id)) {
+        if let Some(listed) = configured.as_ref().and_then(|list| list.tokens.get(&token.id)) {
             return match (listed.kept.is_of(token), listed.has_expired()) {
-                (true, false) => Found::Holder(Holder::with(token, &listed.kept)),
+                (true, false) => {
+                    let proof =
+                        Proof::Configured { id: token.id.clone(), hash: listed.kept.hash().to_owned() };
+                    Found::Holder(Holder::new(Arc::new(listed.kept.grant.clone()), proof))
+                }
                 (true, true) => Found::Expired,
                 (false, _) => Found::Wrong,
             };
@@ -238,20 +300,19 @@ impl Access {
 
     fn denied(&self, why: Why, detail: impl Into<std::borrow::Cow<'static, str>>) -> Problem {
         self.refused[why as usize].inc();
-        unauthenticated(detail)
+        Problem::unauthenticated(detail)
     }
 }
 
-/// Who sends, or reads, may do so no more: a token was revoked, or a certificate has ended.
+/// The reason why credentials became invalid during a request.
 #[derive(Debug, thiserror::Error)]
-#[error("the token has ended or was revoked meanwhile")]
-pub(crate) struct Revoked;
-
-/// 401, which says how to do better (RFC 9110, section 15.5.2).
-pub(crate) fn unauthenticated(detail: impl Into<std::borrow::Cow<'static, str>>) -> Problem {
-    let bearer = HeaderValue::from_static("Bearer realm=\"hearth\"");
-    Problem::new(Code::Unauthenticated, detail)
-        .with_headers(HeaderMap::from_iter([(WWW_AUTHENTICATE, bearer)]))
+pub(crate) enum CredentialError {
+    #[error(transparent)]
+    Token(#[from] Rejection),
+    #[error("the client certificate has expired. Renew it")]
+    CertificateExpired,
+    #[error("the client certificate was revoked. Request a new one from an administrator")]
+    CertificateRevoked,
 }
 
 /// What there is for a token.
@@ -265,8 +326,8 @@ enum Found {
 }
 
 fn of_cluster(token: &Token, view: &hearth_raft::State, clock_ms: u64) -> Found {
-    let Some(record) = view.keys.get(format!("{TOKENS}{}", token.id).as_str()) else { return Found::Nothing };
-    let kept: Kept = match serde_json::from_slice(record.value()) {
+    let Some(stored) = view.token(&token.id) else { return Found::Nothing };
+    let kept: Kept = match serde_json::from_slice(stored.data) {
         Ok(kept) => kept,
         Err(error) => {
             tracing::error!(id = token.id, %error, "what is kept of a token cannot be read: a later release wrote it");
@@ -275,8 +336,8 @@ fn of_cluster(token: &Token, view: &hearth_raft::State, clock_ms: u64) -> Found 
     };
     match kept.is_of(token) {
         false => Found::Wrong,
-        true if record.expires_at_ms().is_some_and(|at_ms| at_ms <= clock_ms) => Found::Expired,
-        true => Found::Holder(Holder::with(token, &kept)),
+        true if stored.has_expired(clock_ms) => Found::Expired,
+        true => Found::Holder(Holder::new(Arc::new(kept.grant), Proof::Replicated(token.id.clone()))),
     }
 }
 

@@ -14,12 +14,13 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
-use hearth_raft::{IdempotencyKey, Op, Store, View, Written};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use hearth_raft::{Store, View};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::http::app::budget::{Budget, Permit};
 use crate::http::app::buffers::Buffers;
+use crate::http::app::pacer::{BulkPermit, Cost, Pacer};
 use crate::http::problem::{Code, Problem};
 use crate::http::refusals::Limit;
 use crate::limits::AdmissionLimits;
@@ -33,10 +34,11 @@ const BATCHED_MAX: usize = 4096;
 pub(crate) struct Gate {
     store: Arc<Store>,
     limits: AdmissionLimits,
-    writes: Semaphore,
-    reads: Semaphore,
-    waiting: Semaphore,
-    batched: Semaphore,
+    writes: Budget,
+    reads: Budget,
+    waiting: Budget,
+    batched: Budget,
+    pacer: Pacer,
     /// Memory for bodies and for large answers.
     pub(crate) buffers: Buffers,
     /// Places for those who take a backup.
@@ -53,13 +55,15 @@ impl Deref for Gate {
 
 impl Gate {
     pub(crate) fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
+        let counted = Arc::clone(&store);
         Self {
+            pacer: Pacer::new(limits.bulk_share_percent, Arc::new(move || counted.ordinary_writes())),
             store,
             limits,
-            writes: Semaphore::new(limits.writes_max),
-            reads: Semaphore::new(limits.reads_max),
-            waiting: Semaphore::new(limits.waiting_max),
-            batched: Semaphore::new(BATCHED_MAX),
+            writes: Budget::new(limits.writes_max),
+            reads: Budget::new(limits.reads_max),
+            waiting: Budget::new(limits.waiting_max),
+            batched: Budget::new(BATCHED_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.waiting_timeout),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         }
@@ -67,57 +71,54 @@ impl Gate {
 
     /// Whether a write has a chance now: else its body need not be read, nor memory be spent on it.
     pub(crate) fn expect_write(&self) -> Result<(), Problem> {
-        match self.writes.available_permits() == 0 && self.waiting.available_permits() == 0 {
-            true => Err(self.full(Limit::Writes, self.limits.writes_max)),
+        match self.writes.is_exhausted() && self.waiting.is_exhausted() {
+            true => Err(self.full(None, &self.writes, Limit::Writes)),
             false => Ok(()),
         }
     }
 
-    /// [`Store::write`] within the bounds.
-    pub(crate) async fn write(&self, op: &Op) -> Result<Written, Problem> {
-        let _permit = self.enter(&self.writes, Limit::Writes, self.limits.writes_max).await?;
-        Ok(self.store.write(op).await?)
+    /// Admits one write.
+    pub(crate) async fn enter_write(&self, principal: Option<&str>) -> Result<Permit, Problem> {
+        self.enter(principal, &self.writes, Limit::Writes).await
     }
 
-    /// [`Store::write_once`] within the bounds.
-    pub(crate) async fn write_once(
+    /// Admits all operations of a batch.
+    pub(crate) async fn enter_batch(
         &self,
-        op: &Op,
-        key: &IdempotencyKey,
-        age: Duration,
-    ) -> Result<Written, Problem> {
-        let _permit = self.enter(&self.writes, Limit::Writes, self.limits.writes_max).await?;
-        Ok(self.store.write_once(op, key, age).await?)
-    }
-
-    /// Room for a batch of so many operations; each of them is then for the [`Store`] itself.
-    pub(crate) async fn enter_batch(&self, operations: usize) -> Result<SemaphorePermit<'_>, Problem> {
+        principal: Option<&str>,
+        operations: usize,
+    ) -> Result<Permit, Problem> {
         let timeout = self.limits.waiting_timeout;
-        let wanted = u32::try_from(operations.min(BATCHED_MAX)).unwrap_or(u32::MAX);
-        match tokio::time::timeout(timeout, self.batched.acquire_many(wanted)).await {
-            Ok(Ok(permit)) => Ok(permit),
-            // The semaphore is never closed: this is the time that is up.
-            _ => {
-                let detail = format!(
-                    "{BATCHED_MAX} operations of batches at work, and no room for {operations} within {timeout:?} (http.waiting_timeout)"
-                );
-                Err(Problem::new(Code::Overloaded, detail).at(Limit::Writes))
-            }
-        }
+        tokio::time::timeout(timeout, self.batched.acquire(principal, operations)).await.map_err(|_| {
+            let limit = self.batched.limit(principal);
+            let detail = format!(
+                "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \
+                 (http.waiting_timeout). Retry later"
+            );
+            Problem::new(Code::Overloaded, detail).at(Limit::Writes)
+        })
     }
 
-    /// [`Store::linearizable_view`] within the bounds.
-    pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
-        let _permit = self.enter(&self.reads, Limit::Reads, self.limits.reads_max).await?;
+    /// Waits until a bulk request may run.
+    pub(crate) async fn enter_bulk(
+        &self,
+        principal: Option<&str>,
+        cost: Cost,
+    ) -> Result<BulkPermit, Problem> {
+        let timeout = self.limits.bulk_timeout;
+        Box::pin(tokio::time::timeout(timeout, self.pacer.admit(principal, cost))).await.map_err(|_| {
+            let detail = format!(
+                "bulk request timed out after {timeout:?} in the queue. \
+                 Send fewer at once, or raise http.bulk_share_percent"
+            );
+            Problem::new(Code::Overloaded, detail).at(Limit::BulkShare)
+        })
+    }
+
+    /// [`Store::linearizable_view`] within the bounds. It does not authorize `principal`.
+    pub(crate) async fn linearizable_view(&self, principal: Option<&str>) -> Result<View, Problem> {
+        let _permit = self.enter(principal, &self.reads, Limit::Reads).await?;
         Ok(self.store.linearizable_view().await?)
-    }
-
-    /// [`Store::view_within`]; only what needs the leader counts.
-    pub(crate) async fn view_within(&self, age_max: Duration) -> Result<View, Problem> {
-        match self.store.local_view()? {
-            (view, Some(age)) if age <= age_max => Ok(view),
-            _ => self.linearizable_view().await,
-        }
     }
 
     /// A place for a client that takes a backup, until it has it.
@@ -127,40 +128,33 @@ impl Gate {
         })
     }
 
-    async fn enter<'a>(
-        &self,
-        room: &'a Semaphore,
-        limit: Limit,
-        at_work_max: usize,
-    ) -> Result<SemaphorePermit<'a>, Problem> {
-        if let Ok(permit) = room.try_acquire() {
+    async fn enter(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Result<Permit, Problem> {
+        if let Some(permit) = budget.try_acquire(principal, 1) {
             return Ok(permit);
         }
-        let Ok(_place) = self.waiting.try_acquire() else {
-            return Err(self.full(limit, at_work_max));
-        };
+        let _queued =
+            self.waiting.try_acquire(principal, 1).ok_or_else(|| self.full(principal, budget, limit))?;
         let timeout = self.limits.waiting_timeout;
-        match tokio::time::timeout(timeout, room.acquire()).await {
-            Ok(Ok(permit)) => Ok(permit),
-            // The semaphores are never closed: this is the time that is up.
-            _ => {
-                let key = limit.key();
-                let detail = format!(
-                    "{at_work_max} at work ({key}), none ended within {timeout:?} (http.waiting_timeout)"
-                );
-                Err(Problem::new(Code::Overloaded, detail).at(limit))
-            }
-        }
+        Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, 1))).await.map_err(|_| {
+            let (in_flight, key) = (budget.limit(principal), limit.key());
+            let detail = format!(
+                "{in_flight} requests are in flight ({key}) and none finished within {timeout:?} \
+                 (http.waiting_timeout). Retry later"
+            );
+            Problem::new(Code::Overloaded, detail).at(limit)
+        })
     }
 
-    fn full(&self, limit: Limit, at_work_max: usize) -> Problem {
-        let (key, waiting) = (limit.key(), self.limits.waiting_max);
-        let detail = format!("{at_work_max} at work ({key}) and {waiting} waiting (http.waiting_max)");
+    fn full(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
+        let (in_flight, key, waiting) = (budget.limit(principal), limit.key(), self.waiting.limit(principal));
+        let detail = format!(
+            "{in_flight} requests are in flight ({key}) and {waiting} are waiting (http.waiting_max). Retry later"
+        );
         Problem::new(Code::Overloaded, detail).at(limit)
     }
 
     /// How many wait until others are done.
     pub(crate) fn waiting(&self) -> usize {
-        self.limits.waiting_max.saturating_sub(self.waiting.available_permits())
+        self.waiting.used()
     }
 }

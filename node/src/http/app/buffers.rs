@@ -1,12 +1,12 @@
-//! Memory for what is large: bodies of requests while they are worked on, and answers made of many values
-//! until the client has taken them. Bounded for the whole node by `http.buffer_bytes_max`, whatever the
-//! number of connections.
+//! The memory budget for request bodies and responses, `http.buffer_bytes_max`.
 //!
-//! Who needs memory takes it before it allocates, waits for it a bounded time, and is refused then. A body
-//! is paid for as it arrives, so that who announces much and sends little holds little. What is larger than
-//! all there is waits until it is alone.
+//! A request reserves memory before it allocates, and is rejected if it has to wait too long. A body is
+//! charged as it arrives, so announcing a large one reserves nothing. A response stays charged until the
+//! client has read it. A reservation larger than its budget waits for the whole budget.
+//!
+//! Large read responses may use half of the budget and small ones a quarter, so unread responses cannot
+//! starve writes. Large writes may use three quarters, so they cannot starve the other requests.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -14,138 +14,186 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::http::app::budget::{Budget, Permit};
 use crate::http::format::{CBOR, Format};
 use crate::http::problem::{Code, Problem};
 use crate::http::refusals::Limit;
 
-/// Memory is counted in units of so many bytes: a request takes one at least.
+/// The granularity of reservations.
 const UNIT_BYTES: usize = 1024;
+/// Maximum size of a small reservation.
+const SMALL_BYTES_MAX: usize = 64 * 1024;
 
-/// The memory of one node.
+/// A memory budget. Methods that wait fail with 429 `overloaded` after the timeout.
 pub(crate) struct Buffers {
-    room: Arc<Semaphore>,
-    bytes_max: usize,
+    total: Budget,
+    small_reads: Budget,
+    large_reads: Budget,
+    large_writes: Budget,
     timeout: Duration,
 }
 
+/// Reserved memory. Dropping it returns the memory to the budget.
+pub(crate) struct Reservation {
+    bytes: usize,
+    total: Permit,
+    /// The same memory in the budgets for reads.
+    reads: Vec<Permit>,
+    /// The same memory in the budget for large writes.
+    large_write: Option<Permit>,
+}
+
 impl Buffers {
-    /// Of `bytes_max`, for which one waits up to `timeout`.
     pub(crate) fn new(bytes_max: usize, timeout: Duration) -> Self {
-        Self { room: Arc::new(Semaphore::new(units_max(bytes_max))), bytes_max, timeout }
+        let quarters = |count: usize| Budget::new((bytes_max / UNIT_BYTES * count / 4).max(1));
+        Self {
+            total: quarters(4),
+            small_reads: quarters(1),
+            large_reads: quarters(2),
+            large_writes: quarters(3),
+            timeout,
+        }
     }
 
-    /// Takes `bytes`, or all there is when that is less. 429 `overloaded` when they are not to be had in time.
-    pub(crate) async fn hold(&self, bytes: usize) -> Result<Reservation, Problem> {
-        let units = self.units(bytes);
-        Ok(Reservation { bytes, permit: self.take(units).await? })
+    /// Reserves `bytes` of the total budget.
+    pub(crate) async fn reserve(
+        &self,
+        principal: Option<&str>,
+        bytes: usize,
+    ) -> Result<Reservation, Problem> {
+        Ok(Reservation {
+            bytes,
+            total: self.take(&self.total, principal, units(bytes)).await?,
+            reads: Vec::new(),
+            large_write: None,
+        })
     }
 
-    /// Takes `bytes` more.
-    pub(crate) async fn grow(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Problem> {
+    /// Adds `bytes` to the reservation of a write by the same principal.
+    pub(crate) async fn grow(
+        &self,
+        principal: Option<&str>,
+        reservation: &mut Reservation,
+        bytes: usize,
+    ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
-        let missing = self.units(reservation.bytes).saturating_sub(reservation.permit.num_permits());
+        let wanted = units(reservation.bytes).min(self.large_writes.limit(principal));
+        let held = reservation.large_write.as_ref().map_or(0, Permit::units);
+        if reservation.bytes > SMALL_BYTES_MAX && wanted > held {
+            let more = self.take(&self.large_writes, principal, wanted - held).await?;
+            match &mut reservation.large_write {
+                Some(permit) => permit.merge(more),
+                None => reservation.large_write = Some(more),
+            }
+        }
+        let missing = wanted.saturating_sub(reservation.total.units());
         if missing > 0 {
-            reservation.permit.merge(self.take(missing).await?);
+            reservation.total.merge(self.take(&self.total, principal, missing).await?);
         }
         Ok(())
     }
 
-    /// `value` as an answer, in memory that is held until the client has taken it: about `bytes`.
-    pub(crate) async fn json<T: Serialize>(&self, value: &T, bytes: usize) -> Result<Response, Problem> {
-        written(value, bytes, Format::Json, self.hold(bytes).await?)
-    }
-
-    /// The same for the answer to a write that is applied, which must not be refused any more: waits however
-    /// long it takes. That is bounded by `http.body_timeout` and `http.write_timeout`, to which the others are
-    /// held.
-    pub(crate) async fn of_applied<T: Serialize>(
+    /// Reserves `bytes` for data that a client reads.
+    pub(crate) async fn reserve_read(
         &self,
-        value: &T,
+        principal: Option<&str>,
         bytes: usize,
-        format: Format,
-    ) -> Result<Response, Problem> {
-        let reservation = Reservation { bytes, permit: self.take_at_last(self.units(bytes)).await };
-        written(value, bytes, format, reservation)
+    ) -> Result<Reservation, Problem> {
+        let read = self.take(self.reads(bytes), principal, units(bytes)).await?;
+        Ok(Reservation {
+            bytes,
+            total: self.take(&self.total, principal, read.units()).await?,
+            reads: vec![read],
+            large_write: None,
+        })
     }
 
-    /// How much is taken.
+    /// Like [`Buffers::reserve_read`], but does not wait.
+    pub(crate) fn try_reserve_read(&self, principal: Option<&str>, bytes: usize) -> Option<Reservation> {
+        let read = self.reads(bytes).try_acquire(principal, units(bytes))?;
+        Some(Reservation {
+            bytes,
+            total: self.total.try_acquire(principal, read.units())?,
+            reads: vec![read],
+            large_write: None,
+        })
+    }
+
+    /// Returns the amount of reserved memory.
     pub(crate) fn held_bytes(&self) -> usize {
-        units_max(self.bytes_max).saturating_sub(self.room.available_permits()) * UNIT_BYTES
+        self.total.used() * UNIT_BYTES
     }
 
-    fn units(&self, bytes: usize) -> usize {
-        bytes.div_ceil(UNIT_BYTES).clamp(1, (self.bytes_max / UNIT_BYTES).max(1))
+    fn reads(&self, bytes: usize) -> &Budget {
+        if bytes <= SMALL_BYTES_MAX { &self.small_reads } else { &self.large_reads }
     }
 
-    async fn take(&self, units: usize) -> Result<OwnedSemaphorePermit, Problem> {
-        // Nearly always there is room, and a timer costs more than to look.
-        let wanted = u32::try_from(units).unwrap_or(u32::MAX);
-        if let Ok(permit) = Arc::clone(&self.room).try_acquire_many_owned(wanted) {
+    async fn take(&self, budget: &Budget, principal: Option<&str>, units: usize) -> Result<Permit, Problem> {
+        // Memory is nearly always available, and a timer costs more than this attempt.
+        if let Some(permit) = budget.try_acquire(principal, units) {
             return Ok(permit);
         }
-        let timed_out = |_| {
-            let bytes = self.bytes_max;
+        // Boxed, so that the rare wait does not enlarge the future of every request.
+        Box::pin(tokio::time::timeout(self.timeout, budget.acquire(principal, units))).await.map_err(|_| {
+            let bytes = budget.limit(principal) * UNIT_BYTES;
             let detail = format!(
-                "other requests hold the {bytes} bytes for bodies and answers (http.buffer_bytes_max)"
+                "other requests hold the {bytes} bytes of buffers that this request may use. \
+                 Retry later, or raise http.buffer_bytes_max"
             );
             Problem::new(Code::Overloaded, detail).at(Limit::BufferBytes)
+        })
+    }
+}
+
+fn units(bytes: usize) -> usize {
+    bytes.div_ceil(UNIT_BYTES)
+}
+
+impl Reservation {
+    /// Adds a read reservation of the same principal.
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.total.merge(other.total);
+        self.reads.extend(other.reads);
+    }
+
+    /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is released.
+    pub(crate) fn into_body(mut self, data: Bytes) -> Bytes {
+        for permit in self.reads.iter_mut().chain(&mut self.large_write).chain([&mut self.total]) {
+            permit.truncate(units(data.len()));
+        }
+        Bytes::from_owner(ReservedBytes { data, _reservation: self })
+    }
+
+    /// Encodes `value`, which must fit into the reservation, as a response.
+    pub(crate) fn into_response(self, value: &impl Serialize, format: Format) -> Result<Response, Problem> {
+        // The rest of a write's reservation was for its body, and says nothing about the response.
+        let mut data = Vec::with_capacity(self.reads.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
+        let media_type = match format {
+            Format::Json => {
+                serde_json::to_writer(&mut data, value).map_err(|error| Problem::unwritten(&error))?;
+                "application/json"
+            }
+            Format::Cbor => {
+                data = cbor4ii::serde::to_vec(data, value).map_err(|error| Problem::unwritten(&error))?;
+                CBOR
+            }
         };
-        tokio::time::timeout(self.timeout, self.take_at_last(units)).await.map_err(timed_out)
-    }
-
-    async fn take_at_last(&self, units: usize) -> OwnedSemaphorePermit {
-        let units = u32::try_from(units).unwrap_or(u32::MAX);
-        match Arc::clone(&self.room).acquire_many_owned(units).await {
-            Ok(permit) => permit,
-            // Only when the semaphore was closed, which it never is.
-            Err(_) => std::future::pending().await,
-        }
+        data.shrink_to_fit();
+        let body = Body::from(self.into_body(data.into()));
+        Ok(([(CONTENT_TYPE, HeaderValue::from_static(media_type))], body).into_response())
     }
 }
 
-/// All there are.
-fn units_max(bytes_max: usize) -> usize {
-    (bytes_max / UNIT_BYTES).clamp(1, Semaphore::MAX_PERMITS)
-}
-
-fn written<T: Serialize>(
-    value: &T,
-    bytes: usize,
-    format: Format,
-    reservation: Reservation,
-) -> Result<Response, Problem> {
-    let written = Vec::with_capacity(bytes);
-    let (written, media_type) = match format {
-        Format::Json => {
-            let mut text = written;
-            serde_json::to_writer(&mut text, value).map_err(|error| Problem::unwritten(&error))?;
-            (text, "application/json")
-        }
-        Format::Cbor => {
-            (cbor4ii::serde::to_vec(written, value).map_err(|error| Problem::unwritten(&error))?, CBOR)
-        }
-    };
-    let body = Body::from(Bytes::from_owner(Answer { written, _reservation: reservation }));
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static(media_type))], body).into_response())
-}
-
-/// Memory that is taken; given back when this is dropped.
-pub(crate) struct Reservation {
-    bytes: usize,
-    permit: OwnedSemaphorePermit,
-}
-
-/// An answer and the memory that it is in.
-struct Answer {
-    written: Vec<u8>,
+struct ReservedBytes {
+    data: Bytes,
     _reservation: Reservation,
 }
 
-impl AsRef<[u8]> for Answer {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
-        &self.written
+        &self.data
     }
 }
 
@@ -155,42 +203,47 @@ mod tests {
 
     use super::*;
 
-    fn buffers(bytes_max: usize) -> Buffers {
-        Buffers::new(bytes_max, Duration::from_millis(20))
+    fn buffers(units: usize) -> Buffers {
+        Buffers::new(units * UNIT_BYTES, Duration::from_millis(20))
     }
 
     #[tokio::test]
-    async fn what_is_held_is_bounded_and_given_back() {
-        let buffers = buffers(10 * UNIT_BYTES);
-        let mut one = buffers.hold(1).await.unwrap();
-        let other = buffers.hold(8 * UNIT_BYTES).await.unwrap();
+    async fn reservations_are_bounded_and_released() {
+        let buffers = buffers(10);
+        let mut one = buffers.reserve(None, 1).await.unwrap();
+        let other = buffers.reserve(None, 8 * UNIT_BYTES).await.unwrap();
         // Within its unit, then the last unit, then no more.
-        buffers.grow(&mut one, 1000).await.unwrap();
-        buffers.grow(&mut one, 1000).await.unwrap();
-        let refused = format!("{:?}", buffers.grow(&mut one, 1000).await.unwrap_err());
+        buffers.grow(None, &mut one, 1000).await.unwrap();
+        buffers.grow(None, &mut one, 1000).await.unwrap();
+        let refused = format!("{:?}", buffers.grow(None, &mut one, 1000).await.unwrap_err());
         assert!(refused.contains("Overloaded") && refused.contains("http.buffer_bytes_max"), "{refused}");
         drop(other);
-        buffers.grow(&mut one, 1000).await.unwrap();
+        buffers.grow(None, &mut one, 1000).await.unwrap();
         drop(one);
-        // More than there is: all of it.
-        let all = buffers.hold(usize::MAX).await.unwrap();
-        assert!(buffers.hold(1).await.is_err());
+        let all = buffers.reserve(None, usize::MAX).await.unwrap();
+        assert!(buffers.reserve(None, 1).await.is_err());
         assert_eq!(buffers.held_bytes(), 10 * UNIT_BYTES);
         drop(all);
         assert_eq!(buffers.held_bytes(), 0);
-        assert_eq!(buffers.room.available_permits(), 10);
     }
 
     #[tokio::test]
-    async fn an_answer_holds_its_memory_until_it_is_gone() {
-        let buffers = buffers(10 * UNIT_BYTES);
-        let answer = buffers.json(&"x".repeat(3000), 3002).await.unwrap();
-        let sent = answer.into_body().collect().await.unwrap().to_bytes();
-        assert_eq!((sent.len(), buffers.room.available_permits()), (3002, 7));
-        let rest = sent.slice(3000..);
-        drop(sent);
-        assert_eq!(buffers.room.available_permits(), 7);
+    async fn reads_leave_memory_for_writes() {
+        let buffers = buffers(1024);
+        let fill = |bytes| std::iter::from_fn(|| buffers.try_reserve_read(None, bytes)).collect::<Vec<_>>();
+        let (large, small) = (fill(128 * UNIT_BYTES), fill(UNIT_BYTES));
+        assert_eq!((large.len(), small.len()), (4, 256));
+        assert!(buffers.reserve(None, 256 * UNIT_BYTES).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_response_is_charged_until_its_last_byte_is_dropped() {
+        let buffers = buffers(100);
+        let reservation = buffers.reserve_read(None, 9000).await.unwrap();
+        let response = reservation.into_response(&"x".repeat(3000), Format::Json).unwrap();
+        let rest = response.into_body().collect().await.unwrap().to_bytes().slice(3000..);
+        assert_eq!(buffers.held_bytes(), 3 * UNIT_BYTES);
         drop(rest);
-        assert_eq!(buffers.room.available_permits(), 10);
+        assert_eq!(buffers.held_bytes(), 0);
     }
 }

@@ -22,11 +22,17 @@ const STATUSES: [u16; 22] = [
     502,
 ];
 
+/// The `class` labels of `hearth_http_responses_total`; see [`class_index`].
+const CLASSES: [&str; 4] = ["ok", "4xx", "429", "5xx"];
+/// Routes whose failures report the node's state, and are not errors of the service.
+const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
+
 const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
 
 /// Counts and times of requests, by route template: never by key or name.
 pub(crate) struct HttpMetrics {
     requests: IntCounterVec,
+    responses: [IntCounter; CLASSES.len()],
     duration_seconds: HistogramVec,
     /// Traces beside those times.
     pub(crate) exemplars: Arc<Exemplars>,
@@ -43,6 +49,16 @@ impl HttpMetrics {
             Opts::new("hearth_http_requests_total", "Requests answered."),
             &["method", "route", "status"],
         )?;
+        // `rate()` misses whatever a series holds at its first sample, so alerts use these, which start at zero.
+        let responses = IntCounterVec::new(
+            Opts::new(
+                "hearth_http_responses_total",
+                "Responses by status class, excluding health checks and metrics.",
+            ),
+            &["class"],
+        )?;
+        registry.register(Box::new(responses.clone()))?;
+        let responses = CLASSES.map(|class| responses.with_label_values(&[class]));
         let buckets = prometheus::exponential_buckets(0.000_1, 2.0, 18)?;
         let exemplars = Exemplars::new(DURATION_SECONDS, &["method", "route"], buckets.clone());
         let duration_seconds = HistogramVec::new(
@@ -73,6 +89,7 @@ impl HttpMetrics {
         let exemplars = Arc::new(exemplars);
         Ok(Self {
             requests,
+            responses,
             duration_seconds,
             exemplars,
             in_flight,
@@ -94,6 +111,7 @@ impl HttpMetrics {
         RouteMetrics {
             template: template.into(),
             requests: self.requests.clone(),
+            responses: (!PROBE_ROUTES.contains(&template)).then(|| self.responses.clone()),
             duration_seconds: self.duration_seconds.clone(),
             exemplars: Arc::clone(&self.exemplars),
             handles: Default::default(),
@@ -106,6 +124,7 @@ impl HttpMetrics {
 pub(crate) struct RouteMetrics {
     pub(crate) template: Box<str>,
     requests: IntCounterVec,
+    responses: Option<[IntCounter; CLASSES.len()]>,
     duration_seconds: HistogramVec,
     exemplars: Arc<Exemplars>,
     /// By method.
@@ -119,6 +138,20 @@ struct Handles {
 }
 
 impl RouteMetrics {
+    /// Creates the latency series of `method` at zero, so that alerts see its first slow requests.
+    pub(crate) fn initialize(&self, method: &Method) {
+        self.handles(method_index(Some(method)));
+    }
+
+    fn handles(&self, method: usize) -> &Handles {
+        self.handles[method].get_or_init(|| Handles {
+            duration_seconds: self
+                .duration_seconds
+                .with_label_values(&[METHODS[method], self.template.as_ref()]),
+            requests: Default::default(),
+        })
+    }
+
     /// Counts one answer; `method` is `None` when the request could not be read that far, and `trace` when nobody
     /// traces it.
     pub(crate) fn count(
@@ -129,12 +162,10 @@ impl RouteMetrics {
         trace: Option<TraceContext>,
     ) {
         let method = method_index(method);
-        let handles = self.handles[method].get_or_init(|| Handles {
-            duration_seconds: self
-                .duration_seconds
-                .with_label_values(&[METHODS[method], self.template.as_ref()]),
-            requests: Default::default(),
-        });
+        let handles = self.handles(method);
+        if let Some(responses) = &self.responses {
+            responses[class_index(status)].inc();
+        }
         handles.duration_seconds.observe(elapsed.as_secs_f64());
         if let Some(trace) = trace {
             self.exemplars.note(&[METHODS[method], &self.template], elapsed.as_secs_f64(), trace);
@@ -145,6 +176,15 @@ impl RouteMetrics {
             Some(known) => handles.requests[known].get_or_init(look_up).inc(),
             None => look_up().inc(),
         }
+    }
+}
+
+fn class_index(status: StatusCode) -> usize {
+    match status.as_u16() {
+        ..400 => 0,
+        429 => 2,
+        400..500 => 1,
+        _ => 3,
     }
 }
 
@@ -185,6 +225,8 @@ mod tests {
             r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="200"} 2"#,
             r#"hearth_http_requests_total{method="other",route="/v1/kv/{*key}",status="200"} 2"#,
             r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="418"} 1"#,
+            r#"hearth_http_responses_total{class="ok"} 4"#,
+            r#"hearth_http_responses_total{class="5xx"} 0"#,
             r#"hearth_http_request_duration_seconds_count{method="GET",route="/v1/kv/{*key}"} 3"#,
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");

@@ -3,30 +3,38 @@
 pub(crate) mod access;
 pub(crate) mod activity;
 pub(crate) mod admission;
+pub(crate) mod budget;
 pub(crate) mod buffers;
 pub(crate) mod insight;
 pub(crate) mod metrics;
 pub(crate) mod opening;
+pub(crate) mod pacer;
 pub(crate) mod streams;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::http::HeaderValue;
 use bytes::Bytes;
 use hearth_monitoring::traces::Tracer;
 use prometheus::Registry;
 
+use crate::audit::DenialLimiter;
 use crate::compute::cpu::Urgency;
 use crate::compute::endpoints::Compute;
 use crate::http::app::access::Access;
 use crate::http::app::activity::Activity;
 use crate::http::app::admission::Gate;
+use crate::http::app::buffers::Buffers;
 use crate::http::app::insight::Insight;
 use crate::http::app::metrics::HttpMetrics;
 use crate::http::app::opening::Opening;
 use crate::http::app::streams::Streams;
 use crate::http::problem::Problem;
+
+/// The capacity of [`App::diagnostic_buffers`].
+const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
 /// How long requests take.
 pub(crate) struct Times {
@@ -50,6 +58,9 @@ pub(crate) struct App {
     pub(crate) name: String,
     /// Handlers wait for it with [`App::store`].
     pub(crate) store: Opening,
+    /// The value of `Hearth-Cluster-Id`, set when the store opens.
+    pub(crate) cluster_id: OnceLock<HeaderValue>,
+    pub(crate) denials: DenialLimiter,
     /// Set when the node was told to stop.
     pub(crate) stopping: AtomicBool,
     /// Checks who asks; `None` where everybody may do everything.
@@ -62,6 +73,8 @@ pub(crate) struct App {
     pub(crate) streams: Streams,
     /// What members can be asked about themselves.
     pub(crate) insight: Insight,
+    /// Memory for metrics and diagnostics, which must stay available when the store's buffers are full.
+    pub(crate) diagnostic_buffers: Buffers,
     /// See [`Measures`].
     pub(crate) registry: Registry,
     pub(crate) tracer: Option<Arc<Tracer>>,
@@ -85,6 +98,9 @@ impl App {
         Ok(Arc::new(Self {
             name,
             store: Opening::new(times.request_timeout),
+            diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, times.request_timeout),
+            cluster_id: OnceLock::new(),
+            denials: DenialLimiter::default(),
             stopping: AtomicBool::new(false),
             access,
             compute,

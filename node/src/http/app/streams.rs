@@ -1,11 +1,10 @@
 //! Room for watch streams, and what is counted of them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::http::app::budget::{Budget, Permit};
 use crate::http::problem::{Code, Problem};
 use crate::http::refusals::Limit;
 use crate::limits::StreamLimits;
@@ -13,7 +12,7 @@ use crate::limits::StreamLimits;
 /// Room for streams, and what is counted of them.
 pub(crate) struct Streams {
     limits: StreamLimits,
-    room: Arc<Semaphore>,
+    budget: Budget,
     open: IntGauge,
     /// Ended because the history had passed over the client.
     overflows: IntCounter,
@@ -21,13 +20,24 @@ pub(crate) struct Streams {
     write_timeouts: IntCounter,
 }
 
+/// The last event of a stream whose node can no longer keep it current.
+pub(crate) const INTERRUPTED_EVENT: &str = concat!(
+    "event: error\n",
+    r#"data: {"code":"no_leader","retryable":true,"detail":"#,
+    r#""this node is stopping or cannot confirm that it is current. Resume on another node"}"#,
+    "\n\n"
+);
+
 /// Marks the answer that is a stream.
 #[derive(Clone, Copy)]
 pub(crate) struct IsStream;
 
 impl Streams {
     pub(crate) fn register(limits: StreamLimits, registry: &Registry) -> Result<Self, prometheus::Error> {
-        let open = IntGauge::new("hearth_watch_streams", "Watch streams open.")?;
+        let open = IntGauge::new(
+            "hearth_watch_streams",
+            "Number of open watches, election streams and lock waits.",
+        )?;
         let dropped = IntCounterVec::new(
             Opts::new(
                 "hearth_watch_dropped_total",
@@ -39,7 +49,7 @@ impl Streams {
         registry.register(Box::new(dropped.clone()))?;
         Ok(Self {
             limits,
-            room: Arc::new(Semaphore::new(limits.streams_max)),
+            budget: Budget::new(limits.streams_max),
             open,
             overflows: dropped.with_label_values(&["overflow"]),
             write_timeouts: dropped.with_label_values(&["write_timeout"]),
@@ -62,9 +72,12 @@ impl Streams {
     }
 
     /// A place for one more stream.
-    pub(crate) fn enter(&self) -> Result<Place, Problem> {
-        let Ok(permit) = Arc::clone(&self.room).try_acquire_owned() else {
-            let detail = format!("{} streams are open (watch.streams_max)", self.limits.streams_max);
+    pub(crate) fn enter(&self, principal: Option<&str>) -> Result<Place, Problem> {
+        let Some(permit) = self.budget.try_acquire(principal, 1) else {
+            let detail = format!(
+                "the limit of {} streams and lock waits is reached. Close some, or raise watch.streams_max",
+                self.budget.limit(principal)
+            );
             return Err(Problem::new(Code::Overloaded, detail).at(Limit::Streams));
         };
         self.open.inc();
@@ -75,7 +88,7 @@ impl Streams {
 /// The place of one stream, given up when dropped.
 pub(crate) struct Place {
     open: IntGauge,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 impl Drop for Place {

@@ -49,6 +49,8 @@ pub(super) struct Connection {
     had_request: AtomicBool,
     /// Whether the answer in progress is a watch stream.
     pub(super) is_stream: AtomicBool,
+    /// Whether the request in progress is a lock wait, which ends when its client disconnects.
+    pub(super) is_long_poll: AtomicBool,
     /// When this client may come back after a refusal, in µs since `begun`; 0 before the first one.
     back_at_us: AtomicU64,
     begun: Instant,
@@ -77,6 +79,7 @@ impl Connection {
             unread: Arc::default(),
             had_request: AtomicBool::default(),
             is_stream: AtomicBool::default(),
+            is_long_poll: AtomicBool::default(),
             back_at_us: AtomicU64::default(),
             begun: Instant::now(),
             waiting,

@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -17,6 +18,7 @@ use axum::response::Response;
 use hearth_monitoring::traces::{self, Span};
 use hyper::body::{Body as _, Incoming};
 
+use crate::audit::AuditRecord;
 use crate::http::answer::Waited;
 use crate::http::app::streams::IsStream;
 use crate::http::edge::body::{Discarding, RequestBody};
@@ -26,9 +28,10 @@ use crate::http::edge::holding::Holding;
 use crate::http::edge::request_id::{HEARTH_REQUEST_ID, request_id};
 use crate::http::edge::traced;
 use crate::http::problem::{self, Problem};
-use crate::http::request::SentBefore;
+use crate::http::request::{SentBefore, parameters};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
+const HEARTH_CLUSTER_ID: HeaderName = HeaderName::from_static("hearth-cluster-id");
 
 /// Decrements the gauge also when the client goes away before the answer.
 struct InFlight<'a>(&'a prometheus::IntGauge);
@@ -45,6 +48,9 @@ pub(super) async fn answer(
     request: axum::http::Request<Incoming>,
 ) -> Result<axum::http::Response<Holding<Encoding>>, Infallible> {
     connection.request_began();
+    connection
+        .is_long_poll
+        .store(matches!(parameters::first(request.uri(), "wait"), Ok(Some(_))), Ordering::Relaxed);
     let body_timeout = connection.edge.limits.body_timeout;
     // Who sends that waits with the body until it is asked for, which reading would do.
     let is_body_sent = !request.headers().contains_key(EXPECT);
@@ -91,16 +97,31 @@ pub(super) async fn exchange(connection: &Connection, mut request: Request) -> R
     let tracer = edge.app.tracer.as_ref();
     let span = tracer.and_then(|tracer| traced::begin(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
+    let mut audit = AuditRecord {
+        request_id: request_id.to_str().unwrap_or_default(),
+        address: client,
+        method: method.as_str(),
+        route: &metrics.template,
+        principal: None,
+        object: None,
+    };
     let mut response = match trace {
-        None => edge.respond(certified, client, route, request).await,
+        None => edge.respond(certified, &mut audit, route, request).await,
         // In a box, so that requests that are not traced need no room for it.
         Some(trace) => {
-            let answering = edge.respond(certified, client, route, request);
+            let answering = edge.respond(certified, &mut audit, route, request);
             Box::pin(traces::within(trace, answering)).await
         }
     };
 
-    edge.note_refusal(response.extensions().get::<Problem>().and_then(Problem::limit));
+    let problem = response.extensions().get::<Problem>();
+    if audit.object.is_some() {
+        audit.finish(response.status(), response.extensions().get());
+    } else if problem.is_some_and(Problem::is_denial) {
+        audit.deny(response.status(), &edge.app.denials);
+    }
+    drop(audit);
+    edge.note_refusal(problem.and_then(Problem::limit));
     problem::with_request_id(&mut response, &request_id);
     if let Some(retry_after) = refusal(&response) {
         connection.hold_refusal(retry_after).await;
@@ -117,6 +138,9 @@ pub(super) async fn exchange(connection: &Connection, mut request: Request) -> R
 
     let headers = response.headers_mut();
     headers.insert(HEARTH_NODE, edge.node.clone());
+    if let Some(cluster_id) = edge.app.cluster_id.get() {
+        headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
+    }
     headers.insert(HEARTH_REQUEST_ID, request_id);
     headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
     if edge.cors.varies() {

@@ -199,6 +199,31 @@ impl<S: ClientStream> Guarded<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> Guarded<S> {
+    /// Fails if the client of a long poll has closed the connection.
+    ///
+    /// With half-closed connections allowed, hyper 1 does not read while a request is in progress. It does flush
+    /// each time that it is polled, which is where this check runs.
+    fn check_connected(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let is_waiting =
+            self.connection.is_long_poll.load(Ordering::Relaxed) && self.connection.is(Phase::Answering);
+        let mut byte = [0];
+        let mut buffer = ReadBuf::new(&mut byte);
+        if is_waiting
+            && self.ahead.is_empty()
+            && Pin::new(&mut self.stream).poll_read(cx, &mut buffer)?.is_ready()
+        {
+            if buffer.filled().is_empty() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            // The byte belongs to the body or to a pipelined request, and hyper may be waiting for it.
+            self.ahead = Bytes::copy_from_slice(buffer.filled());
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+}
+
 impl<S: AsyncWrite + Unpin> Guarded<S> {
     /// Writes what is left of the refusal.
     fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -315,6 +340,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_refusal(cx))?;
+        this.check_connected(cx)?;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 

@@ -31,6 +31,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use crate::addresses::Trust;
+use crate::audit::AuditRecord;
 use crate::http::app::App;
 use crate::http::app::access::Holder;
 use crate::http::edge::cors::Cors;
@@ -44,6 +45,7 @@ use crate::http::routes::{self, Route, Routes};
 use crate::http::{endpoints, openapi};
 use crate::limits::RequestLimits;
 use crate::security::https::{Certified, Https};
+use crate::security::tokens::redact;
 
 /// What all connections share.
 pub(crate) struct Edge {
@@ -105,11 +107,11 @@ impl Edge {
         });
     }
 
-    /// The answer to a request of `client`; `certified` is what its connection has shown.
+    /// Routes and authorizes a request, and fills in `audit`. `certified` is its connection's client certificate.
     async fn respond(
         &self,
         certified: &Certified,
-        client: IpAddr,
+        audit: &mut AuditRecord<'_>,
         route: Option<&Route>,
         mut request: Request,
     ) -> Response {
@@ -129,8 +131,11 @@ impl Edge {
         }
         let holder = match route.right(request.method()) {
             Some(right) => {
-                match self.check_right(right, certified, client, request.headers(), request.uri()).await {
-                    Ok(holder) => holder,
+                match self.check_right(right, certified, audit, request.headers(), request.uri()).await {
+                    Ok(holder) => {
+                        audit.object = right.is_audited().then(|| redact(&request.uri().to_string()));
+                        holder
+                    }
                     Err(problem) => return problem.into_response(),
                 }
             }
@@ -147,7 +152,7 @@ impl Edge {
         &self,
         right: Right,
         certified: &Certified,
-        client: IpAddr,
+        audit: &mut AuditRecord<'_>,
         headers: &HeaderMap,
         uri: &Uri,
     ) -> Result<Option<Holder>, Problem> {
@@ -156,7 +161,8 @@ impl Edge {
             return Err(Problem::new(Code::NotFound, detail));
         }
         let (Some(access), Some(_)) = (&self.app.access, right.role()) else { return Ok(None) };
-        let holder = access.holder(headers, certified, client, &self.app.store).await?;
+        let holder = access.holder(headers, certified, audit.address, &self.app.store).await?;
+        audit.principal = Some(Arc::clone(&holder.principal));
         right.check(access, &holder, uri, headers)?;
         Ok(Some(holder))
     }

@@ -1,29 +1,32 @@
-//! Bodies that take long to come, as those of watches, and of slow clients: they end when whoever asked may not ask any more.
+//! Aborts request and response bodies when their credentials are revoked or expire.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use tokio::time::{Sleep, sleep};
 
 use crate::http::app::App;
-use crate::http::app::access::{Holder, Revoked};
+use crate::http::app::access::{Holder, REVALIDATION_INTERVAL};
 
-/// After each piece that had to be waited for it is looked whether the token still counts.
+/// A body whose credentials are checked after each frame is produced. An event reaches a stream only after it
+/// was applied, so that check sees every revocation that precedes the event in the log.
 struct Revocable {
     body: Body,
     app: Arc<App>,
     holder: Holder,
-    has_waited: bool,
+    /// Wakes an idle body for the next check.
+    idle: Option<Pin<Box<Sleep>>>,
 }
 
 impl Revocable {
     fn around(body: Body, app: &Arc<App>, holder: &Holder) -> Body {
-        Body::new(Self { body, app: Arc::clone(app), holder: holder.clone(), has_waited: false })
+        Body::new(Self { body, app: Arc::clone(app), holder: holder.clone(), idle: None })
     }
 }
 
@@ -51,20 +54,18 @@ impl HttpBody for Revocable {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-            self.has_waited = true;
-            return Poll::Pending;
-        };
-        let holds = || {
-            let access = self.app.access.as_ref();
-            access.is_none_or(|access| access.holds(&self.holder, self.app.store.get()))
-        };
-        // Cut off, and not ended: it may have been a part of something.
-        if self.has_waited && !holds() {
-            return Poll::Ready(Some(Err(axum::Error::new(Revoked))));
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        if frame.is_pending() {
+            let idle = self.idle.get_or_insert_with(|| Box::pin(sleep(REVALIDATION_INTERVAL)));
+            ready!(idle.as_mut().poll(cx));
+            self.idle = None;
+            cx.waker().wake_by_ref();
         }
-        self.has_waited = false;
-        Poll::Ready(frame)
+        match self.app.access.as_ref().map(|access| access.revalidate(&self.holder, self.app.store.get())) {
+            // An error, because a regular end would make a partial body look complete.
+            Some(Err(error)) => Poll::Ready(Some(Err(axum::Error::new(error)))),
+            _ => frame,
+        }
     }
 
     fn is_end_stream(&self) -> bool {

@@ -9,12 +9,12 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Deserialize;
 use serde_json::Number;
 
-use crate::http::app::App;
-use crate::http::app::access::{Revoked, unauthenticated};
-use crate::http::app::admission::Gate;
+use crate::http::app::access::CredentialError;
 use crate::http::app::buffers::Reservation;
+use crate::http::app::pacer::Cost;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
+use crate::http::request::caller::Caller;
 
 /// Bytes of a JSON body; a name of 256 bytes takes at most six times that, escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 64 * 1024;
@@ -34,7 +34,7 @@ pub(crate) struct Received {
 /// The whole body of a write, when it has at most `bytes_max`; more is not read, and neither is the body of a
 /// write that has no chance now.
 pub(crate) async fn receive(
-    store: &Gate,
+    caller: &Caller,
     field: &str,
     headers: &HeaderMap,
     body: Body,
@@ -47,8 +47,9 @@ pub(crate) async fn receive(
     if let Some(announced) = announced.filter(|announced| *announced > bytes_max as u64) {
         return Err(too_large(&announced.to_string()));
     }
+    let store = caller.store().await?;
     store.expect_write()?;
-    let mut reservation = store.buffers.hold(0).await?;
+    let mut reservation = store.buffers.reserve(caller.name(), 0).await?;
     let mut body = Limited::new(body, bytes_max);
     let mut pieces = Pieces::default();
     while let Some(frame) = body.frame().await {
@@ -57,24 +58,38 @@ pub(crate) async fn receive(
             error if is_caused_by::<BodyTimeout>(&*error) => {
                 Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
             }
-            error if is_caused_by::<Revoked>(&*error) => unauthenticated(format!("{field}: {Revoked}")),
+            error if is_caused_by::<CredentialError>(&*error) => Problem::unauthenticated(error.to_string()),
             error => Problem::new(Code::InvalidBody, format!("{field}: {error}")),
         })?;
         // Trailers are not asked for.
         let Ok(data) = frame.into_data() else { continue };
-        store.buffers.grow(&mut reservation, data.len() * BODY_COPIES).await?;
+        store.buffers.grow(caller.name(), &mut reservation, data.len() * BODY_COPIES).await?;
         pieces.push(data);
     }
-    Ok(Received { bytes: pieces.into_bytes(), reservation })
+    let bytes = pieces.into_bytes();
+    // Before parsing, which is expensive even if the body is then rejected.
+    caller.pace(Cost::of_bytes(bytes.len())).await?;
+    Ok(Received { bytes, reservation })
+}
+
+/// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients always send it.
+pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
+    match Limited::new(body, 16).collect().await.map(|body| body.to_bytes()) {
+        Ok(bytes) if matches!(bytes.trim_ascii(), b"" | b"{}") => Ok(()),
+        _ => Err(Problem::new(
+            Code::InvalidBody,
+            "body: this route takes no body. Pass its options as query parameters",
+        )),
+    }
 }
 
 /// A body as JSON; an empty one is an object without fields.
 pub(crate) async fn read<T: for<'a> Deserialize<'a>>(
-    app: &App,
+    caller: &Caller,
     head: &RequestHead,
     body: Body,
 ) -> Result<T, Problem> {
-    let received = receive(app.store().await?, "body", &head.headers, body, JSON_BYTES_MAX).await?;
+    let received = receive(caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
     parse(json_text(&received.bytes)?)
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::BytesMut;
-use hearth_raft::Expect;
+use hearth_raft::{Expect, FENCES_MAX, Fence};
 use utoipa::IntoParams;
 
 use crate::http::problem::{Code, Problem};
@@ -15,8 +15,8 @@ use crate::http::request::path::{checked_lock, percent_decoded};
 const ETAG_BYTES_MAX: usize = 22;
 /// A lock that must be held, and its token.
 const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
-/// Fences of one write.
-const FENCES_MAX: usize = 8;
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(super) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
 /// Entity tags that one header may list.
 const TAGS_MAX: usize = 64;
 
@@ -44,9 +44,6 @@ pub(crate) struct WriteConditions {
     /// Write only if the key has none of these ETags; with `*` if it does not exist.
     #[param(rename = "If-None-Match", pattern = r#"^(\*|(W/)?"[!#-~]*"( ?, ?(W/)?"[!#-~]*"){0,63})$"#)]
     if_none_match: Option<String>,
-    /// Write only if a lock is held by this token, like `jobs/17`: its name, percent-encoded, and what its holder got.
-    #[param(rename = "If-Fence", pattern = "^([!-$&-~]|%[0-7][1-9A-Fa-f]){1,256}/[1-9][0-9]{0,18}$")]
-    if_fence: Option<String>,
 }
 
 /// The conditions that an operation reads. A request with another one is refused: ignored, a write would overwrite what
@@ -56,12 +53,18 @@ pub(crate) struct Honoured {
     if_match: bool,
     if_none_match: bool,
     if_fence: bool,
+    idempotency_key: bool,
 }
 
 impl Honoured {
     /// Of an operation that has these headers as parameters.
     pub(crate) fn among(has: impl Fn(&str) -> bool) -> Self {
-        Self { if_match: has("If-Match"), if_none_match: has("If-None-Match"), if_fence: has("If-Fence") }
+        Self {
+            if_match: has("If-Match"),
+            if_none_match: has("If-None-Match"),
+            if_fence: has("If-Fence"),
+            idempotency_key: has("Idempotency-Key"),
+        }
     }
 
     /// # Errors
@@ -80,6 +83,11 @@ impl Honoured {
         }
         if !self.if_none_match && headers.contains_key(IF_NONE_MATCH) {
             return wrong("If-None-Match: not taken here; nothing was done");
+        }
+        if !self.idempotency_key
+            && (headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(IDEMPOTENCY_KEY_AGE))
+        {
+            return wrong("Idempotency-Key: this route does not deduplicate requests. Remove the header");
         }
         // RFC 9110, section 13.1.4: If-Match says the same more exactly.
         if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
@@ -121,7 +129,7 @@ pub(crate) fn etag(revision: u64) -> HeaderValue {
     }
 }
 
-/// What `If-Match`, `If-None-Match` and `If-Fence` ask before a key is written.
+/// Returns the write preconditions from `If-Match` and `If-None-Match`.
 pub(crate) fn of_write(headers: &HeaderMap) -> Result<Vec<Expect>, Problem> {
     let mut only_if = Vec::new();
     match tags(headers, &IF_MATCH)? {
@@ -140,12 +148,11 @@ pub(crate) fn of_write(headers: &HeaderMap) -> Result<Vec<Expect>, Problem> {
             only_if.push(Expect::NotRevisions(tags.into_iter().map(|(revision, _)| revision).collect()));
         }
     }
-    only_if.extend(fenced(headers)?.into_iter().map(|(lock, token)| Expect::Held { lock, token }));
     Ok(only_if)
 }
 
 /// The locks that `If-Fence` names, and their tokens.
-pub(crate) fn fenced(headers: &HeaderMap) -> Result<Vec<(String, u64)>, Problem> {
+pub(crate) fn fences(headers: &HeaderMap) -> Result<Vec<Fence>, Problem> {
     let fences = headers.get_all(IF_FENCE);
     if fences.iter().nth(FENCES_MAX).is_some() {
         return Err(Problem::new(Code::InvalidHeader, format!("If-Fence: more than {FENCES_MAX}")));
@@ -154,7 +161,7 @@ pub(crate) fn fenced(headers: &HeaderMap) -> Result<Vec<(String, u64)>, Problem>
 }
 
 /// The lock and token in `name/token`.
-fn lock_and_token(fence: &HeaderValue) -> Result<(String, u64), Problem> {
+fn lock_and_token(fence: &HeaderValue) -> Result<Fence, Problem> {
     let wrong = || {
         let detail = "If-Fence: not the name of a lock, percent-encoded, and a token, like jobs/17";
         Problem::new(Code::InvalidHeader, detail)
@@ -163,7 +170,7 @@ fn lock_and_token(fence: &HeaderValue) -> Result<(String, u64), Problem> {
     let digits = Some(token).filter(|token| token.bytes().all(|byte| byte.is_ascii_digit()));
     let token = digits.and_then(|token| token.parse().ok()).ok_or_else(wrong)?;
     let name = percent_decoded("If-Fence", Code::InvalidHeader, name)?.into_owned();
-    Ok((checked_lock("If-Fence", name)?, token))
+    Ok(Fence { lock: checked_lock("If-Fence", name)?, token })
 }
 
 /// The conditions of a read.

@@ -7,8 +7,8 @@ use hearth_raft::View;
 use utoipa::IntoParams;
 
 use crate::http::answer::{HEARTH_STALENESS_MS, data_headers};
-use crate::http::app::admission::Gate;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 
 /// The query of a read, as [`Consistency::from_query`] reads it: only one of both.
@@ -62,11 +62,19 @@ impl Consistency {
 }
 
 /// The view that a read asked for, and the headers that say what it is.
-pub(crate) async fn view(store: &Gate, consistency: Consistency) -> Result<(View, HeaderMap), Problem> {
-    let (view, age_max) = match consistency {
-        Consistency::Local => store.local_view()?,
-        Consistency::Within(age_max) => (store.view_within(age_max).await?, None),
-        Consistency::Linearizable => (store.linearizable_view().await?, None),
+pub(crate) async fn view(caller: &Caller, consistency: Consistency) -> Result<(View, HeaderMap), Problem> {
+    let store = caller.store().await?;
+    let local = match consistency {
+        Consistency::Local => Some(store.local_view()?),
+        Consistency::Within(age_max) => {
+            let (view, age) = store.local_view()?;
+            age.is_some_and(|age| age <= age_max).then_some((view, None))
+        }
+        Consistency::Linearizable => None,
+    };
+    let (view, age_max) = match local {
+        Some(local) => caller.revalidate().map(|()| local)?,
+        None => (caller.linearizable_view().await?, None),
     };
     let mut headers = data_headers(store, view.revision());
     if let Some(age_max) = age_max {

@@ -1,15 +1,15 @@
 //! What a request asks: read once, bounded, and refused with the name of what is wrong.
 
-pub(crate) mod asker;
 pub(crate) mod body;
+pub(crate) mod caller;
 pub(crate) mod conditions;
 pub(crate) mod consistency;
-pub(crate) mod idempotency;
 pub(crate) mod member;
 pub(crate) mod operation;
 pub(crate) mod parameters;
 pub(crate) mod path;
 pub(crate) mod session;
+pub(crate) mod write;
 
 use std::convert::Infallible;
 use std::time::Instant;

@@ -9,7 +9,7 @@ use base64::DecodeError;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::de::{Error, Visitor};
+use serde::de::{Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::http::request::body::Whole;
@@ -28,6 +28,7 @@ pub(crate) struct Fields {
     pub(crate) text: Option<String>,
     pub(crate) content_type: Option<String>,
     pub(crate) ttl: Option<String>,
+    pub(crate) session: Option<Whole<u64>>,
     #[serde(default, deserialize_with = "given")]
     pub(crate) by: Option<Whole<i64>>,
     pub(crate) exists: Option<bool>,
@@ -70,6 +71,7 @@ impl Fields {
             text,
             content_type,
             ttl,
+            session,
             by,
             exists,
             revision,
@@ -83,6 +85,7 @@ impl Fields {
             ("text", text.is_some()),
             ("content_type", content_type.is_some()),
             ("ttl", ttl.is_some()),
+            ("session", session.is_some()),
             ("by", by.is_some()),
             ("exists", exists.is_some()),
             ("revision", revision.is_some()),
@@ -102,6 +105,47 @@ fn needed<T>(name: &str, value: Option<T>) -> Result<T, String> {
 /// A field that has a default, but may not be null.
 fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
+}
+
+/// An array of which at most `MAX` items are parsed. Further items are only counted: parsed, they would take
+/// many times the memory that was reserved for the body.
+#[derive(Debug)]
+pub(crate) struct BoundedList<T, const MAX: usize> {
+    pub(crate) items: Vec<T>,
+    /// The length of the array, which may exceed `MAX`.
+    pub(crate) count: usize,
+}
+
+impl<T, const MAX: usize> Default for BoundedList<T, MAX> {
+    fn default() -> Self {
+        Self { items: Vec::new(), count: 0 }
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for BoundedList<T, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self::default())
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedList<T, MAX> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut sequence: A) -> Result<Self, A::Error> {
+        while self.count < MAX {
+            let Some(item) = sequence.next_element()? else { return Ok(self) };
+            self.items.push(item);
+            self.count += 1;
+        }
+        while sequence.next_element::<IgnoredAny>()?.is_some() {
+            self.count += 1;
+        }
+        Ok(self)
+    }
 }
 
 /// Any bytes: as they are in CBOR, and base64 where they are text.

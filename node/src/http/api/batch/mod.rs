@@ -12,32 +12,30 @@ mod results;
 mod work;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use hearth_raft::{Condition, Expect, IdempotencyKey, Op, Test, Txn, TxnOp};
+use hearth_raft::{Expect, IdempotencyKey, Op, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::http::answer::data_headers;
-use crate::http::api::batch::results::{Done, Results};
+use crate::http::api::batch::results::Results;
 use crate::http::api::batch::work::{On, Task, Work};
 use crate::http::api::kv::TimeToLive;
 use crate::http::api::txn::{self, Base64Text};
-use crate::http::app::App;
+use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_cbor, read_json};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::asker::Asker;
 use crate::http::request::body::{Received, Whole, json_text, receive};
-use crate::http::request::idempotency::{self, OnceHeader};
-use crate::http::request::operation::{Binary, Fields};
+use crate::http::request::caller::Caller;
+use crate::http::request::operation::{Binary, BoundedList, Fields};
 use crate::http::request::parameters::no_query;
+use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 
 /// Operations in one request.
@@ -53,8 +51,8 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, B
 #[serde(deny_unknown_fields)]
 pub(crate) struct Request {
     /// Each is done or fails by itself. Those on the same key are done in this order.
-    #[schema(min_items = 1, max_items = 1000)]
-    operations: Vec<OperationJson>,
+    #[schema(value_type = Vec<OperationJson>, min_items = 1, max_items = 1000)]
+    operations: BoundedList<OperationJson, OPERATIONS_MAX>,
 }
 
 /// One operation. `exists` and `revision` say what must hold of the key before it; only one of them may be given.
@@ -76,6 +74,9 @@ pub(crate) enum OperationJson {
         /// Like `30s`: the key goes away by itself after that time.
         #[schema(inline, value_type = Option<TimeToLive>)]
         ttl: Option<String>,
+        /// The session to attach the key to: the key is deleted when the session ends. Not together with `ttl`.
+        #[schema(value_type = Option<u64>, minimum = 1)]
+        session: Option<Whole<u64>>,
         /// Whether the key exists.
         exists: Option<bool>,
         /// The revision that last wrote the key; 0 when it does not exist.
@@ -135,6 +136,7 @@ impl TryFrom<Fields> for OperationJson {
                 text: fields.text.take(),
                 content_type: fields.content_type.take(),
                 ttl: fields.ttl.take(),
+                session: fields.session.take(),
                 exists: fields.exists.take(),
                 revision: fields.revision.take(),
                 idempotency_key: fields.idempotency_key.take(),
@@ -173,7 +175,7 @@ impl TryFrom<Fields> for OperationJson {
 /// Request and answer may both be CBOR (RFC 8949), with the same fields, and byte strings for what is base64 in JSON.
 #[utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
-    params(OnceHeader),
+    params(WriteHeaders),
     request_body(content((Request = "application/json"), (Request = "application/cbor")), description = "At most 4 MiB"),
     responses(
         (status = 200, description = "What became of each", content((Results = "application/json"), (Results = "application/cbor"))),
@@ -181,27 +183,44 @@ impl TryFrom<Fields> for OperationJson {
     ),
 )]
 pub(crate) async fn apply(
-    State(app): State<Arc<App>>,
-    asker: Asker,
+    caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     no_query(&uri)?;
-    let (key, age) = (idempotency::key(&headers)?, idempotency::age(&headers)?);
-    let store = app.store().await?;
-    let Received { bytes, reservation } = receive(store, "body", &headers, body, BODY_BYTES_MAX).await?;
-    let tasks = parse(Format::named(&headers, &CONTENT_TYPE), &bytes, key.as_ref())?;
+    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    let store = caller.store().await?;
+    let Received { bytes, mut reservation } =
+        receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
+    let tasks = parse(Format::named(&headers, &CONTENT_TYPE), &bytes, options.key.as_ref())?;
     let touched = tasks.iter().enumerate().map(|(at, task)| (format!("operations[{at}]"), task.on.text()));
-    asker.check(&app, touched)?;
+    caller.check(touched)?;
 
-    let _room = store.enter_batch(tasks.len()).await?;
-    let results = Results { results: Work::new(store, age, sent).all(&tasks).await };
-    drop((bytes, reservation));
+    if options.key.is_none() && !tasks.iter().any(|task| matches!(task.write, Some((_, Some(_))))) {
+        options.reject_age()?;
+    }
 
-    let json_bytes = results.results.iter().map(Done::json_bytes).sum();
-    let format = Format::named(&headers, &ACCEPT);
-    let answer = store.buffers.of_applied(&results, json_bytes, format).await?;
-    Ok((data_headers(store, store.revision()), answer).into_response())
+    store.buffers.grow(caller.name(), &mut reservation, tasks.len() * txn::OPERATION_BYTES).await?;
+
+    let reads: Vec<&str> =
+        tasks.iter().filter(|task| task.write.is_none()).map(|task| task.on.text()).collect();
+    let read_bytes = txn::expected_read_bytes(store, &reads);
+    if read_bytes > 0 {
+        reservation.merge(
+            store.buffers.reserve_read(caller.name(), txn::read_memory_bytes(read_bytes as u64)).await?,
+        );
+    }
+    let attached =
+        tasks.iter().filter(|task| matches!(task.write, Some((Op::PutInSession { .. }, _)))).count();
+    caller
+        .pace(Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(attached * txn::SESSION_PUT_COST))))
+        .await?;
+    options.context.bulk = caller.is_bulk();
+    let _permit = store.enter_batch(caller.name(), tasks.len()).await?;
+    let work = Work::new(&caller, options, reservation, read_bytes);
+    let results = Results { results: work.all(&tasks).await };
+    let response = work.into_reservation().into_response(&results, Format::named(&headers, &ACCEPT))?;
+    Ok((data_headers(store, store.revision()), response).into_response())
 }
 
 /// The operations in a body. `key` is for all of them that write and have none of their own.
@@ -211,7 +230,7 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
         Format::Cbor => read_cbor(body),
     };
     let request = request.map_err(|error| invalid(format!("body: not a batch: {error}")))?;
-    match request.operations.len() {
+    match request.operations.count {
         0 => return Err(invalid("operations: there is none".to_owned())),
         1..=OPERATIONS_MAX => {}
         many => {
@@ -220,7 +239,7 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
         }
     }
     let mut keys = BTreeSet::new();
-    let operations = request.operations.into_iter().enumerate();
+    let operations = request.operations.items.into_iter().enumerate();
     let tasks = operations.map(|(at, operation)| {
         let place = format!("operations[{at}]");
         let (on, write) = operation.checked(&place)?;
@@ -258,22 +277,18 @@ impl OperationJson {
     fn checked(self, place: &str) -> Result<(On, Option<Write>), Problem> {
         let as_txn = |op: txn::OpJson| op.checked(place);
         Ok(match self {
-            Self::Put { key, value, text, content_type, ttl, exists, revision, idempotency_key } => {
+            Self::Put { key, value, text, content_type, ttl, session, exists, revision, idempotency_key } => {
                 let expect = expect(place, exists, revision)?;
-                let put = as_txn(txn::OpJson::Put { key, value, text, content_type, ttl })?;
-                let TxnOp::Put { key, value, content_type, ttl_ms } = put else {
+                let put = as_txn(txn::OpJson::Put { key, value, text, content_type, ttl, session })?;
+                let TxnOp::Put { key, value, content_type, ttl_ms, session } = put else {
                     return Err(Problem::unexpected());
                 };
                 let (on, key) = (On::Key(key.clone()), key.into());
-                let op = match (ttl_ms, expect) {
-                    (None, None) => Op::Put { key, value, content_type },
-                    (ttl_ms, expect) => Op::PutWith {
-                        key,
-                        value,
-                        content_type,
-                        ttl_ms,
-                        only_if: expect.into_iter().collect(),
-                    },
+                let only_if: Vec<Expect> = expect.into_iter().collect();
+                let op = match session {
+                    Some(session) => Op::PutInSession { key, value, content_type, session, only_if },
+                    None if ttl_ms.is_none() && only_if.is_empty() => Op::Put { key, value, content_type },
+                    None => Op::PutWith { key, value, content_type, ttl_ms, only_if },
                 };
                 (on, Some((op, idempotency_key)))
             }
@@ -289,15 +304,8 @@ impl OperationJson {
             Self::Add { key, by, exists, revision, idempotency_key } => {
                 let key = txn::checked_key(place, key)?;
                 let on = On::Key(key.clone());
-                let condition = expect(place, exists, revision)?
-                    .map(|expect| Condition { key: key.clone(), test: Test::Expect(expect) });
-                let txn = Txn {
-                    conditions: condition.into_iter().collect(),
-                    then: vec![TxnOp::Add { key: key.clone(), by: by.0 }],
-                    // Says which revision there is instead.
-                    or_else: vec![TxnOp::Get { key }],
-                };
-                (on, Some((Op::Txn(txn), idempotency_key)))
+                let only_if = expect(place, exists, revision)?.into_iter().collect();
+                (on, Some((Op::Add { key, by: by.0, only_if }, idempotency_key)))
             }
             Self::Age { name, age: Whole(age), idempotency_key } => {
                 let name = path::checked_name(&format!("{place}: name"), name)?;
@@ -357,7 +365,7 @@ mod tests {
         assert!(matches!(ops[0], Op::Put { .. }));
         assert!(matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == [Expect::Revisions(vec![7])]));
         assert!(matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Expect::Exists]));
-        assert!(matches!(ops[3], Op::Txn(txn) if txn.conditions[0].test == Test::Expect(Expect::Absent)));
+        assert!(matches!(ops[3], Op::Add { only_if, .. } if *only_if == [Expect::Absent]));
         assert!(matches!(ops[4], Op::AgeAppend { age: 36, .. }));
         assert_eq!(tasks[0].on, tasks[5].on);
     }

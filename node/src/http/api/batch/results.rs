@@ -8,9 +8,6 @@ use utoipa::ToSchema;
 use crate::http::answer::Base64;
 use crate::http::problem::{Code, Outcome, Problem};
 
-/// Bytes of a result as JSON without its value and texts.
-const RESULT_JSON_BYTES: usize = 120;
-
 /// What became of each operation.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchDone)]
@@ -85,17 +82,5 @@ impl Done {
     /// A write that was applied for the first time.
     pub(super) fn written(status: StatusCode, revision: u64) -> Self {
         Self::Written { status: status.as_u16(), revision, result: None, replayed: false }
-    }
-
-    /// About how long it is as JSON, when little is escaped.
-    pub(super) fn json_bytes(&self) -> usize {
-        RESULT_JSON_BYTES
-            + match self {
-                Self::Failed { detail, .. } => detail.len(),
-                Self::Read { value, content_type, .. } => {
-                    value.json_bytes() + content_type.as_ref().map_or(0, String::len)
-                }
-                Self::Written { .. } => 0,
-            }
     }
 }

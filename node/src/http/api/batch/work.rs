@@ -5,20 +5,21 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
-use hearth_raft::{
-    IdempotencyKey, Op, Reply, Store, TXN_OPS_MAX, Txn, TxnOp, TxnResult, View, WriteError, Written,
-};
+use hearth_raft::{IdempotencyKey, Op, Reply, SessionRefusal, TXN_OPS_MAX, Txn, TxnOp, TxnResult, Written};
 use tokio::sync::OnceCell;
 
 use crate::http::answer::Base64;
 use crate::http::api::batch::results::{Done, failed, not_found, precondition_failed};
 use crate::http::api::txn;
-use crate::http::app::admission::Gate;
+use crate::http::app::buffers::Reservation;
 use crate::http::problem::{Code, Outcome, Problem};
+use crate::http::request::caller::Caller;
+use crate::http::request::session;
+use crate::http::request::write::WriteOptions;
 
 /// Bytes of all values that are read.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -58,27 +59,43 @@ impl Task {
             _ => return None,
         };
         let (key, value, content_type) = (key.to_string(), value.clone(), content_type.clone());
-        Some(TxnOp::Put { key, value, content_type, ttl_ms })
+        Some(TxnOp::Put { key, value, content_type, ttl_ms, session: None })
     }
 }
 
 /// What the operations of one request share.
 pub(super) struct Work<'a> {
-    store: &'a Gate,
-    /// What the first read was proven to see.
-    view: OnceCell<Result<View, Problem>>,
+    caller: &'a Caller,
+    options: WriteOptions,
+    /// The revision of a linearizable read. Every read of the batch reflects at least this.
+    read_revision: OnceCell<Result<u64, Problem>>,
     /// Bytes of all values that were read.
     read_bytes: AtomicUsize,
-    /// How long before this request the client sent the first one with the same key.
-    age: Duration,
-    /// The client sent it then at the earliest.
-    sent: Instant,
+    /// The part of `read_bytes` that was reserved in advance.
+    reserved_read_bytes: usize,
+    /// Memory for the response. It grows if more is read than expected.
+    reservation: Mutex<Reservation>,
 }
 
 impl<'a> Work<'a> {
-    /// For a request that the client sent at `sent` at the earliest, and for the first time `age` before this one.
-    pub(super) fn new(store: &'a Gate, age: Duration, sent: Instant) -> Self {
-        Self { store, view: OnceCell::new(), read_bytes: AtomicUsize::new(0), age, sent }
+    pub(super) fn new(
+        caller: &'a Caller,
+        options: WriteOptions,
+        reservation: Reservation,
+        reserved_read_bytes: usize,
+    ) -> Self {
+        Self {
+            caller,
+            options,
+            read_revision: OnceCell::new(),
+            read_bytes: AtomicUsize::new(0),
+            reserved_read_bytes,
+            reservation: Mutex::new(reservation),
+        }
+    }
+
+    pub(super) fn into_reservation(self) -> Reservation {
+        self.reservation.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Does all of them, and says what became of each, in their order.
@@ -121,9 +138,7 @@ impl<'a> Work<'a> {
             return one_by_one().await;
         }
         let txn = Op::Txn(Txn { then, ..Txn::default() });
-        // The whole batch has entered.
-        let store: &Store = self.store;
-        let problem = match store.write(&txn).await {
+        let problem = match self.options.submit(self.caller, &txn, None).await {
             Ok(Written { reply: Reply::Txn(reply), revision, .. }) if reply.results.len() == plain.len() => {
                 let done = |result: &TxnResult| match result {
                     TxnResult::Put { created: true } => Done::written(StatusCode::CREATED, revision),
@@ -135,10 +150,11 @@ impl<'a> Work<'a> {
                 };
                 return plain.iter().copied().zip(reply.results.iter().map(done)).collect();
             }
+            Ok(Written { reply: Reply::SessionRefused(SessionRefusal::NotHeld), .. }) => session::not_held(),
             Ok(_) => Problem::unexpected(),
             // There may be room for some of them.
-            Err(WriteError::StorageFull { .. } | WriteError::DiskLow { .. }) => return one_by_one().await,
-            Err(error) => error.into(),
+            Err(problem) if problem.code() == Code::StorageFull => return one_by_one().await,
+            Err(problem) => problem,
         };
         plain.iter().map(|at| (*at, failed(problem.clone()))).collect()
     }
@@ -166,12 +182,7 @@ impl<'a> Work<'a> {
 
     /// Writes, also when that turns out to change nothing: `seen` is the revision at which it was found out.
     async fn write(&self, op: &Op, key: Option<&IdempotencyKey>, seen: &mut u64) -> Result<Done, Problem> {
-        // The whole batch has entered.
-        let store: &Store = self.store;
-        let Written { reply, revision, replayed } = match key {
-            Some(key) => store.write_once(op, key, self.age + self.sent.elapsed()).await?,
-            None => store.write(op).await?,
-        };
+        let Written { reply, revision, replayed } = self.options.submit(self.caller, op, key).await?;
         *seen = revision.max(*seen);
         let done = |status: StatusCode, result| {
             Ok(Done::Written { status: status.as_u16(), revision, result, replayed })
@@ -183,20 +194,11 @@ impl<'a> Work<'a> {
             Reply::Written { .. } | Reply::Deleted { existed: true } => done(StatusCode::OK, None),
             Reply::Deleted { existed: false } => Err(not_found()),
             Reply::PreconditionFailed { current } => Err(precondition_failed(current)),
-            Reply::Txn(reply) if !reply.succeeded => {
-                let Some(TxnResult::Got(got)) = reply.results.first() else {
-                    return Err(Problem::unexpected());
-                };
-                Err(precondition_failed(got.as_ref().map(|got| got.revision)))
-            }
-            Reply::Txn(reply) => match reply.results.first() {
-                Some(TxnResult::Added(sum)) => done(StatusCode::OK, Some(*sum)),
-                _ => Err(Problem::unexpected()),
-            },
-            // It was to read which revision there is instead, and that was too much.
-            Reply::TxnRefused { succeeded: false, .. } => {
-                Err(Problem::new(Code::PreconditionFailed, "the condition does not hold"))
-            }
+            Reply::Added(sum) => done(StatusCode::OK, Some(sum)),
+            Reply::SessionRefused(refusal) => Err(match op {
+                Op::PutInSession { session, .. } => session::refusal(*session, refusal),
+                _ => session::not_held(),
+            }),
             Reply::TxnRefused { reason, .. } => Err(txn::refusal("", reason)),
             Reply::KeyReused => {
                 let detail =
@@ -209,20 +211,30 @@ impl<'a> Work<'a> {
 
     /// Reads a key as it is at revision `seen` or behind it.
     async fn read(&self, key: &str, seen: u64) -> Result<Done, Problem> {
-        let view = self.view.get_or_init(|| self.store.linearizable_view()).await;
-        let view = self.store.view_from(view.clone()?, seen).await?;
-        let Some(record) = view.keys.get(key) else { return Err(not_found()) };
+        let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
+        let revision = self.read_revision.get_or_init(linearize).await.clone()?;
+        let record =
+            self.caller.view_from(revision.max(seen)).await?.keys.get(key).cloned().ok_or_else(not_found)?;
         let value = record.to_value();
-        if self.read_bytes.fetch_add(value.len(), Ordering::Relaxed) + value.len() > READ_BYTES_MAX {
+        let read_bytes = self.read_bytes.fetch_add(value.len(), Ordering::Relaxed) + value.len();
+        if read_bytes > READ_BYTES_MAX {
             let detail = format!("the values that are read have more than {READ_BYTES_MAX} bytes together");
             return Err(Problem::new(Code::ResultTooLarge, detail));
+        }
+        let store = self.caller.store().await?;
+        if read_bytes > self.reserved_read_bytes {
+            let memory = store
+                .buffers
+                .reserve_read(self.caller.name(), txn::read_memory_bytes(value.len() as u64))
+                .await?;
+            self.reservation.lock().unwrap_or_else(PoisonError::into_inner).merge(memory);
         }
         Ok(Done::Read {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
             created_revision: record.created_revision,
             content_type: Some(record.content_type.to_string()).filter(|given| !given.is_empty()),
-            expires_in_ms: record.expires_in_ms(self.store.clock_ms(&view)),
+            expires_in_ms: record.expires_in_ms(store.now_ms()),
             value: Base64(value),
         })
     }

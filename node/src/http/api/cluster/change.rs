@@ -1,14 +1,16 @@
 //! What all changes of the members have in common: they can be planned first, a risk is taken by its name, and the
 //! answer has the members before and after.
 
-use axum::Json;
 use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use hearth_raft::{ChangeRequest, Changed, MemberChange, MemberSummary, Risk, Step, quorum};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::app::App;
+use crate::audit::AuditObject;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 
 /// How far a change goes.
@@ -63,11 +65,12 @@ struct Member {
 }
 
 /// Makes a change, or plans it, as the query of the request says.
-pub(super) async fn change(app: &App, uri: &Uri, change: MemberChange) -> Result<Json<Answer>, Problem> {
+pub(super) async fn change(caller: &Caller, uri: &Uri, change: MemberChange) -> Result<Answer, Problem> {
     let (step, accepted) = how_far(uri)?;
     let words = change.to_string();
-    let changed = app.store().await?.change(&ChangeRequest { change, accepted, step }).await?;
-    Ok(Json(Answer::new(words, step, changed)))
+    caller.revalidate_with_leader().await?;
+    let changed = caller.store().await?.change(&ChangeRequest { change, accepted, step }).await?;
+    Ok(Answer::new(words, step, changed))
 }
 
 fn how_far(uri: &Uri) -> Result<(Step, Option<Risk>), Problem> {
@@ -85,6 +88,13 @@ fn risk(name: &str) -> Result<Risk, Problem> {
         let names = Risk::ALL.map(Risk::name).join(", ");
         invalid(format!("accept: {name:?} is none of {names}"))
     })
+}
+
+impl IntoResponse for Answer {
+    fn into_response(self) -> Response {
+        let object = format!("{}{}", self.change, if self.dry_run { " (dry run)" } else { "" });
+        (Extension(AuditObject(object)), Json(self)).into_response()
+    }
 }
 
 impl Answer {

@@ -1,20 +1,16 @@
 //! `/v1/cluster/leader`: another member leads.
 
-use std::sync::Arc;
-
-use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
 use hearth_raft::MemberChange;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
 use crate::http::request::body::read;
+use crate::http::request::caller::Caller;
 
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible, NotCaughtUp,
     MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
@@ -37,11 +33,7 @@ pub(crate) struct NewLeader {
     request_body(content = NewLeader),
     responses((status = 200, description = "It leads", body = Answer), TransferErrors),
 )]
-pub(crate) async fn transfer(
-    State(app): State<Arc<App>>,
-    head: RequestHead,
-    body: Body,
-) -> Result<Json<Answer>, Problem> {
-    let NewLeader { to } = read(&app, &head, body).await?;
-    change(&app, &head.uri, MemberChange::Transfer { to }).await
+pub(crate) async fn transfer(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
+    let NewLeader { to } = read(&caller, &head, body).await?;
+    change(&caller, &head.uri, MemberChange::Transfer { to }).await
 }

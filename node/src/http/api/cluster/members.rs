@@ -1,10 +1,6 @@
 //! `/v1/cluster/members`: places for new members, votes, addresses, and leaving.
 
-use std::sync::Arc;
-
-use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::Uri;
 use hearth_raft::{ChangeRefusal, Member, MemberChange, Role};
 use serde::Deserialize;
@@ -12,11 +8,11 @@ use utoipa::ToSchema;
 
 use crate::addresses::address;
 use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
 use crate::http::request::body::read;
+use crate::http::request::caller::Caller;
 use crate::http::request::path::percent_decoded;
 
 /// What all paths of one member begin with.
@@ -97,15 +93,11 @@ struct Address(String);
     request_body(content = NewMember),
     responses((status = 200, description = "The place is there", body = Answer), AddErrors),
 )]
-pub(crate) async fn add(
-    State(app): State<Arc<App>>,
-    head: RequestHead,
-    body: Body,
-) -> Result<Json<Answer>, Problem> {
-    let NewMember { name, peer, http, role, replaces } = read(&app, &head, body).await?;
+pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
+    let NewMember { name, peer, http, role, replaces } = read(&caller, &head, body).await?;
     let peer = peer.map(|peer| reachable("peer", &peer)).transpose()?;
     if let Some(http) = http {
-        let members = app.store().await?.members().await;
+        let members = caller.store().await?.members().await;
         let members = members.iter().map(|status| (status.id, &status.member));
         check_http(members, &http, replaces.as_deref())?;
     }
@@ -114,7 +106,7 @@ pub(crate) async fn add(
         NewRole::Learner => Role::Learner,
     };
     let wanted = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
-    change(&app, &head.uri, wanted).await
+    change(&caller, &head.uri, wanted).await
 }
 
 /// Refuses an address at which a member answers clients, other than the one that is replaced.
@@ -152,9 +144,9 @@ fn reachable(field: &str, text: &str) -> Result<String, Problem> {
     params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
     responses((status = 200, description = "It votes", body = Answer), PromoteErrors),
 )]
-pub(crate) async fn promote(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Answer>, Problem> {
+pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
     let member = member(&uri, "/promote")?;
-    change(&app, &uri, MemberChange::Promote { member }).await
+    change(&caller, &uri, MemberChange::Promote { member }).await
 }
 
 /// Take a voter's vote
@@ -165,9 +157,9 @@ pub(crate) async fn promote(State(app): State<Arc<App>>, uri: Uri) -> Result<Jso
     params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
     responses((status = 200, description = "It is a learner", body = Answer), LeaveErrors),
 )]
-pub(crate) async fn demote(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Answer>, Problem> {
+pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
     let member = member(&uri, "/demote")?;
-    change(&app, &uri, MemberChange::Demote { member }).await
+    change(&caller, &uri, MemberChange::Demote { member }).await
 }
 
 /// Remove a member
@@ -178,9 +170,9 @@ pub(crate) async fn demote(State(app): State<Arc<App>>, uri: Uri) -> Result<Json
     params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
     responses((status = 200, description = "It is gone", body = Answer), LeaveErrors),
 )]
-pub(crate) async fn remove(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Answer>, Problem> {
+pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
     let member = member(&uri, "")?;
-    change(&app, &uri, MemberChange::Remove { member }).await
+    change(&caller, &uri, MemberChange::Remove { member }).await
 }
 
 /// Say where a member is found
@@ -192,16 +184,12 @@ pub(crate) async fn remove(State(app): State<Arc<App>>, uri: Uri) -> Result<Json
     request_body(content = NewAddress),
     responses((status = 200, description = "The others connect there", body = Answer), AddressErrors),
 )]
-pub(crate) async fn update_address(
-    State(app): State<Arc<App>>,
-    head: RequestHead,
-    body: Body,
-) -> Result<Json<Answer>, Problem> {
+pub(crate) async fn update_address(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
     let member = member(&head.uri, "/address")?;
-    let NewAddress { peer, http } = read(&app, &head, body).await?;
+    let NewAddress { peer, http } = read(&caller, &head, body).await?;
     let peer = peer.map(|peer| reachable("peer", &peer)).transpose()?;
     let http = http.map(|http| reachable("http", &http)).transpose()?;
-    change(&app, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
+    change(&caller, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
 }
 
 /// The member in a path: what is between [`MEMBERS`] and `tail`, decoded.

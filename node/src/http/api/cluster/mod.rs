@@ -33,7 +33,7 @@ pub(crate) struct Cluster {
     term: u64,
     /// Log index of the last entry that this node applied.
     revision: u64,
-    /// What every member can do: 1 for clusters that the release before founded, until they are upgraded.
+    /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises it.
     level: u16,
     /// Voters that must agree to a write.
     quorum: usize,

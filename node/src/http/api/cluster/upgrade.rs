@@ -1,16 +1,12 @@
 //! `/v1/cluster/upgrade`: the cluster uses what all its members know.
 
-use std::sync::Arc;
-
-use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use hearth_raft::MemberChange;
 
 use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 
 errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnreachable, ChangeUnderway, LevelTooLow,
     NoLeader, NoQuorum, OutcomeUnknown);
@@ -23,6 +19,6 @@ errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnr
     params(ChangeQuery),
     responses((status = 200, description = "The level is raised", body = Answer), UpgradeErrors),
 )]
-pub(crate) async fn upgrade(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Answer>, Problem> {
-    change(&app, &uri, MemberChange::Upgrade).await
+pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
+    change(&caller, &uri, MemberChange::Upgrade).await
 }

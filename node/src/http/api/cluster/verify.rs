@@ -1,17 +1,14 @@
 //! `/v1/cluster/verify`: whether all members hold the same data.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use hearth_raft::{Finding, Verification, VerifiedMember};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::no_query;
 
 /// What a comparison found.
@@ -66,9 +63,10 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
     responses((status = 200, description = "What was found", body = Verified), VerifyErrors),
 )]
-pub(crate) async fn verify(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Verified>, Problem> {
+pub(crate) async fn verify(caller: Caller, uri: Uri) -> Result<Json<Verified>, Problem> {
     no_query(&uri)?;
-    Ok(Json(app.store().await?.verify().await?.into()))
+    caller.revalidate_with_leader().await?;
+    Ok(Json(caller.store().await?.verify().await?.into()))
 }
 
 impl From<Verification> for Verified {

@@ -5,30 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Files of the kernel that tell what a fault may be due to; none holds arguments or variables of a process.
-const FACTS: [&str; 20] = [
-    "/proc/version",
-    "/etc/os-release",
-    "/proc/uptime",
-    "/proc/loadavg",
-    "/proc/meminfo",
-    "/proc/pressure/cpu",
-    "/proc/pressure/memory",
-    "/proc/pressure/io",
-    "/proc/diskstats",
-    "/proc/self/status",
-    "/proc/self/limits",
-    "/proc/self/io",
-    "/proc/self/cgroup",
-    "/sys/fs/cgroup/cpu.max",
-    "/sys/fs/cgroup/cpu.stat",
-    "/sys/fs/cgroup/memory.max",
-    "/sys/fs/cgroup/memory.current",
-    "/sys/fs/cgroup/memory.events",
-    "/proc/sys/net/core/somaxconn",
-    "/sys/kernel/mm/transparent_hugepage/enabled",
-];
-/// Bytes of each that are told.
+use crate::sys;
+
+/// Maximum number of bytes reported from each of [`sys::DIAGNOSTIC_FILES`].
 const FACT_BYTES_MAX: u64 = 16 * 1024;
 /// Files of the data directory that are told.
 const FILES_MAX: usize = 1000;
@@ -37,7 +16,7 @@ const FILES_MAX: usize = 1000;
 pub(super) fn facts() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let mut out = format!("cores: {cores}\n");
-    for path in FACTS {
+    for path in sys::DIAGNOSTIC_FILES {
         let told = read(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a string does not fail.
         let _ = write!(out, "\n== {path}\n{told}");
@@ -65,11 +44,9 @@ pub(super) fn disk(data_dir: &Path) -> String {
         ),
         Err(error) => writeln!(out, "disk: {error}"),
     };
-    let mount = fs::read_to_string("/proc/self/mountinfo").ok();
     let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
-    if let Some((point, kind, options)) = mount.as_deref().and_then(|mounts| mounted(mounts, &path)) {
-        let _ = writeln!(out, "mounted: {point}, {kind}, {options}");
-    }
+    let mount = sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
+    let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
     let mut left = FILES_MAX;
     list(data_dir, &mut left, &mut out);
@@ -77,19 +54,6 @@ pub(super) fn disk(data_dir: &Path) -> String {
         let _ = writeln!(out, "… more than {FILES_MAX}");
     }
     out
-}
-
-/// Mount point, type and options of the file system that `path` is on. Not its source, nor the options of that: they may
-/// hold a password.
-fn mounted<'a>(mounts: &'a str, path: &Path) -> Option<(&'a str, &'a str, &'a str)> {
-    let of_line = |line: &'a str| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut fields = mount.split(' ').skip(4);
-        let (point, options) = (fields.next()?, fields.next()?);
-        path.starts_with(point).then_some((point, file_system.split(' ').next()?, options))
-    };
-    // The last of the longest: what is mounted later covers what was there.
-    mounts.lines().filter_map(of_line).max_by_key(|(point, _, _)| point.len())
 }
 
 fn list(directory: &Path, left: &mut usize, out: &mut String) {
@@ -124,18 +88,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_system_is_told_without_its_source() {
-        let mounts = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
-            30 22 0:50 / /data rw,noatime - cifs //server/share rw,password=s3cret\n\
-            31 22 0:51 / /database rw - tmpfs tmpfs rw\n";
-        assert_eq!(mounted(mounts, Path::new("/data/n1")), Some(("/data", "cifs", "rw,noatime")));
-        assert_eq!(mounted(mounts, Path::new("/var/lib")), Some(("/", "ext4", "rw,relatime")));
-    }
-
-    #[test]
     fn facts_and_files_are_told() {
         let facts = facts();
-        assert!(facts.contains("== /proc/meminfo\nMemTotal:"), "{facts}");
+        let expected =
+            if cfg!(target_os = "linux") { "== /proc/meminfo\nMemTotal:" } else { "ProductVersion" };
+        assert!(facts.contains(expected), "{facts}");
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("log")).unwrap();
         fs::write(directory.path().join("log/1"), "12345").unwrap();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
+use axum::response::Response;
 use bytes::Bytes;
 use hearth_monitoring::logs::recent::Wanted;
 use serde::Serialize;
@@ -17,8 +18,10 @@ use utoipa::ToSchema;
 
 use crate::http::api::{cluster, health, metrics};
 use crate::http::app::App;
+use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::Parameters;
 
 /// The topic under which members ask each other for a diagnosis.
@@ -51,21 +54,24 @@ pub(crate) struct Diagnosis {
     params(("node" = Option<String>, Query, description = "The member, by name; without it, the node that answers")),
     responses((status = 200, description = "What it says", body = Diagnosis), DiagnoseErrors),
 )]
-pub(crate) async fn diagnose(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Diagnosis>, Problem> {
+pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let app = &caller.app;
     let given = Parameters::of(&uri, &["node"])?;
     let node = app.chosen_member(&given)?.unwrap_or_else(|| app.name.clone());
     let _place = app.insight.enter()?;
+    let reservation = app.diagnostic_buffers.reserve(caller.name(), 2 * LOGS_BYTES_MAX).await?;
     let answer = match node == app.name {
-        true => answer(&app).await,
+        true => answer(app).await,
         false => app.ask_member(&node, TOPIC, Bytes::new(), ANSWER_TIMEOUT).await,
     };
     let files = answer.and_then(|answer| {
         serde_json::from_slice(&answer).map_err(|error| format!("its answer makes no sense: {error}"))
     });
-    Ok(Json(match files {
+    let diagnosis = match files {
         Ok(files) => Diagnosis { node, files, error: None },
         Err(error) => Diagnosis { node, files: BTreeMap::new(), error: Some(error) },
-    }))
+    };
+    reservation.into_response(&diagnosis, Format::Json)
 }
 
 /// This node's files, as members give them to each other: a JSON object of texts by name.

@@ -1,33 +1,31 @@
 //! `/v1/elections/{name}`: locks whose holder says something, such as where it is.
 
-use std::fmt::Write;
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use bytes::Bytes;
 use futures_util::stream;
-use hearth_raft::{EventId, LOCK_VALUE_BYTES_MAX, Watched, Watcher, places_prefix};
+use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, Watched, Watcher, lock_prefix};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{X_ACCEL_BUFFERING, data_headers};
+use crate::http::answer::{X_ACCEL_BUFFERING, data_headers, json_string_bytes};
 use crate::http::api::kv::TimeToLive;
-use crate::http::api::locks::places::next;
-use crate::http::api::locks::{Held, LeaveErrors, LeaveQuery, Party, TakeErrors, held, leave, wanted};
+use crate::http::api::locks::{Held, LeaveErrors, LeaveQuery, TakeErrors, request_lock};
 use crate::http::app::App;
-use crate::http::app::streams::{IsStream, Place};
+use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, Place};
+use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::asker::Asker;
 use crate::http::request::body::{Received, receive};
-use crate::http::request::idempotency::OnceHeader;
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::Parameters;
+use crate::http::request::write::WriteHeaders;
 use crate::http::request::{RequestHead, path};
 
 /// How long a browser waits before it opens a stream that broke off again.
@@ -82,28 +80,22 @@ pub(crate) struct Leader {
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
-        CampaignQuery,
+        CampaignQuery, WriteHeaders,
     ),
     request_body(content = String, content_type = "text/plain", description = "What to announce; may be empty"),
     responses((status = 200, description = "The session leads", body = Held), TakeErrors),
 )]
-pub(crate) async fn put(
-    State(app): State<Arc<App>>,
-    asker: Asker,
-    RequestHead { uri, headers, .. }: RequestHead,
-    body: Body,
-) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["session", "wait", "keep"])?;
-    let store = app.store().await?;
+pub(crate) async fn put(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
+    let given = Parameters::of(&head.uri, &["session", "wait", "keep"])?;
     let Received { bytes, reservation } =
-        receive(store, "value", &headers, body, LOCK_VALUE_BYTES_MAX).await?;
+        receive(&caller, "value", &head.headers, body, LOCK_VALUE_BYTES_MAX).await?;
     // As long as the value is, the places are small; a wait is bounded by itself.
     drop(reservation);
     if std::str::from_utf8(&bytes).is_err() {
         return Err(Problem::new(Code::InvalidBody, "value: not UTF-8"));
     }
     let value = Bytes::copy_from_slice(&bytes);
-    held(&app, &asker, wanted(&uri, &given, 1, value)?).await
+    request_lock(caller, &head, &given, 1, value).await
 }
 
 /// Give up leading
@@ -113,16 +105,12 @@ pub(crate) async fn put(
     delete, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_resign",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
-        LeaveQuery, OnceHeader,
+        LeaveQuery, WriteHeaders,
     ),
     responses((status = 204, description = "The session does not lead any more"), LeaveErrors),
 )]
-pub(crate) async fn delete(
-    State(app): State<Arc<App>>,
-    asker: Asker,
-    head: RequestHead,
-) -> Result<Response, Problem> {
-    leave(&app, &asker, head).await
+pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    super::delete(caller, head).await
 }
 
 /// Show who leads
@@ -137,88 +125,100 @@ pub(crate) async fn delete(
         GetErrors,
     ),
 )]
-pub(crate) async fn get(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let given = Parameters::of(&uri, &["watch"])?;
     let name = path::lock(&uri)?;
-    let place = given.flag("watch")?.then(|| app.streams.enter()).transpose()?;
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
+    let place = given.flag("watch")?.then(|| caller.app.streams.enter(caller.name())).transpose()?;
+    let store = caller.store().await?;
+    let view = caller.linearizable_view().await?;
     let mut headers = data_headers(store, view.revision());
+    let current = leader(&view, &name);
+    drop(view);
     let Some(place) = place else {
-        return match leader(&view, &name) {
-            Some(leader) => Ok((headers, Json(leader)).into_response()),
+        return match current {
+            Some(leader) => {
+                let bytes = 128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
+                let reservation = store.buffers.reserve_read(caller.name(), bytes).await?;
+                Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
+            }
             None => {
                 let problem = Problem::new(Code::NotElected, format!("name: nobody leads {name:?}"));
                 Err(problem.with_headers(headers))
             }
         };
     };
-    let watcher = store.watch(&places_prefix(&name), EventId::whole(view.revision())).await?;
+    let watcher = store.watch(&lock_prefix(&name), None).await?;
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let telling = Telling { name, told: None, watcher: Some(watcher), app: Arc::clone(&app), _place: place };
-    let events = stream::unfold(telling, |telling| async { telling.next().await });
+    let leaders = LeaderStream {
+        name,
+        sent: None,
+        watcher: Some(watcher),
+        app: Arc::clone(&caller.app),
+        _place: place,
+    };
+    let events = stream::unfold(leaders, |mut leaders| async {
+        Some((Ok::<_, Infallible>(leaders.next().await?), leaders))
+    });
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }
 
 fn leader(view: &hearth_raft::State, name: &str) -> Option<Leader> {
-    let places = view.places(name);
-    let Party { session, token, value } = places.first()?.into();
-    Some(Leader { name: name.to_owned(), session, token, value: value.unwrap_or_default() })
+    let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
+    let value = String::from_utf8_lossy(request.value).into_owned();
+    Some(Leader { name: name.to_owned(), session: request.session, token, value })
 }
 
-/// Tells somebody who leads, from now on.
-struct Telling {
+/// Server-sent events about the leader of one election.
+struct LeaderStream {
     name: String,
-    /// What was said last; nothing at the beginning.
-    told: Option<Option<Leader>>,
-    /// Not there when it has to be made anew.
+    /// The state that was sent last; `None` before the first event.
+    sent: Option<Option<Leader>>,
+    /// `None` after the last event.
     watcher: Option<Watcher>,
     app: Arc<App>,
     _place: Place,
 }
 
-impl Telling {
-    /// The next piece, and who tells the one after it.
-    async fn next(mut self) -> Option<(Result<String, std::convert::Infallible>, Self)> {
-        let mut out = String::new();
-        if self.told.is_none() {
-            // Writing to a string does not fail.
-            let _ = write!(out, "retry: {RETRY_MS}\n: watching\n\n");
-        }
-        let heartbeat: Duration = self.app.streams.heartbeat_interval();
-        loop {
-            let store = self.app.store.get()?;
-            let view = store.own_view();
-            let now = leader(&view, &self.name);
-            if self.told.as_ref() != Some(&now) {
-                let id = view.revision();
-                let _ = match &now {
-                    // Strings and numbers always have a JSON form.
-                    Some(leader) => write!(
-                        out,
-                        "event: leader\nid: {id}\ndata: {}\n\n",
-                        serde_json::to_string(leader).unwrap_or_default()
-                    ),
-                    None => write!(out, "event: vacant\nid: {id}\ndata: {{}}\n\n"),
-                };
-                self.told = Some(now);
-                return Some((Ok(out), self));
+impl LeaderStream {
+    /// Returns the next event or heartbeat, or `None` at the end.
+    async fn next(&mut self) -> Option<String> {
+        let app = Arc::clone(&self.app);
+        let store = app.store.get()?;
+        let mut watcher = self.watcher.take()?;
+        let heartbeat = tokio::time::Instant::now() + app.streams.heartbeat_interval();
+        let text = loop {
+            if let Some(event) = self.event(&store.own_view()) {
+                break event;
             }
-            let watcher = match &mut self.watcher {
-                Some(watcher) => watcher,
-                None => {
-                    let from = EventId::whole(view.revision());
-                    // A node that is out of service: its client goes to another one.
-                    self.watcher.insert(store.watch(&places_prefix(&self.name), from).await.ok()?)
-                }
-            };
-            match tokio::time::timeout(heartbeat, next(watcher)).await {
-                Err(_) => return Some((Ok(": heartbeat\n\n".to_owned()), self)),
+            match tokio::time::timeout_at(heartbeat, watcher.changed()).await {
+                Err(_) => break ": heartbeat\n\n".to_owned(),
                 Ok(Watched::Events) => {}
-                Ok(Watched::Overflow) => self.watcher = None,
-                Ok(Watched::Stopped) => return None,
+                // Only the current leader matters, so missed events do not.
+                Ok(Watched::Overflow) => match store.watch(&lock_prefix(&self.name), None).await {
+                    Ok(new) => watcher = new,
+                    Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
+                },
+                Ok(Watched::Stopped | Watched::Stale) => return Some(INTERRUPTED_EVENT.to_owned()),
             }
-        }
+        };
+        self.watcher = Some(watcher);
+        Some(text)
+    }
+
+    /// Returns an event if the leader in `view` differs from the one that was sent last.
+    fn event(&mut self, view: &hearth_raft::State) -> Option<String> {
+        let current = leader(view, &self.name);
+        let opening = match &self.sent {
+            None => format!("retry: {RETRY_MS}\n: watching\n\n"),
+            Some(sent) if *sent == current => return None,
+            Some(_) => String::new(),
+        };
+        let (event, data) = match self.sent.insert(current) {
+            // Strings and numbers always have a JSON form.
+            Some(leader) => ("leader", serde_json::to_string(leader).unwrap_or_default()),
+            None => ("vacant", "{}".to_owned()),
+        };
+        Some(format!("{opening}event: {event}\nid: {}\ndata: {data}\n\n", view.revision()))
     }
 }

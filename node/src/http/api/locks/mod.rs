@@ -8,31 +8,31 @@
 //! what it writes can name it in `If-Fence`: then it is refused when the lock has moved on, in the moment in which it would be
 //! applied.
 
+mod acquire;
 pub(crate) mod elections;
-mod places;
 
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
-use hearth_raft::{LOCK_PERMITS_MAX, Op, Place, Reply};
+use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::data_headers;
+use crate::http::answer::{Waited, data_headers, json_string_bytes, take_page};
 use crate::http::api::kv::TimeToLive;
-use crate::http::api::locks::places::{Taken, Wanted, lost, take};
-use crate::http::app::App;
+use crate::http::api::locks::acquire::{AcquireRequest, Ticket, acquire, lost};
+use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::asker::Asker;
-use crate::http::request::idempotency::{self, OnceHeader};
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid, no_query};
-use crate::http::request::session::{check, parse_id};
+use crate::http::request::session::parse_id;
+use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 
 /// The longest wait for a lock in one request.
@@ -42,7 +42,7 @@ const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 
 errors!(TakeErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull, LockTaken, LockLost, OtherPermits,
-    BodyTooLarge, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
+    BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, WaitInterrupted, OutcomeUnknown, StorageFull);
 errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
 errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused, IdempotencyFull, Overloaded,
     NoLeader, OutcomeUnknown);
@@ -103,57 +103,54 @@ pub(crate) struct Held {
 
 /// Who holds a lock, or waits for it.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Party {
+pub(crate) struct Party<'a> {
     session: u64,
     /// What it holds the lock by, now or later.
     token: u64,
     /// What it announces, if it wants to lead.
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
+    value: Option<Cow<'a, str>>,
 }
 
 /// A lock.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Lock {
-    name: String,
+pub(crate) struct Lock<'a> {
+    name: &'a str,
     /// How many may hold it at once; null when nobody wants it.
     permits: Option<u32>,
     /// Who holds it.
-    holders: Vec<Party>,
+    holders: Vec<Party<'a>>,
     /// Who waits for it, the next one first.
-    waiting: Vec<Party>,
+    waiting: Vec<Party<'a>>,
 }
 
 /// A page of locks.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Locks {
+pub(crate) struct Locks<'a> {
     /// The store's revision that the page reflects.
     revision: u64,
-    items: Vec<Lock>,
+    items: Vec<Lock<'a>>,
     /// What to give as `after` for the next page; none behind the last lock.
-    next: Option<String>,
+    next: Option<&'a str>,
 }
 
-impl From<&Place> for Party {
-    fn from(place: &Place) -> Self {
-        let value = Some(&place.value).filter(|value| !value.is_empty());
-        let value = value.map(|value| String::from_utf8_lossy(value).into_owned());
-        Self { session: place.session, token: place.token, value }
-    }
-}
-
-impl Lock {
-    fn of(view: &hearth_raft::State, name: &str) -> Self {
-        let places = view.places(name);
-        let permits = places.first().map(|place| place.permits);
-        let held = places.len().min(permits.unwrap_or(0) as usize);
-        let parties = |places: &[Place]| places.iter().map(Party::from).collect();
-        Self {
-            name: name.to_owned(),
-            permits,
-            holders: parties(&places[..held]),
-            waiting: parties(&places[held..]),
+impl<'a> Lock<'a> {
+    fn of(view: &'a State, name: &'a str) -> Self {
+        let mut lock = Self { name, permits: None, holders: Vec::new(), waiting: Vec::new() };
+        for LockEntry { token, granted, request, .. } in view.lock_entries(name) {
+            lock.permits = Some(request.permits);
+            let value = (!request.value.is_empty()).then(|| String::from_utf8_lossy(request.value));
+            let parties = if granted { &mut lock.holders } else { &mut lock.waiting };
+            parties.push(Party { session: request.session, token, value });
         }
+        lock
+    }
+
+    /// Returns an upper bound of its size as JSON, including its name as the `next` of a page.
+    fn size_bytes(&self) -> usize {
+        let party = |party: &Party<'_>| 128 + party.value.as_deref().map_or(0, json_string_bytes);
+        128 + 2 * json_string_bytes(self.name)
+            + self.holders.iter().chain(&self.waiting).map(party).sum::<usize>()
     }
 }
 
@@ -162,37 +159,48 @@ impl Lock {
 /// For a session, which has to be renewed as long as the lock is held. Whoever asks again for the same session has the same
 /// lock by the same token: the request can be repeated.
 ///
-/// Who waits is served in the order of arrival. When the wait is over the place is given up, unless `keep=true`.
+/// Waiters are served in order of arrival. A wait that times out is cancelled, unless `keep=true`. After
+/// `wait_interrupted` the session may still get the lock: repeat the request, or release the lock.
 #[utoipa::path(
     put, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_take",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
-        TakeQuery,
+        TakeQuery, WriteHeaders,
     ),
     responses((status = 200, description = "The session holds it", body = Held), TakeErrors),
 )]
-pub(crate) async fn put(State(app): State<Arc<App>>, asker: Asker, uri: Uri) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["session", "wait", "keep", "permits"])?;
+pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let given = Parameters::of(&head.uri, &["session", "wait", "keep", "permits"])?;
     let permits = given.number("permits", 1, LOCK_PERMITS_MAX.into())?.unwrap_or(1);
     let permits = u32::try_from(permits).unwrap_or(1);
-    let wanted = wanted(&uri, &given, permits, Bytes::new())?;
-    held(&app, &asker, wanted).await
+    request_lock(caller, &head, &given, permits, Bytes::new()).await
 }
 
-/// What a request wants, but for what a lock and an election do not share.
-fn wanted(uri: &Uri, given: &Parameters, permits: u32, value: Bytes) -> Result<Wanted, Problem> {
+/// Handles a request for a lock or for leadership.
+async fn request_lock(
+    caller: Caller,
+    head: &RequestHead,
+    given: &Parameters,
+    permits: u32,
+    value: Bytes,
+) -> Result<Response, Problem> {
     let wait = given.time("wait")?;
     if wait.is_some_and(|wait| wait.is_zero() || wait > WAIT_MAX) {
         return Err(invalid("wait: not between 1ms and 1h".to_owned()));
     }
-    Ok(Wanted {
-        lock: path::lock(uri)?,
-        session: session(given)?,
-        permits,
-        value,
-        wait: wait.unwrap_or_default(),
-        keep: given.flag("keep")?,
-    })
+    let (name, session, keep) = (path::lock(&head.uri)?, session(given)?, given.flag("keep")?);
+    if keep && wait.is_none() {
+        return Err(invalid("keep: it requires wait. Add wait=30s, or remove keep".to_owned()));
+    }
+    let options = WriteOptions::new(&caller, &head.headers, head.sent)?;
+    let request =
+        AcquireRequest { lock: name.clone(), session, permits, value, wait: wait.unwrap_or_default(), keep };
+    let (app, start) = (Arc::clone(&caller.app), Instant::now());
+    let acquired = acquire(caller, options, request).await;
+    let waited = Waited(start.elapsed().min(wait.unwrap_or_default()));
+    let Ticket { token, revision } = acquired.map_err(|problem| problem.waited(waited))?;
+    let headers = data_headers(app.store().await?, revision);
+    Ok((headers, Extension(waited), Json(Held { name, token, session })).into_response())
 }
 
 fn session(given: &Parameters) -> Result<u64, Problem> {
@@ -202,31 +210,21 @@ fn session(given: &Parameters) -> Result<u64, Problem> {
     }
 }
 
-async fn held(app: &Arc<App>, asker: &Asker, wanted: Wanted) -> Result<Response, Problem> {
-    let store = app.store().await?;
-    check(store, asker, wanted.session).await?;
-    let (name, session) = (wanted.lock.clone(), wanted.session);
-    let Taken { token, revision, waited } = take(app, wanted).await?;
-    if let Err(problem) = asker.check_again(app) {
-        store.write(&Op::LeavePlace { lock: name, session, revision: None }).await?;
-        return Err(problem.waited(waited));
-    }
-    let headers = data_headers(store, revision);
-    Ok((headers, Extension(waited), Json(Held { name, token, session })).into_response())
-}
-
 /// Show a lock
 #[utoipa::path(
     get, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_get",
     params(("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256)),
-    responses((status = 200, description = "Who holds it, and who waits; nobody when it is free", body = Lock), GetErrors),
+    responses((status = 200, description = "Who holds it, and who waits; nobody when it is free", body = Lock<'static>), GetErrors),
 )]
-pub(crate) async fn get(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     no_query(&uri)?;
     let name = path::lock(&uri)?;
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
-    Ok((data_headers(store, view.revision()), Json(Lock::of(&view, &name))).into_response())
+    let store = caller.store().await?;
+    let view = caller.linearizable_view().await?;
+    let (view, reservation) =
+        caller.reserve_response(view, |view| Lock::of(view, &name).size_bytes()).await?;
+    let response = reservation.into_response(&Lock::of(&view, &name), Format::Json)?;
+    Ok((data_headers(store, view.revision()), response).into_response())
 }
 
 /// Give up a lock
@@ -236,26 +234,16 @@ pub(crate) async fn get(State(app): State<Arc<App>>, uri: Uri) -> Result<Respons
     delete, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_leave",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
-        LeaveQuery, OnceHeader,
+        LeaveQuery, WriteHeaders,
     ),
     responses((status = 204, description = "The session has it no more"), LeaveErrors),
 )]
-pub(crate) async fn delete(
-    State(app): State<Arc<App>>,
-    asker: Asker,
-    head: RequestHead,
-) -> Result<Response, Problem> {
-    leave(&app, &asker, head).await
-}
-
-async fn leave(app: &App, asker: &Asker, head: RequestHead) -> Result<Response, Problem> {
+pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let RequestHead { uri, headers, sent } = head;
     let given = Parameters::of(&uri, &["session"])?;
     let (lock, session) = (path::lock(&uri)?, session(&given)?);
-    let store = app.store().await?;
-    check(store, asker, session).await?;
-    let op = Op::LeavePlace { lock, session, revision: None };
-    let (written, headers) = idempotency::write(store, &headers, sent, &op).await?;
+    let op = Op::ReleaseLock { lock, session };
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(lost(session).with_headers(headers)),
@@ -269,21 +257,28 @@ async fn leave(app: &App, asker: &Asker, head: RequestHead) -> Result<Response, 
 #[utoipa::path(
     get, path = "/v1/locks", tag = "locks", operation_id = "lock_list",
     params(ListQuery),
-    responses((status = 200, description = "A page of locks", body = Locks), GetErrors),
+    responses((status = 200, description = "A page of locks", body = Locks<'static>), GetErrors),
 )]
-pub(crate) async fn list(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let given = Parameters::of(&uri, &["prefix", "after", "limit"])?;
     let prefix = given.get("prefix").unwrap_or_default();
     if prefix.len() > hearth_raft::NAME_BYTES_MAX {
         return Err(invalid(format!("prefix: {} bytes, more than 256", prefix.len())));
     }
     let limit = usize::try_from(given.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
-    let store = app.store().await?;
-    let view = store.linearizable_view().await?;
-    let mut names = view.locks(prefix, given.get("after")).peekable();
-    let items: Vec<Lock> = names.by_ref().take(limit).map(|name| Lock::of(&view, name)).collect();
-    let next = names.peek().and_then(|_| items.last()).map(|last| last.name.clone());
-    drop(names);
-    let body = Json(Locks { revision: view.revision(), items, next });
-    Ok((data_headers(store, view.revision()), body).into_response())
+    let store = caller.store().await?;
+    let view = caller.linearizable_view().await?;
+    let after = given.get("after");
+    let (view, reservation) =
+        caller.reserve_response(view, |view| page(view, prefix, after, limit).1).await?;
+    let response = reservation.into_response(&page(&view, prefix, after, limit).0, Format::Json)?;
+    Ok((data_headers(store, view.revision()), response).into_response())
+}
+
+/// Returns a page of locks, and its size in bytes.
+fn page<'a>(view: &'a State, prefix: &'a str, after: Option<&str>, limit: usize) -> (Locks<'a>, usize) {
+    let mut names = view.locks(prefix, after);
+    let (items, bytes) = take_page(names.by_ref().map(|name| Lock::of(view, name)), limit, Lock::size_bytes);
+    let next = names.next().and_then(|_| items.last()).map(|last| last.name);
+    (Locks { revision: view.revision(), items, next }, bytes)
 }

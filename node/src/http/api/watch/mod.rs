@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
@@ -20,10 +19,10 @@ use utoipa::IntoParams;
 
 use crate::http::answer::{X_ACCEL_BUFFERING, data_headers};
 use crate::http::api::watch::stream::EventStream;
-use crate::http::app::App;
 use crate::http::app::streams::IsStream;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
+use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::{RequestHead, path};
 
@@ -68,6 +67,8 @@ pub(crate) struct LastEventId {
 /// - `delete` and `expire`: `{"key","revision"}`.
 /// - `overflow`: `{"code","detail","resume_after"}`. The client was so slow that events are gone; the
 ///   stream ends.
+/// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is current; the
+///   stream ends. Resume on another node.
 ///
 /// Each event has an `id`. A stream that broke off is resumed with it, on any node, in `Last-Event-ID` or as
 /// `after`. A quiet stream sends a comment and a new `id` every 15 seconds.
@@ -82,38 +83,38 @@ pub(crate) struct LastEventId {
     ),
 )]
 pub(crate) async fn watch(
-    State(app): State<Arc<App>>,
+    caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let given = Parameters::of(&uri, &["prefix", "after", "values"])?;
     let prefix = path::not_too_long("prefix", given.get("prefix").unwrap_or_default().to_owned())?;
     let after = resume_after(&given, &headers)?;
     let values = given.get("values").is_none() || given.flag("values")?;
-    let place = app.streams.enter()?;
-    let store = app.store().await?;
-    let after = match after {
-        Some(after) => after,
-        None => EventId::whole(store.linearizable_view().await?.revision()),
-    };
-    let watcher = store.watch(&prefix, after).await?;
+    let place = caller.app.streams.enter(caller.name())?;
+    let store = caller.store().await?;
+    if after.is_none() {
+        caller.linearizable_view().await?;
+    }
+    let mut watcher = store.watch(&prefix, after).await?;
+    caller.revalidate()?;
+    let after = watcher.position();
     let mut headers = data_headers(store, after.whole_revision());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let stream = EventStream::new(Arc::clone(&app), watcher, after, values, place);
+    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, values, place);
     Ok((headers, Extension(IsStream), Body::new(stream)).into_response())
 }
 
 /// Where the stream is to begin, when the client says.
 fn resume_after(given: &Parameters, headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
+    let after = given.get("after").map(str::parse).transpose();
+    let after = after.map_err(|what: String| invalid(format!("after: {what}")))?;
     match headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => {
             let id = id.to_str().map_err(|_| "not visible ASCII".to_owned()).and_then(str::parse);
             let wrong = |what: String| Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {what}"));
             id.map(Some).map_err(wrong)
         }
-        None => {
-            let after = given.get("after").map(str::parse).transpose();
-            after.map_err(|what: String| invalid(format!("after: {what}")))
-        }
+        None => Ok(after),
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! hyper asks for the next piece when it has room for it, which is when the client has taken what was
 //! before. A piece has some 40 KiB at most, and a long value is encoded piece by piece: that, and hyper's
-//! own bounded buffer, is all that a stream holds.
+//! own bounded buffer, is all that a stream holds. A large value stays in the history, which has a budget, and
+//! is fetched again for each piece.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,7 +21,7 @@ use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
 use crate::http::app::App;
-use crate::http::app::streams::Place;
+use crate::http::app::streams::{INTERRUPTED_EVENT, Place};
 
 /// Events that are taken from the history at once; they hold their values in memory.
 const EVENTS_AT_ONCE: usize = 64;
@@ -62,10 +63,19 @@ struct Overflow<'a> {
     resume_after: String,
 }
 
-/// A value of which some is written.
-struct Value {
-    record: Record,
+/// An event that was read and is not completely written.
+struct PendingEvent {
+    /// The text before the value, or all of it if there is no value. Empty once it is written.
+    head: String,
+    value: Option<ValueSource>,
+    /// Bytes of the value that are written.
     written: usize,
+}
+
+enum ValueSource {
+    Retained(Record),
+    /// The ID and the key of a large put.
+    History(EventId, String),
 }
 
 /// What is left to do besides events.
@@ -85,8 +95,7 @@ pub(super) struct EventStream {
     values: bool,
     phase: Phase,
     /// What was read and is not written yet.
-    events: VecDeque<Event>,
-    value: Option<Value>,
+    events: VecDeque<PendingEvent>,
     heartbeat: Pin<Box<Sleep>>,
     _place: Place,
 }
@@ -95,40 +104,55 @@ impl EventStream {
     pub(super) fn new(app: Arc<App>, watcher: Watcher, after: EventId, values: bool, place: Place) -> Self {
         let heartbeat = Box::pin(tokio::time::sleep(app.streams.heartbeat_interval()));
         let (phase, events) = (Phase::Opening(after), VecDeque::new());
-        Self { app, watcher, values, phase, events, value: None, heartbeat, _place: place }
+        Self { app, watcher, values, phase, events, heartbeat, _place: place }
     }
 
-    /// Writes the rest of a value, or the next event, or a part of it; nothing when there is none.
-    fn write_next(&mut self, out: &mut String) {
-        if let Some(value) = self.value.take() {
-            return self.write_value(value, out);
-        }
-        let Some(Event { id, key, change }) = self.events.pop_front() else { return };
+    fn prepare(&self, Event { id, key, change }: Event) -> PendingEvent {
+        let (mut head, mut value) = (String::new(), None);
         let gone = Gone { key: &key, revision: id.revision() };
-        match change {
+        match &change {
             Change::Put { record, created } => {
-                write_head(out, "put", id, &self.put(&key, &record, created));
-                if self.values {
-                    // One more field.
-                    out.pop();
-                    out.push_str(",\"value\":\"");
-                    self.write_value(Value { record, written: 0 }, out);
-                } else {
-                    out.push_str("\n\n");
-                }
+                write_head(&mut head, "put", id, &self.put(&key, record, *created));
+                value = self.values.then(|| match change.is_large() {
+                    true => ValueSource::History(id, key.to_string()),
+                    false => ValueSource::Retained(record.clone()),
+                });
             }
-            Change::Deleted => {
-                write_head(out, "delete", id, &gone);
-                out.push_str("\n\n");
-            }
-            Change::Expired => {
-                write_head(out, "expire", id, &gone);
-                out.push_str("\n\n");
-            }
+            Change::Deleted => write_head(&mut head, "delete", id, &gone),
+            Change::Expired => write_head(&mut head, "expire", id, &gone),
         }
-        if self.events.is_empty() {
-            // Most streams are quiet most of the time: nothing is kept for the next events.
-            self.events = VecDeque::new();
+        if value.is_some() {
+            // Reopens the JSON object for one more field.
+            head.pop();
+            head.push_str(",\"value\":\"");
+        } else {
+            head.push_str("\n\n");
+        }
+        PendingEvent { head, value, written: 0 }
+    }
+
+    /// Writes `event` with the next part of its value, and requeues it if more remains.
+    fn write_event(&mut self, mut event: PendingEvent, out: &mut String) {
+        out.push_str(&std::mem::take(&mut event.head));
+        let record = match &event.value {
+            None => return,
+            Some(ValueSource::Retained(record)) => Some(record.clone()),
+            Some(ValueSource::History(id, key)) => self.watcher.record(*id, key),
+        };
+        let Some(record) = record else {
+            // No event can follow half of one. The client discards it, resumes, and gets `compacted`.
+            self.app.streams.note_overflow();
+            self.events.clear();
+            self.phase = Phase::Ended;
+            return;
+        };
+        let rest = &record.value()[event.written..];
+        BASE64_STANDARD.encode_string(&rest[..rest.len().min(VALUE_PART_BYTES)], out);
+        if rest.len() > VALUE_PART_BYTES {
+            event.written += VALUE_PART_BYTES;
+            self.events.push_front(event);
+        } else {
+            out.push_str("\"}\n\n");
         }
     }
 
@@ -146,28 +170,18 @@ impl EventStream {
         }
     }
 
-    fn write_value(&mut self, mut value: Value, out: &mut String) {
-        let rest = &value.record.value()[value.written..];
-        let part = &rest[..rest.len().min(VALUE_PART_BYTES)];
-        BASE64_STANDARD.encode_string(part, out);
-        value.written += part.len();
-        if value.written < value.record.value().len() {
-            self.value = Some(value);
-        } else {
-            out.push_str("\"}\n\n");
-        }
-    }
-
     /// Writes what is there, and what is to be said when there is nothing.
     fn write_piece(&mut self, out: &mut String) {
         if let Phase::Opening(after) = self.phase {
             // A client that breaks off before the first event knows where to resume all the same.
             let _ = writeln!(out, "retry: {RETRY_MS}");
-            write_comment(out, "watching", Some(after));
+            write_comment(out, "watching", after);
             self.phase = Phase::Open;
         }
-        while out.len() < PIECE_BYTES && (self.value.is_some() || !self.events.is_empty()) {
-            self.write_next(out);
+        while out.len() < PIECE_BYTES
+            && let Some(event) = self.events.pop_front()
+        {
+            self.write_event(event, out);
         }
         if out.len() < PIECE_BYTES
             && let Phase::Ending(watched) = self.phase
@@ -183,12 +197,12 @@ impl EventStream {
                 self.app.streams.note_overflow();
                 let data = Overflow {
                     code: "overflow",
-                    detail: "events are gone before they were read: the client is too slow, or the history too short (watch.history_events, watch.history_bytes)",
+                    detail: "events are gone before they were read: the client is too slow, or the history too short (watch.history_bytes, watch.backlog_bytes)",
                     resume_after: self.watcher.position().to_string(),
                 };
                 let _ = write!(out, "event: overflow\ndata: {}\n\n", json(&data));
             }
-            Watched::Stopped => write_comment(out, "this node stops; resume on another one", None),
+            Watched::Stopped | Watched::Stale => out.push_str(INTERRUPTED_EVENT),
             // Not an end.
             Watched::Events => {}
         }
@@ -205,12 +219,15 @@ impl EventStream {
             if let Phase::Ended = self.phase {
                 return Poll::Ready(None);
             }
-            match self.watcher.poll_events(cx, EVENTS_AT_ONCE, &mut self.events) {
+            let mut events = VecDeque::new();
+            let watched = self.watcher.poll_events(cx, EVENTS_AT_ONCE, &mut events);
+            self.events = events.into_iter().map(|event| self.prepare(event)).collect();
+            match watched {
                 Poll::Ready(Watched::Events) => {}
                 Poll::Ready(ended) => self.phase = Phase::Ending(ended),
                 Poll::Pending => {
                     ready!(self.heartbeat.as_mut().poll(cx));
-                    write_comment(&mut out, "heartbeat", Some(self.watcher.position()));
+                    write_comment(&mut out, "heartbeat", self.watcher.position());
                 }
             }
         }
@@ -243,11 +260,8 @@ fn write_head(out: &mut String, event: &str, id: EventId, data: &impl Serialize)
 }
 
 /// A comment, which clients ignore. The id is theirs to resume after.
-fn write_comment(out: &mut String, text: &str, id: Option<EventId>) {
-    let _ = match id {
-        Some(id) => write!(out, ": {text}\nid: {id}\n\n"),
-        None => write!(out, ": {text}\n\n"),
-    };
+fn write_comment(out: &mut String, text: &str, id: EventId) {
+    let _ = write!(out, ": {text}\nid: {id}\n\n");
 }
 
 /// On one line, as JSON is when nothing else is asked for.

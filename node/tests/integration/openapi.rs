@@ -1,21 +1,16 @@
 //! What the OpenAPI document allows is taken, and what it forbids is refused: for every parameter and every field of a
 //! JSON body, with cases made from the document itself.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fmt::Write;
 
+use hearth_testing::http::raw;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use regex::Regex;
 use serde_json::{Value, json};
 
-mod served;
-
-use served::{Served, exchange};
+use crate::served::Served;
 
 /// What people type, and what they mistype.
 const TEXTS: [&str; 49] = [
@@ -82,6 +77,10 @@ fn is_beyond_schemas(name: &str, given: &str) -> bool {
         "ttl" => given == "101y",
         // At most an hour.
         "wait" => ["101y", "1h30m"].contains(&given),
+        // It requires `wait`.
+        "keep" => given == "true",
+        // It requires an idempotency key.
+        "Idempotency-Key-Age" => given.parse::<u32>().is_ok(),
         // A new member may not be called like the id of another one.
         "name" => given == "1" || given == "01",
         _ => false,
@@ -91,12 +90,21 @@ fn is_beyond_schemas(name: &str, given: &str) -> bool {
 /// Of these a condition, and a value that is put, need one.
 const ONE_OF: [&str; 4] = ["exists", "revision", "value", "text"];
 
-struct Document(Value);
+struct Document {
+    json: Value,
+    /// Compiling a pattern takes longer than a request.
+    patterns: RefCell<HashMap<String, Regex>>,
+}
 
 impl Document {
+    fn matches(&self, pattern: &str, text: &str) -> bool {
+        let mut patterns = self.patterns.borrow_mut();
+        patterns.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).unwrap()).is_match(text)
+    }
+
     fn resolved<'a>(&'a self, schema: &'a Value) -> &'a Value {
         let reference = schema["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
-        reference.map_or(schema, |pointer| self.0.pointer(pointer).unwrap())
+        reference.map_or(schema, |pointer| self.json.pointer(pointer).unwrap())
     }
 
     /// Whether a value keeps to a schema, as far as this document uses schemas.
@@ -129,11 +137,11 @@ impl Document {
             && match value {
                 Value::Number(number) => within(number.as_f64().unwrap(), "minimum", "maximum"),
                 Value::String(text) => {
-                    let pattern = schema["pattern"].as_str().map(|pattern| Regex::new(pattern).unwrap());
+                    let pattern = schema["pattern"].as_str();
                     #[allow(clippy::cast_precision_loss, reason = "lengths are short")]
                     let length = text.chars().count() as f64;
                     within(length, "minLength", "maxLength")
-                        && pattern.is_none_or(|pattern| pattern.is_match(text))
+                        && pattern.is_none_or(|pattern| self.matches(pattern, text))
                 }
                 Value::Array(items) => {
                     #[allow(clippy::cast_precision_loss, reason = "lengths are short")]
@@ -170,8 +178,7 @@ impl Document {
 
 /// The status of the answer; the rest of it may have no end.
 fn status(node: &Served, request: &str) -> u16 {
-    let answer = exchange(node.connect(), request.as_bytes(), Some("\r\n"));
-    String::from_utf8_lossy(&answer)[9..12].parse().unwrap()
+    raw::status(&raw::read_until(&mut node.send(request), "\r\n").unwrap()).unwrap()
 }
 
 /// Whether the request itself was at fault.
@@ -180,17 +187,16 @@ fn is_refused(status: u16) -> bool {
 }
 
 fn document(node: &Served) -> Document {
-    let answer = node.get("/openapi.json");
-    Document(serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap())
+    Document { json: raw::json(&node.get("/openapi.json")).unwrap(), patterns: RefCell::default() }
 }
 
 #[test]
 fn parameters_are_as_documented() {
-    let flags = ["--compute-local-program-path", "/bin/true", "--request-timeout", "20ms"];
+    let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
     let node = Served::ready(&flags);
     let document = document(&node);
     let (mut wrong, mut cases) = (String::new(), 0);
-    for (path, item) in document.0["paths"].as_object().unwrap() {
+    for (path, item) in document.json["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
             // They say the same as the others.
             if method == "head" || method == "options" {
@@ -291,7 +297,7 @@ fn every_check_can_be_left_out() {
 fn bodies_are_as_documented() {
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
     let node = Served::ready(&["--security-tokens", tokens]);
-    let admin = format!("Authorization: Bearer {}\r\n", served::token('3'));
+    let admin = format!("Authorization: Bearer {}\r\n", crate::served::token('3'));
     let document = document(&node);
     let of_txn = |field: &str, item: Value| json!({ field: [item] });
     let of_batch = |operation: Value| ("POST", "/v1/batch", "Batch", json!({ "operations": [operation] }));

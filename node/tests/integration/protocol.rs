@@ -1,40 +1,25 @@
 //! What clients may expect of a connection, whatever is asked on it.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::io::Write;
-use std::net::{Shutdown, TcpStream};
-use std::time::{Duration, Instant};
+use std::net::Shutdown;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use hearth_testing::http::raw;
 
-mod served;
-
-use served::{BOUND, Served, read_until_closed};
+use crate::served::{Served, with_blocked_program};
 
 /// Clients that come faster than they are accepted wait in the kernel's queue. Who finds no place there gets no answer
 /// and tries again after a second: here in vain, as the node accepts nobody.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: a listen backlog above 128")]
 fn a_thousand_clients_may_connect_at_once() {
     const CLIENTS: usize = 1000;
-    // Often a process may have 1,024 descriptors open, and the tests beside this one need some.
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let node = Served::ready(&[]);
-    let cluster = node.get("/v1/cluster");
-    let (_, peer) = cluster.split_once("\"peer\":\"").unwrap();
-    let (peer, _) = peer.split_once('"').unwrap();
-    node.pause();
-    for address in [node.http, peer.parse().unwrap()] {
-        let mut clients = Vec::new();
-        while clients.len() < CLIENTS {
-            match TcpStream::connect_timeout(&address, BOUND) {
-                Ok(client) => clients.push(client),
-                Err(error) => panic!("{address} has room for {} clients: {error}", clients.len()),
+    node.process().pause().unwrap();
+    for address in [node.http, node.cluster.node(0).peer] {
+        for queued in 0..CLIENTS {
+            // A connection stays in the accept queue after the client closes it, so no descriptor is held.
+            if let Err(error) = raw::connect(address) {
+                panic!("the accept queue holds only {queued} connections: {error:#}");
             }
         }
     }
@@ -47,14 +32,14 @@ fn is_kept_after_refusal(node: &Served, path: &str, bytes: usize) -> bool {
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {bytes}\r\n\r\n");
     // All of it: a reset here would mean that the answer is lost.
     stream.write_all(&[head.as_bytes(), &vec![b'x'; bytes]].concat()).unwrap();
-    let answer = String::from_utf8(read_until_closed(&mut stream, Some("\"request_id\""))).unwrap();
+    let answer = raw::read_until(&mut stream, "\"request_id\"").unwrap();
     assert!(answer.starts_with("HTTP/1.1 4"), "{answer}");
     if answer.contains("connection: close\r\n") {
-        read_until_closed(&mut stream, None);
+        raw::read_to_end(&mut stream).unwrap();
         return false;
     }
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    let next = String::from_utf8(read_until_closed(&mut stream, None)).unwrap();
+    let next = raw::read_to_end(&mut stream).unwrap();
     assert!(next.contains("HTTP/1.1 200 OK\r\n"), "{next}");
     true
 }
@@ -86,7 +71,7 @@ fn a_client_that_has_said_all_gets_its_answer() {
         let mut stream = node.connect();
         stream.write_all(request.as_bytes()).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
-        let answer = String::from_utf8(read_until_closed(&mut stream, None)).unwrap();
+        let answer = raw::read_to_end(&mut stream).unwrap();
         assert!(answer.starts_with("HTTP/1.1 20"), "{answer:?}");
     }
 }
@@ -95,9 +80,7 @@ fn a_client_that_has_said_all_gets_its_answer() {
 #[test]
 fn the_log_has_the_client_that_a_proxy_names() {
     let ask = |node: &Served, id: &str| {
-        node.ask(format!(
-            "GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-request-id: {id}\r\nx-forwarded-for: 198.51.100.7\r\n\r\n"
-        ));
+        node.request("GET /livez", &[&format!("x-request-id: {id}"), "x-forwarded-for: 198.51.100.7"], "");
         node.await_log(id);
         node.log().lines().find(|line| line.contains(id)).unwrap().to_owned()
     };
@@ -113,21 +96,16 @@ fn the_log_has_the_client_that_a_proxy_names() {
 /// Time for which a refusal is held back is part of what the metrics tell.
 #[test]
 fn a_refusal_that_is_held_back_counts_as_long_as_it_lasts() {
-    let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "9"];
     let bounds = ["--compute-local-program-running-max", "1", "--compute-local-program-waiting-max", "0"];
-    let node = Served::ready(&[flags, bounds].concat());
+    let (node, _blocker) = with_blocked_program(&bounds);
     let mut busy = node.connect();
     let ask = b"GET /local_program HTTP/1.1\r\nhost: x\r\n\r\n";
     busy.write_all(ask).unwrap();
-    let begun = Instant::now();
-    while !node.metrics().contains("hearth_http_in_flight 2") {
-        assert!(begun.elapsed() < BOUND, "the request never arrives");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    node.await_metric("hearth_local_program_running 1");
     let mut stream = node.connect();
     for _ in 0..3 {
         stream.write_all(ask).unwrap();
-        let answer = String::from_utf8(read_until_closed(&mut stream, Some("\"request_id\""))).unwrap();
+        let answer = raw::read_until(&mut stream, "\"request_id\"").unwrap();
         assert!(answer.starts_with("HTTP/1.1 429"), "{answer}");
     }
     let metrics = node.metrics();

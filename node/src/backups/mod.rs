@@ -1,4 +1,4 @@
-//! Scheduled backups: one node writes a file now and then, reads it again, and removes the oldest.
+//! Scheduled backups: one node writes a backup to a directory or to S3, verifies it, and deletes the oldest.
 //!
 //! **Who writes.** Every node has the same schedule, and looks who it is up to: of the followers that answer, the one
 //! with the lowest id that is in service. Not the leader, which has the most to do; it does only while it is alone. Nodes
@@ -10,21 +10,26 @@
 //! **Clocks.** A backup is as old as its file. One from the future was written while a clock was wrong: it counts as older
 //! than all others, and is the first to be removed.
 
-use std::io;
-use std::path::{Path, PathBuf};
+pub mod location;
+pub(crate) mod s3;
+
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use bytes::Bytes;
 use hearth_raft::Store;
+use hearth_s3::listing::{PREFIX, SUFFIX};
 use prometheus::{IntGauge, PullingGauge, Registry};
+
+use crate::audit;
+use crate::backups::location::{BackupDirectory, BackupLocation};
 
 /// How often a node looks whether it is time: a tenth of the interval within these bounds.
 const LOOK_MIN: Duration = Duration::from_millis(100);
 const LOOK_MAX: Duration = Duration::from_secs(60);
-const ENDING: &str = ".backup";
 /// How long another member may take to say whether it can write one.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
@@ -34,7 +39,7 @@ pub(crate) struct Schedule {
     /// Time from one backup to the next.
     pub(crate) interval: Duration,
     /// Where they are written.
-    pub(crate) directory: PathBuf,
+    pub(crate) directory: BackupLocation,
     /// How many are kept.
     pub(crate) keep: usize,
     /// Bytes that each leaves free on its disk, which may be that of the data.
@@ -89,24 +94,43 @@ struct Written {
 }
 
 /// Writes backups of `store` whenever it is time and up to this node. Ends only when it is dropped.
-pub(crate) async fn keep(schedule: Schedule, store: Arc<Store>, metrics: BackupMetrics) {
+pub(crate) async fn keep(
+    schedule: Schedule,
+    directory: BackupDirectory,
+    store: Arc<Store>,
+    metrics: BackupMetrics,
+) {
     let identity = store.identity();
-    let prefix = format!("hearth-{:08x}-", identity.cluster_id >> 96);
-    remove_unfinished(&schedule.directory, &prefix, &identity.name);
+    let prefix = format!("{PREFIX}{:08x}-", identity.cluster_id >> 96);
+    if let BackupDirectory::Local(directory) = &directory {
+        remove_unfinished(directory, &prefix, &identity.name);
+    }
+    let own_suffix = format!("-{}{SUFFIX}", identity.name);
     let mut tick = tokio::time::interval((schedule.interval / 10).clamp(LOOK_MIN, LOOK_MAX));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let newest = schedule.written(&prefix).ok().and_then(|mut written| written.pop());
+        // If listing fails, the backup is attempted and reports the cause.
+        let newest = schedule.written(&directory, &prefix).await.ok().and_then(|mut written| written.pop());
         if let Some(newest) = &newest {
             metrics.note(newest);
         }
+        let is_own = newest.as_ref().is_some_and(|newest| newest.name.ends_with(&own_suffix));
         let written_at = newest.and_then(|newest| newest.at);
-        let age = written_at.map_or(schedule.interval, |at| at.elapsed().unwrap_or_default());
-        if age < schedule.interval || !is_up_to_us(&store).await {
+        if written_at.is_some_and(|at| at.elapsed().unwrap_or_default() < schedule.interval) {
+            // This node's own backup may exist although verifying or pruning failed.
+            if !is_own {
+                metrics.failing.set(0);
+            }
             continue;
         }
-        match write(&schedule, &prefix, &store).await {
+        if !is_up_to_us(&store).await {
+            metrics.failing.set(0);
+            continue;
+        }
+        let written = write(&schedule, &directory, &prefix, &store).await;
+        audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
+        match written {
             Ok(newest) => {
                 metrics.note(&newest);
                 metrics.failing.set(0);
@@ -114,7 +138,7 @@ pub(crate) async fn keep(schedule: Schedule, store: Arc<Store>, metrics: BackupM
             }
             Err(error) => {
                 metrics.failing.set(1);
-                tracing::error!("no backup was written: {error:#}");
+                tracing::error!("the scheduled backup failed: {error:#}");
             }
         }
     }
@@ -128,7 +152,7 @@ async fn is_up_to_us(store: &Store) -> bool {
     let members = store.members().await;
     let followers = members.iter().filter(|member| member.id != leader && member.report.is_ok());
     for follower in followers.map(|member| member.id).filter(|id| own == leader || *id < own) {
-        // A release that does not know the question writes backups as well.
+        // The follower has just reported its status: if it is slow now, assume that it writes the backup.
         let obstacle = store.ask(follower, TOPIC, Bytes::new(), ANSWER_MAX).await.unwrap_or_default();
         if obstacle.is_empty() {
             return false;
@@ -145,58 +169,51 @@ pub(crate) fn obstacle(store: &Store) -> String {
     store.status().quarantine.map(|difference| difference.to_string()).unwrap_or_default()
 }
 
-async fn write(schedule: &Schedule, prefix: &str, store: &Store) -> anyhow::Result<Written> {
-    let Schedule { directory, disk_free_min, .. } = schedule;
-    std::fs::create_dir_all(directory)
-        .with_context(|| format!("backup.directory {}", directory.display()))?;
+async fn write(
+    schedule: &Schedule,
+    directory: &BackupDirectory,
+    prefix: &str,
+    store: &Store,
+) -> anyhow::Result<Written> {
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
-    let name = format!("{prefix}{time}-{}{ENDING}", store.identity().name);
+    let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     let backup = store.backup(store.linearizable_view().await?);
-    let disk = rustix::fs::statvfs(directory)?;
-    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    ensure!(
-        free_bytes >= backup.header.data_bytes.saturating_add(*disk_free_min),
-        "backup.directory {}: {free_bytes} bytes are free, too few for {} of data and storage.disk_free_min",
-        directory.display(),
-        backup.header.data_bytes
-    );
-    backup.save(directory.join(&name)).await?;
-    schedule.rotate(prefix, &name)
+    directory.save(&name, backup, schedule.disk_free_min).await?;
+    schedule.rotate(directory, prefix, &name).await
 }
 
 impl Schedule {
-    /// Removes the oldest backups of a cluster, so that as many are left as are kept. `newest` was read again and stays,
-    /// whatever the clocks say.
-    fn rotate(&self, prefix: &str, newest: &str) -> anyhow::Result<Written> {
-        let mut others = self.written(prefix)?;
-        let at = others.iter().position(|written| written.name == newest).context("the backup is gone")?;
-        let newest = others.remove(at);
-        others.truncate((others.len() + 1).saturating_sub(self.keep));
-        for old in others {
-            let path = self.directory.join(&old.name);
-            match std::fs::remove_file(&path) {
-                // Another node that shares the directory was faster.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.with_context(|| format!("remove {}", path.display()))?,
-            }
+    /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
+    ///
+    /// Only backups older than `verified` are deleted. Otherwise two nodes could each delete the other's.
+    async fn rotate(
+        &self,
+        directory: &BackupDirectory,
+        prefix: &str,
+        verified: &str,
+    ) -> anyhow::Result<Written> {
+        let mut all = self.written(directory, prefix).await?;
+        let at = all.iter().position(|written| written.name == verified);
+        let at = at.with_context(|| format!("{verified} is missing from {directory}"))?;
+        let mut result = Ok(());
+        for old in &all[..at.min(all.len().saturating_sub(self.keep))] {
+            result = result.and(directory.delete(&old.name).await);
         }
-        Ok(newest)
+        result.map(|()| all.swap_remove(at))
     }
 
     /// The backups of a cluster, the oldest first.
-    fn written(&self, prefix: &str) -> io::Result<Vec<Written>> {
+    async fn written(&self, directory: &BackupDirectory, prefix: &str) -> anyhow::Result<Vec<Written>> {
         // Clocks of machines that share a directory differ a little.
         let future = SystemTime::now() + self.interval;
-        let mut written = Vec::new();
-        for entry in std::fs::read_dir(&self.directory)? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with(prefix) && name.ends_with(ENDING) {
-                let file = entry.metadata()?;
-                let at = Some(file.modified()?).filter(|at| *at < future);
-                written.push(Written { at, name, bytes: file.len() });
-            }
-        }
+        let entries = directory.list(prefix).await?.into_iter();
+        let mut written: Vec<Written> = entries
+            .map(|entry| Written {
+                at: Some(entry.modified).filter(|at| *at < future),
+                name: entry.name,
+                bytes: entry.bytes,
+            })
+            .collect();
         written.sort();
         Ok(written)
     }
@@ -204,7 +221,7 @@ impl Schedule {
 
 /// Removes what a killed process left of a backup of this node.
 fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
-    let ending = format!("-{node}{ENDING}.part");
+    let ending = format!("-{node}{SUFFIX}.part");
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix)
@@ -238,34 +255,44 @@ mod tests {
             File::create(directory.path().join(name(day))).unwrap().set_modified(at).unwrap();
         }
         let path = directory.path().to_owned();
-        (directory, Schedule { interval: HOUR, directory: path, keep, disk_free_min: 0 })
+        (
+            directory,
+            Schedule { interval: HOUR, directory: BackupLocation::Path(path), keep, disk_free_min: 0 },
+        )
     }
 
     fn name(day: &str) -> String {
         format!("hearth-1-{day}-n1.backup")
     }
 
-    #[test]
-    fn a_backup_from_the_future_is_the_oldest() {
+    #[tokio::test]
+    async fn a_backup_from_the_future_is_the_oldest() {
         let (_directory, schedule) = schedule(2, &[("2", 2), ("1", 3), ("9", -48)]);
-        let written = schedule.written("hearth-1-").unwrap();
+        let written = schedule.written(&schedule.directory.directory().unwrap(), "hearth-1-").await.unwrap();
         let names: Vec<_> = written.iter().map(|written| written.name.clone()).collect();
         assert_eq!(names, ["9", "1", "2"].map(name));
         assert_eq!(written[0].at, None);
         assert!(written[2].at.unwrap().elapsed().unwrap() >= 2 * HOUR);
     }
 
-    #[test]
-    fn the_newest_backup_is_kept_whatever_the_clocks_say() {
+    #[tokio::test]
+    async fn the_newest_backup_is_kept_whatever_the_clocks_say() {
         for (keep, files, left) in [
             (2, &[("1", 3), ("2", 2), ("3", 0)][..], &["2", "3"][..]),
             (1, &[("9", -48), ("3", 0)], &["3"]),
-            // Another machine is a few minutes ahead, or its clock was set back meanwhile.
-            (1, &[("4", 0), ("3", 1)], &["3"]),
+            // Another node has just written "4", and will delete "3" when it has verified its own.
+            (1, &[("4", 0), ("3", 1), ("2", 2)], &["3", "4"]),
             (9, &[("4", 0), ("3", 1)], &["3", "4"]),
         ] {
             let (directory, schedule) = schedule(keep, files);
-            assert_eq!(schedule.rotate("hearth-1-", &name("3")).unwrap().name, name("3"));
+            assert_eq!(
+                schedule
+                    .rotate(&schedule.directory.directory().unwrap(), "hearth-1-", &name("3"))
+                    .await
+                    .unwrap()
+                    .name,
+                name("3")
+            );
             let mut names: Vec<_> = fs::read_dir(directory.path())
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -1,19 +1,13 @@
 //! `/metrics` of real nodes: what `docs/metrics.md` says of it, and what is counted of requests that are refused.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::net::SocketAddr;
 
+use hearth_testing::http::raw;
 use regex::Regex;
 
-mod served;
-
-use served::{Served, read_until_closed, without_node};
+use crate::served::{Served, without_node};
 
 /// The labels of a family, without those that every one has.
 type Labels = BTreeSet<String>;
@@ -33,9 +27,13 @@ fn families(metrics: &str) -> BTreeMap<String, (String, Labels)> {
     all
 }
 
+fn scrape(node: SocketAddr, headers: &[&str]) -> String {
+    without_node(&raw::exchange(node, raw::request("GET /metrics", headers, "")).unwrap())
+}
+
 /// The value of a series.
-fn value(node: &Served, series: &str) -> f64 {
-    let metrics = node.metrics();
+fn value(node: SocketAddr, series: &str) -> f64 {
+    let metrics = scrape(node, &[]);
     let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("{series} is not in\n{metrics}")).parse().unwrap()
 }
@@ -49,12 +47,14 @@ fn guarded() -> (Served, tempfile::TempDir) {
         path.to_str().unwrap().to_owned()
     };
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::new(vec!["n1".to_owned()]).unwrap();
-    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let params = rcgen::CertificateParams::new(vec!["n1".to_owned()]).unwrap();
     let certificate = write("cert", &params.self_signed(&key).unwrap().pem());
     let node = Served::ready(&[
         "--security-tokens",
-        &write("tokens", &served::token_entry('1', "prometheus", "read", "")),
+        &write(
+            "tokens",
+            &crate::served::token_entry('1', "prometheus", "read", "expires = '2999-01-01T00:00:00Z'"),
+        ),
         "--security-peer-cert",
         &certificate,
         "--security-peer-ca",
@@ -68,21 +68,20 @@ fn guarded() -> (Served, tempfile::TempDir) {
 #[test]
 fn the_document_has_every_metric_and_no_other() {
     // Some families are there only with their key. Nobody takes traces there.
-    let flags = ["--trace-endpoint=http://127.0.0.1:9".to_owned()];
-    let nodes = Served::start_cluster(2, &flags, "/readyz");
-    let put = "PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 1\r\n\r\nx";
+    let leader = Served::leader_of(2, &["--trace-endpoint=http://127.0.0.1:9"]);
+    let mut nodes = [0, 1].map(|i| leader.cluster.node(i).http);
+    nodes.sort_by_key(|node| *node != leader.http);
     let mut served = BTreeMap::new();
-    for node in &nodes {
+    for node in nodes {
+        let request = |line, body| raw::exchange(node, raw::request(line, &[], body)).unwrap();
         // Some series are there only when there is something to count.
-        assert!(node.ask(put).starts_with("HTTP/1.1 20"));
-        assert!(node.get("/v1/kv/a").starts_with("HTTP/1.1 200"));
-        served.extend(families(&node.metrics()));
+        assert!(request("PUT /v1/kv/a", "x").starts_with("HTTP/1.1 20"));
+        assert!(request("GET /v1/kv/a", "").starts_with("HTTP/1.1 200"));
+        served.extend(families(&scrape(node, &[])));
     }
     let (node, _files) = guarded();
-    let authorization = served::token('1');
-    served.extend(families(&without_node(&node.ask(format!(
-        "GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {authorization}\r\n\r\n"
-    )))));
+    let authorization = format!("authorization: Bearer {}", crate::served::token('1'));
+    served.extend(families(&scrape(node.http, &[&authorization])));
     served.retain(|name, _| name.starts_with("hearth_"));
 
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md")).unwrap();
@@ -107,7 +106,7 @@ fn the_document_has_every_metric_and_no_other() {
     assert!(gone.is_empty(), "in docs/metrics.md and not in /metrics: {gone:?}");
 
     // What both nodes did to become a cluster and to answer.
-    let of = |series: &str| nodes.iter().map(|node| value(node, series)).sum::<f64>();
+    let of = |series: &str| nodes.iter().map(|node| value(*node, series)).sum::<f64>();
     assert!(of("hearth_raft_elections_total") >= 1.0);
     assert!(of("hearth_raft_peer_connections{lane=\"append\"}") >= 1.0);
     assert!(of("hearth_raft_read_index_duration_seconds_count") >= 2.0);
@@ -121,24 +120,23 @@ fn a_refusal_counts_for_its_limit_and_with_the_time_that_it_is_held_back() {
     let node = Served::ready(&["--watch-streams-max", "1"]);
     let mut stream = node.connect();
     stream.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    read_until_closed(&mut stream, Some(": watching\n"));
+    raw::read_until(&mut stream, ": watching\n").unwrap();
 
     let refused = "hearth_http_refused_total{key=\"watch.streams_max\"}";
     let seconds = "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
-    let begun = value(&node, seconds);
+    let begun = value(node.http, seconds);
     let mut client = node.connect();
-    client.set_read_timeout(Some(served::BOUND)).unwrap();
     let mut times = 0;
     // Not held is who comes back late, as on a machine that is busy; each one held takes nearly a second.
-    while value(&node, seconds) - begun < 0.5 {
+    while value(node.http, seconds) - begun < 0.5 {
         assert!(times < REFUSALS_MAX, "{times} refusals, and their time does not count");
         for _ in 0..2 {
             client.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
             // Up to the end of the body.
-            let answer = read_until_closed(&mut client, Some("\"}"));
-            assert!(answer.starts_with(b"HTTP/1.1 429"));
+            let answer = raw::read_until(&mut client, "\"}").unwrap();
+            assert!(answer.starts_with("HTTP/1.1 429"));
             times += 1;
         }
     }
-    assert!((value(&node, refused) - f64::from(times)).abs() < 0.5);
+    assert!((value(node.http, refused) - f64::from(times)).abs() < 0.5);
 }

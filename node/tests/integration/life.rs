@@ -1,34 +1,16 @@
 //! How `hearthd` behaves as a process: what it is started beside, what it leaves to others, signals, and its output.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
-mod served;
-
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, mknodat};
-use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper, umask};
+use hearth_testing::process;
+use rustix::fs::{FlockOperation, Mode, flock};
+use rustix::process::{Signal, umask};
 
-use served::{BOUND, Served};
-
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + BOUND;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "{what}: not yet");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
+use crate::served::Served;
 
 /// Everything below `path`, itself included.
 fn below(path: &Path) -> Vec<PathBuf> {
@@ -43,18 +25,10 @@ fn below(path: &Path) -> Vec<PathBuf> {
 fn data_and_logs_are_for_their_user_alone() {
     let logs = tempfile::tempdir().unwrap();
     let logs = logs.path().join("logs");
-    let node = Served::prepared(&["--log-dir", logs.to_str().unwrap()], |command, _| {
-        let open = || {
-            umask(Mode::empty());
-            Ok(())
-        };
-        #[allow(unsafe_code, reason = "only the new process is to have this mask")]
-        // SAFETY: one bare system call, which neither allocates nor locks.
-        unsafe {
-            command.pre_exec(open);
-        }
+    let node = Served::ready_after(&["--log-dir", logs.to_str().unwrap()], || {
+        umask(Mode::empty());
+        Ok(())
     });
-    node.await_ok("/readyz");
     let found = [below(&node.data_dir()), below(&logs)].concat();
     assert!(found.len() > 8, "{found:?}");
     for path in found {
@@ -68,16 +42,19 @@ fn data_and_logs_are_for_their_user_alone() {
     }
 }
 
+fn spawn_with_locked_data_dir() -> (Served, File) {
+    let mut node = Served::new(&[]);
+    fs::create_dir(node.data_dir()).unwrap();
+    let lock = File::create(node.data_dir().join("LOCK")).unwrap();
+    flock(&lock, FlockOperation::NonBlockingLockExclusive).unwrap();
+    node.spawn();
+    (node, lock)
+}
+
 #[test]
 fn a_start_waits_for_the_process_before() {
     // As a process has it that was killed and is still being torn down.
-    let mut held = None;
-    let node = Served::prepared(&[], |_, data_dir| {
-        fs::create_dir(data_dir).unwrap();
-        let lock = File::create(data_dir.join("LOCK")).unwrap();
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).unwrap();
-        held = Some(lock);
-    });
+    let (mut node, held) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process; waiting up to 10s");
     drop(held);
     node.await_ok("/readyz");
@@ -85,13 +62,7 @@ fn a_start_waits_for_the_process_before() {
 
 #[test]
 fn a_start_that_waits_can_be_stopped() {
-    let mut held = None;
-    let mut node = Served::prepared(&[], |_, data_dir| {
-        fs::create_dir(data_dir).unwrap();
-        let lock = File::create(data_dir.join("LOCK")).unwrap();
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).unwrap();
-        held = Some(lock);
-    });
+    let (mut node, _held) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process");
     node.signal(Signal::TERM);
     assert_eq!(node.exit_code(), Some(0));
@@ -99,33 +70,28 @@ fn a_start_that_waits_can_be_stopped() {
 
 #[test]
 fn a_stop_does_not_wait_for_a_state_that_loads() {
-    let mut before = Served::ready(&[]);
-    assert!(before.terminate().success());
-    let mut node = Served::prepared(&[], |_, data_dir| {
-        fs::rename(before.data_dir(), data_dir).unwrap();
-        let manifest = data_dir.join("state/manifest");
-        fs::remove_file(&manifest).unwrap();
-        // Whoever reads it waits for what is written, and nothing is.
-        mknodat(CWD, &manifest, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
-    });
+    let mut node = Served::ready(&[]);
+    assert!(node.terminate().success());
     let manifest = node.data_dir().join("state/manifest");
+    fs::remove_file(&manifest).unwrap();
+    // Whoever reads it waits for what is written, and nothing is.
+    assert!(Command::new("mkfifo").args(["-m", "600"]).arg(&manifest).status().unwrap().success());
+    node.spawn();
     // Fails while nobody reads it.
     let write = || File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&manifest);
-    let deadline = Instant::now() + BOUND;
-    let _silent = loop {
-        match write() {
-            Ok(writer) => break writer,
-            Err(error) => assert!(Instant::now() < deadline, "it does not load: {error}\n{}", node.log()),
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
+    let mut writer = None;
+    node.until("the node opens the manifest", || {
+        writer = write().ok();
+        writer.is_some()
+    });
     node.signal(Signal::TERM);
     assert_eq!(node.exit_code(), Some(0));
 }
 
 #[test]
 fn signals_that_ask_for_nothing_do_no_harm() {
-    let mut node = Served::prepared(&["--stop-delay=300ms"], |_, _| {});
+    let mut node = Served::new(&["--stop-delay=300ms"]);
+    node.spawn();
     // While it starts, while it serves, and while it stops.
     node.await_log("hearthd is starting");
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
@@ -144,7 +110,7 @@ fn a_second_interrupt_ends_at_once() {
     // A request that is never complete: the node waits for it.
     let mut client = node.connect();
     client.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nhalf").unwrap();
-    until("the request is in progress", || node.metrics().contains("hearth_http_in_flight 2\n"));
+    node.await_metric("hearth_http_in_flight 2");
     node.signal(Signal::INT);
     node.await_log("stopping");
     node.signal(Signal::INT);
@@ -152,7 +118,10 @@ fn a_second_interrupt_ends_at_once() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn orphans_are_waited_for_and_exit_statuses_are_not_taken() {
+    use rustix::process::{Pid, getpid, kill_process, set_child_subreaper};
+
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("orphan");
     // A session of its own: no kill of the program's group reaches it.
@@ -163,23 +132,16 @@ fn orphans_are_waited_for_and_exit_statuses_are_not_taken() {
     );
     let flags = [
         "--compute-local-program-path=/bin/sh",
+        "--compute-local-program-timeout=1m",
         "--compute-local-program-args=-c",
         &format!("--compute-local-program-args={script}"),
     ];
-    let node = Served::prepared(&flags, |command, _| {
-        let adopt = || Ok(set_child_subreaper(Some(getpid()))?);
-        #[allow(unsafe_code, reason = "only the new process is to inherit orphans")]
-        // SAFETY: two bare system calls, which neither allocate nor lock.
-        unsafe {
-            command.pre_exec(adopt);
-        }
-    });
-    node.await_ok("/readyz");
+    let node = Served::ready_after(&flags, || set_child_subreaper(Some(getpid())));
     assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
     let orphan: i32 = fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     kill_process(Pid::from_raw(orphan).unwrap(), Signal::KILL).unwrap();
     // A zombie is still there.
-    until("the orphan has gone", || !Path::new(&format!("/proc/{orphan}")).exists());
+    node.until("the orphan has gone", || !Path::new(&format!("/proc/{orphan}")).exists());
     // While orphans are waited for, programs still have their own statuses.
     for _ in 0..20 {
         assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
@@ -187,12 +149,13 @@ fn orphans_are_waited_for_and_exit_statuses_are_not_taken() {
 }
 
 fn hearthd(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_hearthd"));
+    let mut command = process::command(Path::new(env!("CARGO_BIN_EXE_hearthd")), &[]);
     command.args(args).stderr(Stdio::piped());
     command
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn output_that_cannot_be_written_is_a_message_and_a_status() {
     for flag in ["--help", "--version", "--print-config", "--check-config"] {
         let data_dir = tempfile::tempdir().unwrap();
@@ -228,7 +191,7 @@ fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
     ] {
         let data_dir = path("owned");
         if !Path::new(&data_dir).exists() {
-            let identity = r#"{"format":1,"cluster_id":"ab","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#;
+            let identity = r#"{"format":5,"cluster_id":"ab","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#;
             fs::create_dir(&data_dir).unwrap();
             fs::write(path("owned/identity.json"), identity).unwrap();
         }
@@ -257,7 +220,7 @@ fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
 fn a_check_and_a_start_refuse_too_few_descriptors() {
     let data_dir = tempfile::tempdir().unwrap();
     for flags in [&[][..], &["--check-config"]] {
-        let mut limited = Command::new("/bin/sh");
+        let mut limited = process::command(Path::new("/bin/sh"), &[]);
         limited.args([
             "-c",
             "ulimit -n 200 && exec \"$0\" \"$@\"",

@@ -1,20 +1,12 @@
 //! Who may ask a real node for what: every route, with every kind of credentials.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use hearth_testing::address::free_address;
+use hearth_testing::http::raw;
 
-mod served;
-
-use served::{BOUND, Served, read_until_closed};
+use crate::served::Served;
 
 /// Roles, from the least on; a route without one is open.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
@@ -64,7 +56,8 @@ const DECIDED: &[Decided] = &[
         200,
     ),
     ("get", "/v1/watch", "/v1/watch?prefix=app/", "", READ, Keys, 200),
-    ("post", "/v1/sessions", "/v1/sessions", "", WRITE, Nothing, 201),
+    // A session that expired during the test would change the state hash.
+    ("post", "/v1/sessions", "/v1/sessions?ttl=1h", "", WRITE, Nothing, 201),
     ("get", "/v1/sessions", "/v1/sessions", "", READ, Nothing, 200),
     ("get", "/v1/sessions/{id}", "/v1/sessions/9999999", "", READ, Nothing, 404),
     ("delete", "/v1/sessions/{id}", "/v1/sessions/9999999", "", WRITE, Nothing, 404),
@@ -146,13 +139,13 @@ const KNOWN: [Known; 7] = [
 
 impl Known {
     fn token(&self) -> String {
-        served::token(self.digit)
+        crate::served::token(self.digit)
     }
 
     fn entry(&self) -> String {
         let prefixes = self.prefix.map(|prefix| format!("prefixes = ['{prefix}']\n")).unwrap_or_default();
         let expires = if self.expired { "expires = '2020-01-01T00:00:00Z'\n" } else { "" };
-        served::token_entry(self.digit, self.name, ROLES[self.role], &format!("{prefixes}{expires}"))
+        crate::served::token_entry(self.digit, self.name, ROLES[self.role], &format!("{prefixes}{expires}"))
     }
 }
 
@@ -167,39 +160,30 @@ fn node(flags: &[&str]) -> (Served, tempfile::NamedTempFile) {
         "--http-proxies",
         "127.0.0.0/8",
         "--compute-local-program-path",
-        "/bin/true",
+        "/bin/sh",
     ];
     (Served::ready(&[&own[..], flags].concat()), file)
 }
 
 /// Sends a request, as if from `client`, and gives the head of the answer.
 fn head(node: &Served, request: &str, body: &str, token: Option<&str>, client: usize) -> String {
-    let credentials = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
-    let length = body.len();
-    let mut stream = node.connect();
-    stream.set_read_timeout(Some(BOUND)).unwrap();
-    let request = format!(
-        "{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-forwarded-for: 10.0.{}.{}\r\n{credentials}content-length: {length}\r\n\r\n{body}",
-        client / 256,
-        client % 256
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    String::from_utf8_lossy(&read_until_closed(&mut stream, Some("\r\n\r\n"))).into_owned()
+    let forwarded = format!("x-forwarded-for: 10.0.{}.{}", client / 256, client % 256);
+    let credentials = token.map(bearer);
+    let headers: Vec<&str> = credentials.as_deref().into_iter().chain([forwarded.as_str()]).collect();
+    raw::read_until(&mut node.send(raw::request(request, &headers, body)), "\r\n\r\n").unwrap()
+}
+
+fn bearer(token: &str) -> String {
+    format!("authorization: Bearer {token}")
 }
 
 fn status(head: &str) -> u16 {
-    head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_else(|| panic!("{head:?}"))
+    raw::status(head).unwrap()
 }
 
 /// What there is, and who leads since when. Not the log index: the node writes entries of its own, too.
 fn state(node: &Served, admin: &str) -> Vec<String> {
-    let mut stream = node.connect();
-    stream.set_read_timeout(Some(BOUND)).unwrap();
-    let request = format!(
-        "GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {admin}\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    let answer = String::from_utf8_lossy(&read_until_closed(&mut stream, None)).into_owned();
+    let answer = node.request("GET /metrics", &[&bearer(admin)], "");
     let counts = ["hearth_store_state_hash", "hearth_raft_term"];
     let counted = answer.lines().filter(|line| counts.iter().any(|name| line.starts_with(name)));
     let state: Vec<String> = counted.map(str::to_owned).collect();
@@ -212,7 +196,7 @@ fn state(node: &Served, admin: &str) -> Vec<String> {
 fn every_route_with_every_kind_of_credentials() {
     let (node, _file) = node(&[]);
     let answer = node.get("/openapi.json");
-    let document: Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let document = raw::json(&answer).unwrap();
     let served = document["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
         let methods =
             item.as_object().unwrap().keys().filter(|method| !["head", "options"].contains(&method.as_str()));
@@ -229,18 +213,21 @@ fn every_route_with_every_kind_of_credentials() {
     let wrong_secret = format!("{}0", &good[..good.len() - 1]);
     let wrong = [unknown.as_str(), &wrong_secret, "hearth_1_2", "admin"];
     let mut client = 0;
+    // Consecutive rejected requests are compared with the same state, which halves the scrapes.
+    let mut before = None;
     for &(method, template, target, body, role, touches, may) in DECIDED {
         let request = format!("{} {target}", method.to_ascii_uppercase());
         let mut check = |who: &str, token: Option<&str>, expected: u16| {
             client += 1;
-            let before = (expected == 401 || expected == 403).then(|| state(&node, &admin));
+            before = (expected == 401 || expected == 403)
+                .then(|| before.take().unwrap_or_else(|| state(&node, &admin)));
             let head = head(&node, &request, body, token, client);
             assert_eq!(status(&head), expected, "{method} {template} as {who}: {head}");
             assert_eq!(head.contains("\r\nwww-authenticate: Bearer"), expected == 401, "{head}");
-            if let Some(before) = before {
+            if let Some(before) = &before {
                 assert_eq!(
                     state(&node, &admin),
-                    before,
+                    *before,
                     "{method} {template} as {who} has changed something"
                 );
             }
@@ -311,12 +298,9 @@ fn a_prefix_holds_for_every_way_to_a_key() {
 
 fn created(node: &Served, body: &str) -> String {
     let admin = KNOWN[2].token();
-    let answer = node.ask(format!(
-        "POST /v1/tokens HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: bearer {admin}\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    ));
+    let answer = node.request("POST /v1/tokens", &[&format!("authorization: bearer {admin}")], body);
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
-    let body: Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let body = raw::json(&answer).unwrap();
     body["token"].as_str().unwrap().to_owned()
 }
 
@@ -325,51 +309,43 @@ fn created(node: &Served, body: &str) -> String {
 fn what_was_begun_with_a_token_ends_with_it() {
     let (node, _file) = node(&[]);
     let admin = KNOWN[2].token();
-    let ask = |token: &str, request: &str, more: &str| {
-        node.ask(format!("{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n{more}\r\n"))
-    };
+    let ask = |token: &str, request: &str| node.request(request, &[&bearer(token)], "");
     let session = |token: &str| {
-        let opened = ask(token, "POST /v1/sessions?ttl=1m", "");
-        let body: Value = serde_json::from_str(opened.split_once("\r\n\r\n").unwrap().1).unwrap();
+        let opened = ask(token, "POST /v1/sessions?ttl=1m");
+        let body = raw::json(&opened).unwrap();
         body["session"].as_u64().unwrap()
     };
     let holder = session(&admin);
-    let held = ask(&admin, &format!("PUT /v1/locks/jobs?session={holder}"), "");
+    let held = ask(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
     assert!(held.starts_with("HTTP/1.1 200"), "{held}");
-    let fenced = ask(&KNOWN[3].token(), "DELETE /v1/kv/app/k", "if-fence: jobs/1\r\n");
+    let fenced = node.request("DELETE /v1/kv/app/k", &[&bearer(&KNOWN[3].token()), "if-fence: jobs/1"], "");
     assert_eq!(status(&fenced), 403, "{fenced}");
 
     let token = created(&node, r#"{"name":"ci","role":"write"}"#);
     let waiting = session(&token);
     let mut slow = node.connect();
     let mut patient = node.connect();
-    for stream in [&slow, &patient] {
-        stream.set_read_timeout(Some(BOUND)).unwrap();
-    }
     let credentials = format!("host: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n");
     write!(
         slow,
         "PUT /v1/kv/late HTTP/1.1\r\n{credentials}expect: 100-continue\r\ncontent-length: 2\r\n\r\n"
     )
     .unwrap();
-    read_until_closed(&mut slow, Some("100 Continue\r\n\r\n"));
+    raw::read_until(&mut slow, "100 Continue\r\n\r\n").unwrap();
     write!(slow, "v").unwrap();
     write!(patient, "PUT /v1/locks/jobs?session={waiting}&wait=1m HTTP/1.1\r\n{credentials}\r\n").unwrap();
     let is_in_line =
-        || ask(&admin, "GET /v1/locks/jobs", "").contains(&format!(r#""waiting":[{{"session":{waiting},"#));
-    let begun = Instant::now();
-    while !is_in_line() {
-        assert!(begun.elapsed() < BOUND);
-    }
-    assert_eq!(status(&ask(&admin, "DELETE /v1/tokens/ci", "")), 204);
+        || ask(&admin, "GET /v1/locks/jobs").contains(&format!(r#""waiting":[{{"session":{waiting},"#));
+    node.until("the session waits for the lock", is_in_line);
+    assert_eq!(status(&ask(&admin, "DELETE /v1/tokens/ci")), 204);
     write!(slow, "v").unwrap();
-    let answer = String::from_utf8_lossy(&read_until_closed(&mut slow, None)).into_owned();
+    let answer = raw::read_to_end(&mut slow).unwrap();
     assert!(answer.contains("HTTP/1.1 401") && answer.contains("www-authenticate: "), "{answer}");
-    assert_eq!(status(&ask(&admin, "GET /v1/kv/late", "")), 404);
-    assert_eq!(status(&ask(&admin, &format!("DELETE /v1/locks/jobs?session={holder}"), "")), 204);
-    let answer = String::from_utf8_lossy(&read_until_closed(&mut patient, None)).into_owned();
+    assert_eq!(status(&ask(&admin, "GET /v1/kv/late")), 404);
+    assert_eq!(status(&ask(&admin, &format!("DELETE /v1/locks/jobs?session={holder}"))), 204);
+    let answer = raw::read_to_end(&mut patient).unwrap();
     assert_eq!(status(&answer), 401, "{answer}");
-    let lock = ask(&admin, "GET /v1/locks/jobs", "");
+    let lock = ask(&admin, "GET /v1/locks/jobs");
     assert!(lock.contains(r#""holders":[]"#), "{lock}");
 }
 
@@ -391,26 +367,18 @@ fn tokens_come_and_go_with_what_they_opened() {
     assert_eq!(status(&head(&node, "DELETE /v1/tokens/admin", "", Some(&admin), 1)), 409);
 
     // Keys are listed and watched without those of tokens.
-    let mut watching = node.connect();
-    watching.set_read_timeout(Some(BOUND)).unwrap();
-    write!(
-        watching,
-        "GET /v1/watch HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n\r\n"
-    )
-    .unwrap();
-    read_until_closed(&mut watching, Some(": watching\n"));
+    let mut watching = node.send(raw::request("GET /v1/watch", &[&bearer(&token)], ""));
+    raw::read_until(&mut watching, ": watching\n").unwrap();
     created(&node, r#"{"name":"short","role":"read","ttl":"1ms"}"#);
-    let listed = node.ask(format!(
-        "GET /v1/kv HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n\r\n"
-    ));
+    let listed = node.request("GET /v1/kv", &[&bearer(&token)], "");
     assert!(listed.contains(r#""key":"k""#) && !listed.contains("hearth/"), "{listed}");
 
     // Revoked, it is refused at once, and what it watches ends.
     assert_eq!(status(&head(&node, "DELETE /v1/tokens/ci", "", Some(&admin), 1)), 204);
     assert_eq!(status(&head(&node, "GET /v1/kv/k", "", Some(&token), 1)), 401);
-    let seen = String::from_utf8_lossy(&read_until_closed(&mut watching, None)).into_owned();
+    let seen = raw::read_to_end(&mut watching).unwrap();
     assert!(!seen.contains("event: "), "{seen}");
-    node.await_log("a token was revoked");
+    node.await_log("DELETE /v1/tokens/{token}");
     let log = node.log();
     let secret = token.rsplit_once('_').unwrap().1;
     assert!(!log.contains(secret), "{log}");
@@ -432,22 +400,15 @@ fn who_sends_many_wrong_tokens_has_to_wait_and_nobody_else() {
 /// What is for operators is answered at an address of its own, and there alone.
 #[test]
 fn operators_may_have_an_address_of_their_own() {
-    let own = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let own = free_address().unwrap();
     let (node, _file) = node(&["--http-admin-listen", &own.to_string()]);
     let admin = KNOWN[2].token();
     for (path, at_http) in
         [("/metrics", 404), ("/v1/tokens", 404), ("/v1/logs", 404), ("/cpu", 200), ("/readyz", 200)]
     {
         assert_eq!(status(&head(&node, &format!("GET {path}"), "", Some(&admin), 1)), at_http, "{path}");
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {admin}\r\n\r\n"
-        );
-        let answer = served::exchange(
-            std::net::TcpStream::connect(own).unwrap(),
-            request.as_bytes(),
-            Some("\r\n\r\n"),
-        );
-        assert_eq!(status(&String::from_utf8_lossy(&answer)), 200, "{path}");
+        let request = raw::request(&format!("GET {path}"), &[&bearer(&admin)], "");
+        assert_eq!(status(&raw::exchange(own, request).unwrap()), 200, "{path}");
     }
     assert_eq!(status(&head(&node, "GET /metrics", "", None, 1)), 404);
 }
@@ -468,9 +429,7 @@ fn the_file_of_tokens_is_read_again() {
     node.await_log("what was read before still counts");
     assert_eq!(status(&head(&node, "GET /cpu", "", Some(&reader), 1)), 200);
     replace(&KNOWN[2].entry());
-    let deadline = Instant::now() + BOUND;
-    while status(&head(&node, "GET /cpu", "", Some(&reader), 1)) != 401 {
-        assert!(Instant::now() < deadline, "the old file still counts:\n{}", node.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    node.until("the removed token is rejected", || {
+        status(&head(&node, "GET /cpu", "", Some(&reader), 1)) == 401
+    });
 }

@@ -1,5 +1,4 @@
 //! `very_important_value` as it is shipped, from outside.
-#![allow(clippy::unwrap_used, reason = "a test that cannot run its subject fails")]
 
 use std::path::Path;
 use std::process::{Command, ExitStatus};

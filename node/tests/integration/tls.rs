@@ -1,15 +1,7 @@
 //! HTTP over TLS of a real node: handshakes, client certificates, and files that change meanwhile.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -18,9 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-mod served;
-
-use served::{BOUND, Served};
+use crate::served::Served;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -71,19 +61,17 @@ fn node(ca: &Ca, clients: &Ca) -> (Served, Files) {
     let files = Files(tempfile::tempdir().unwrap());
     files.write_server(ca);
     files.write("clients", &clients.pem());
-    let node = Served::prepared(
-        &[
-            "--security-tls-cert",
-            &files.path("cert"),
-            "--security-tls-key",
-            &files.path("key"),
-            "--security-client-ca",
-            &files.path("clients"),
-            "--http-hosts",
-            "node.example",
-        ],
-        |_, _| {},
-    );
+    let mut node = Served::new(&[
+        "--security-tls-cert",
+        &files.path("cert"),
+        "--security-tls-key",
+        &files.path("key"),
+        "--security-client-ca",
+        &files.path("clients"),
+        "--http-hosts",
+        "node.example",
+    ]);
+    node.spawn();
     node.await_log("the store is open");
     (node, files)
 }
@@ -112,9 +100,7 @@ fn client(roots: &[&Ca], shown: Option<(String, KeyPair)>) -> Arc<ClientConfig> 
 fn ask(node: &Served, client: &Arc<ClientConfig>, path: &str) -> io::Result<(String, Option<HandshakeKind>)> {
     let name = ServerName::try_from("node.example").unwrap();
     let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
-    let socket = TcpStream::connect(node.http)?;
-    socket.set_read_timeout(Some(BOUND))?;
-    let mut stream = StreamOwned::new(connection, socket);
+    let mut stream = StreamOwned::new(connection, node.connect());
     write!(stream, "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n")?;
     let mut answer = String::new();
     // An error when the connection ends without TLS saying so (RFC 9112, section 9.8).
@@ -165,28 +151,21 @@ fn the_ca_changes_while_the_node_runs() {
         Ok((answer, handshake)) => answer.starts_with("HTTP/1.1 200").then_some(handshake),
         Err(_) => None,
     };
-    let until = |what: &str, is_so: &dyn Fn() -> bool| {
-        let deadline = Instant::now() + BOUND;
-        while !is_so() {
-            assert!(Instant::now() < deadline, "{what}:\n{}", node.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    };
     assert_eq!(is_in(&old_client), Some(Some(HandshakeKind::Full)));
     assert_eq!(is_in(&old_client), Some(Some(HandshakeKind::Resumed)));
     assert_eq!(is_in(&new_client), None);
 
     files.write("clients", &(old.pem() + &new.pem()));
     node.signal(rustix::process::Signal::HUP);
-    until("the new CA is not taken", &|| is_in(&new_client).is_some());
+    node.until("the new CA is accepted", || is_in(&new_client).is_some());
     assert!(is_in(&old_client).is_some());
 
     files.write_server(&new);
     files.write("clients", &new.pem());
-    until("the old CA is still taken", &|| is_in(&old_client).is_none());
+    node.until("the old CA is rejected", || is_in(&old_client).is_none());
     assert!(is_in(&new_client).is_some());
     // Its server certificate is another one as well, perhaps only when it has read the files once more. A client that is
     // new each time resumes no session.
     let is_refused = || ask(&node, &client(&[&old], shown(&new)), "/livez").is_err();
-    until("the old certificate is still shown", &is_refused);
+    node.until("the old certificate is replaced", is_refused);
 }

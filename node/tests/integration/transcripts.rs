@@ -30,32 +30,32 @@
 //!
 //! At the top, `@nodes 3` starts as many nodes as one cluster; the leader is the one that is asked. `@flags` are the node's
 //! flags (`{peer}` is its peer address, `{tests}` the folder of this file), `@flag` is one of them, spaces and all, and
-//! `@await` is the path that has to answer 200 before the first request, `/readyz` by default.
+//! `@await` is the path that a single node must answer with 200 before the first request. Without it, the test waits
+//! until the node is ready and has logged its last startup write.
 //!
 //! Revisions are named in the order they appear in answers: R1, R2, …, and a request's `${R1}` stands for
 //! the number. `Date`, `Hearth-Revision` (which counts more than writes), times, free bytes of the disk, made
 //! request ids and, of several nodes, the leader's name are left out or shown as `*`.
 //!
-//! `HEARTH_TRANSCRIPTS=write cargo test -p hearth-node --test transcripts` writes the files anew; without
+//! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` writes the files anew; without
 //! it, a difference is an error that shows it.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::fmt::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
+use std::sync::Mutex;
 
+use hearth_testing::http::raw;
+use hearth_testing::sys;
+use rustix::process::Signal;
 use serde_json::Value;
 
-mod served;
-
-use served::{Served, exchange};
+use crate::served::{Served, await_addresses};
 
 /// Bytes of a file behind which nothing can be written any more: there is room for the node's own log.
 const FAILING_DISK_BYTES: u64 = 64 * 1024;
+/// Number of transcripts replayed concurrently. Most of their time is spent waiting.
+const REPLAY_THREADS: usize = 3;
 
 #[test]
 fn answers_are_as_written() {
@@ -63,29 +63,37 @@ fn answers_are_as_written() {
     let mut files: Vec<_> =
         std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
+    // `@disk fails` needs prlimit.
+    files.retain(|file| cfg!(target_os = "linux") || !file.ends_with("disk_error.txt"));
     assert!(!files.is_empty());
-    let write = std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write");
-    let mut differences = String::new();
-    for file in files {
-        let written = std::fs::read_to_string(&file).unwrap();
-        let seen = Transcript::default().replay(&written);
-        if seen != written && write {
-            std::fs::write(&file, &seen).unwrap();
-        } else if seen != written {
-            let diff = similar::TextDiff::from_lines(&written, &seen);
-            let name = file.file_name().unwrap().to_string_lossy();
-            let diff =
-                diff.unified_diff().context_radius(6).header(&name, "what the node answers").to_string();
-            differences.push_str(&diff);
-        }
-    }
+    let files = Mutex::new(files);
+    let replay = || {
+        std::iter::from_fn(|| files.lock().unwrap().pop()).map(|file| difference(&file)).collect::<String>()
+    };
+    let differences = std::thread::scope(|scope| {
+        [(); REPLAY_THREADS].map(|()| scope.spawn(replay)).map(|thread| thread.join().unwrap()).concat()
+    });
     assert!(differences.is_empty(), "HEARTH_TRANSCRIPTS=write accepts this:\n{differences}");
+}
+
+/// Replays `file` and returns a unified diff, which is empty if the responses match or the file was rewritten.
+fn difference(file: &Path) -> String {
+    let written = std::fs::read_to_string(file).unwrap();
+    let seen = Transcript::default().replay(&written);
+    if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && seen != written {
+        std::fs::write(file, &seen).unwrap();
+        return String::new();
+    }
+    let name = file.file_name().unwrap().to_string_lossy();
+    let diff = similar::TextDiff::from_lines(&written, &seen);
+    diff.unified_diff().context_radius(6).header(&name, "actual responses").to_string()
 }
 
 /// Errors that no request to nodes that stand still can bring about: a mistake of the node; a cluster that the release
 /// before founded; a member on its way; two changes at once; a state with a wrong byte. `src/http/problem.rs` has their
-/// bodies. And three that need very many requests.
-const WITHOUT_TRANSCRIPT: [&str; 8] = [
+/// bodies. And three that need very many requests. The cluster tests cover interrupted waits.
+const WITHOUT_TRANSCRIPT: [&str; 9] = [
+    "wait_interrupted",
     "internal",
     "level_too_low",
     "not_caught_up",
@@ -100,8 +108,7 @@ const WITHOUT_TRANSCRIPT: [&str; 8] = [
 fn every_error_has_a_transcript() {
     let node = Served::ready(&[]);
     let answer = node.get("/openapi.json");
-    let (_, document) = answer.split_once("\r\n\r\n").unwrap();
-    let document: Value = serde_json::from_str(document).unwrap();
+    let document = raw::json(&answer).unwrap();
     let codes = document["components"]["schemas"]["Code"]["enum"].as_array().unwrap();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let files = std::fs::read_dir(directory).unwrap();
@@ -118,8 +125,9 @@ fn every_error_has_a_transcript() {
 
 #[derive(Default)]
 struct Transcript {
-    /// The first one is asked.
-    nodes: Vec<Served>,
+    node: Option<Served>,
+    /// Connections of `@background` requests, kept open until the transcript ends.
+    background: Vec<TcpStream>,
     nodes_wanted: usize,
     flags: Vec<String>,
     awaited: Option<String>,
@@ -167,17 +175,18 @@ impl Transcript {
         let (word, rest) = directive.split_once(' ').unwrap_or((directive, ""));
         match word {
             "nodes" => self.nodes_wanted = rest.parse().unwrap(),
-            "peers" if rest == "stop" => self.nodes()[1..].iter().for_each(Served::pause),
-            "peers" if rest == "go" => self.nodes()[1..].iter().for_each(Served::resume),
-            "disk" if rest == "fails" => self.nodes()[0].limit_files(FAILING_DISK_BYTES),
+            "peers" if rest == "stop" => self.node().peers().for_each(|peer| peer.pause().unwrap()),
+            "peers" if rest == "go" => {
+                self.node().peers().for_each(|peer| peer.signal(Signal::CONT).unwrap())
+            }
+            "disk" if rest == "fails" => {
+                sys::limit_file_size(self.node().process().pid(), FAILING_DISK_BYTES).unwrap();
+            }
             "fill" => {
                 let (keys, prefix) = rest.split_once(' ').unwrap();
                 self.fill(keys.parse().unwrap(), prefix);
             }
-            "exit" => {
-                self.nodes();
-                assert_eq!(self.nodes[0].exit_code(), Some(rest.parse().unwrap()));
-            }
+            "exit" => assert_eq!(self.node().exit_code(), Some(rest.parse().unwrap())),
             "flag" => self.flags.push(rest.to_owned()),
             "flags" => {
                 let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
@@ -196,30 +205,31 @@ impl Transcript {
     fn answer(&mut self, lines: &[&str]) -> String {
         let directives = std::mem::take(&mut self.directives);
         let request = self.request(lines);
-        let node = &self.nodes()[0];
-        let stream = node.connect();
-        if let Some(text) = directives.background {
-            std::thread::spawn(move || exchange(stream, &request, None));
-            let deadline = std::time::Instant::now() + served::BOUND;
-            while !node.metrics().contains(&text) {
-                assert!(std::time::Instant::now() < deadline, "/metrics never has {text}");
-            }
+        let mut stream = self.node().send(request);
+        if let Some(line) = directives.background {
+            self.background.push(stream);
+            self.node().await_metric(&line);
             return String::new();
         }
-        let answer = exchange(stream, &request, directives.until.as_deref());
-        self.show(&answer, &directives)
+        let answer = match &directives.until {
+            Some(marker) => raw::read_until(&mut stream, marker),
+            None => raw::read_to_end(&mut stream),
+        };
+        self.show(&answer.unwrap(), &directives)
     }
 
-    /// The nodes, started when they are first wanted.
-    fn nodes(&mut self) -> &[Served] {
-        let awaited = self.awaited.as_deref().unwrap_or("/readyz");
-        if self.nodes.is_empty() {
-            self.nodes = match self.nodes_wanted {
-                0 => vec![Served::start(&self.flags, awaited)],
-                nodes => Served::start_cluster(nodes, &self.flags, awaited),
-            };
-        }
-        &self.nodes
+    /// Returns the node that receives the requests, starting it on first use.
+    fn node(&mut self) -> &mut Served {
+        let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
+        self.node.get_or_insert_with(|| match (self.nodes_wanted, &self.awaited) {
+            (0, Some(path)) => Served::start(&flags, path),
+            (0, None) => {
+                let node = Served::ready(&flags);
+                await_addresses(&node.cluster);
+                node
+            }
+            (nodes, _) => Served::leader_of(nodes, &flags),
+        })
     }
 
     fn fill(&mut self, keys: usize, prefix: &str) {
@@ -227,10 +237,7 @@ impl Transcript {
             (0..keys).map(|number| format!(r#"{{"op":"put","key":"{prefix}{number}","text":""}}"#)).collect();
         for puts in puts.chunks(128) {
             let body = format!(r#"{{"then":[{}]}}"#, puts.join(","));
-            let length = body.len();
-            let head =
-                format!("POST /v1/txn HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}");
-            let answer = self.nodes()[0].ask(format!("{head}\r\n\r\n{body}"));
+            let answer = self.node().request("POST /v1/txn", &[], &body);
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
     }
@@ -292,8 +299,7 @@ impl Transcript {
         out + rest
     }
 
-    fn show(&mut self, answer: &[u8], directives: &Directives) -> String {
-        let answer = String::from_utf8_lossy(answer);
+    fn show(&mut self, answer: &str, directives: &Directives) -> String {
         let Some((head, body)) = answer.split_once("\r\n\r\n") else {
             return format!("< (no answer: {answer:?})\n");
         };
@@ -303,7 +309,7 @@ impl Transcript {
         for header in lines {
             let (name, value) = header.split_once(": ").unwrap_or((header, ""));
             let value = match name {
-                "date" | "connection" | "hearth-node" => continue,
+                "date" | "connection" | "hearth-node" | "hearth-cluster-id" => continue,
                 "content-length" if !directives.head && !body.is_empty() => continue,
                 "content-length" if directives.head => "*".to_owned(),
                 "hearth-revision"
@@ -347,7 +353,7 @@ impl Transcript {
             "the leader's disk has ",
             "no leader within ",
             "is at revision ",
-            "is forgotten in ",
+            "Retry in ",
         ] {
             body = without_numbers(&body, before);
         }

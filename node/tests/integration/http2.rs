@@ -1,25 +1,18 @@
 //! HTTP/2 without TLS, spoken at once: the same answers, several at a time, and the same bounds.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream};
+use hearth_testing::http::raw;
 use http::{Request, Response};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-mod served;
-
-use served::{BOUND, Served, read_until_closed};
+use crate::served::{BOUND, Served, with_blocked_program};
 
 /// A client's connection.
 struct Client {
@@ -63,7 +56,7 @@ async fn whole(mut body: RecvStream) -> String {
     String::from_utf8(all).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn answers_are_those_of_http_1() {
     let node = Served::ready(&[]);
     let mut client = Client::connect(&node).await;
@@ -88,25 +81,22 @@ async fn answers_are_those_of_http_1() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_slow_answer_holds_no_other_up() {
-    let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "5"];
-    let node = Served::ready(&flags);
+    let (node, blocker) = with_blocked_program(&[]);
     let mut client = Client::connect(&node).await;
-    let begun = Instant::now();
     let slow = client.begin("GET", "/local_program", "").await;
+    node.await_metric("hearth_http_in_flight 2");
     assert_eq!(client.ask("GET", "/livez", "").await.status(), 200);
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    drop(blocker);
     assert_eq!(slow.await.unwrap().status(), 200);
 }
 
 #[test]
 fn the_preface_has_as_long_as_any_head() {
     let node = Served::ready(&["--http-header-timeout", "1s"]);
-    for begin in ["P", "PRI * HTTP/2.0\r\n"] {
-        let mut stream = node.connect();
-        stream.write_all(begin.as_bytes()).unwrap();
-        let answer = String::from_utf8(read_until_closed(&mut stream, None)).unwrap();
+    for mut stream in ["P", "PRI * HTTP/2.0\r\n"].map(|start| node.send(start)) {
+        let answer = raw::read_to_end(&mut stream).unwrap();
         assert!(answer.starts_with("HTTP/1.1 408") && answer.contains("client_timeout"), "{answer:?}");
     }
     // In pieces, and something else than it seems at first. They have more time than the preface above.
@@ -118,11 +108,11 @@ fn the_preface_has_as_long_as_any_head() {
         stream.write_all(piece.as_bytes()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
     }
-    let answer = String::from_utf8(read_until_closed(&mut stream, None)).unwrap();
+    let answer = raw::read_to_end(&mut stream).unwrap();
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_idle_connection_is_closed_and_a_busy_one_kept() {
     let node = Served::ready(&["--http-idle-timeout", "2s"]);
     let begun = Instant::now();
@@ -143,7 +133,7 @@ async fn an_idle_connection_is_closed_and_a_busy_one_kept() {
 }
 
 /// A client that opens no window gets nothing, and may not keep what waits for it.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_client_that_takes_no_answer_is_cut_off() {
     let node = Served::ready(&["--http-write-timeout", "300ms"]);
     let mut client = Client::connect(&node).await;
@@ -158,10 +148,11 @@ async fn a_client_that_takes_no_answer_is_cut_off() {
     assert!(bytes < 1_000_000, "the node had sent all of it");
 }
 
+/// Runs on one thread, so that `yield_now` sends each request before it is reset.
 #[tokio::test]
 async fn who_breaks_off_one_request_after_the_other_is_cut_off() {
     let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "1"];
-    let node = Served::ready(&flags);
+    let node = tokio::task::spawn_blocking(move || Served::ready(&flags)).await.unwrap();
     let client = Client::connect(&node).await;
     let begun = Instant::now();
     let mut broken_off = 0;
@@ -180,21 +171,19 @@ async fn who_breaks_off_one_request_after_the_other_is_cut_off() {
     assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_stop_lets_requests_end_and_says_goodbye() {
-    let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "3"];
-    let mut node = Served::ready(&flags);
+    let (mut node, blocker) = with_blocked_program(&["--stop-timeout=2m"]);
     let mut client = Client::connect(&node).await;
-    let idle = Client::connect(&node).await;
+    let mut idle = Client::connect(&node).await;
+    // Completes the handshake before the shutdown begins.
+    assert_eq!(idle.ask("GET", "/livez", "").await.status(), 200);
     let slow = client.begin("GET", "/local_program", "").await;
-    let begun = Instant::now();
-    while !node.metrics().contains("hearth_http_in_flight 2") {
-        assert!(begun.elapsed() < BOUND, "the request never arrives");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    node.await_metric("hearth_http_in_flight 2");
     let stopping = tokio::task::spawn_blocking(move || node.terminate());
+    timeout(BOUND, idle.ended).await.unwrap().unwrap().unwrap();
+    drop(blocker);
     assert_eq!(timeout(BOUND, slow).await.unwrap().unwrap().status(), 200);
-    idle.ended.await.unwrap().unwrap();
     drop(client.requests);
     client.ended.await.unwrap().unwrap();
     assert!(stopping.await.unwrap().success());

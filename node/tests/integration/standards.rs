@@ -1,20 +1,14 @@
 //! What RFC 9110 and 9112 ask of a server, each over a plain socket. `docs/http.md` has the same list for people; a test
 //! holds both together.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a test ends at the first thing that is not as it should be"
-)]
-
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::io::{ErrorKind, Write};
+use std::net::Shutdown;
 use std::path::Path;
 
-mod served;
+use hearth_testing::http::raw;
 
-use served::{BOUND, Served, read_until_closed};
+use crate::served::Served;
 
 /// The section, the rule, what is sent, the statuses of all answers until the connection closes, what is in the answers, and what
 /// is not.
@@ -432,47 +426,23 @@ fn statuses(answers: &str) -> Vec<u16> {
     answers.split("HTTP/1.").skip(1).filter_map(of).collect()
 }
 
-/// Reads on until there are `count` answers, or the connection has ended.
-fn read_answers(stream: &mut TcpStream, answers: &mut Vec<u8>, count: usize) {
-    let mut part = [0; 64 * 1024];
-    while statuses(&String::from_utf8_lossy(answers)).len() < count {
-        match stream.read(&mut part) {
-            Ok(0) => return,
-            Ok(length) => answers.extend_from_slice(&part[..length]),
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
-            Err(error) => panic!("{error} after {:?}", String::from_utf8_lossy(answers)),
-        }
-    }
-}
-
 #[test]
 fn requests_are_answered_as_the_standards_say() {
-    // Each connection ends by itself after its last answer, and not before a slow test has asked.
-    let patient =
-        ["--http-idle-timeout", "10s", "--http-header-timeout", "10s", "--http-body-timeout", "10s"];
-    let node = Served::ready(&[&patient[..], &["--http-cors-origins", "https://app.example"]].concat());
-    let mut asked = Vec::new();
-    for case in CASES {
-        let (_, _, sent, expected, ..) = case;
+    let node = Served::ready(&["--http-cors-origins", "https://app.example"]);
+    let mut wrong = String::new();
+    for (section, rule, sent, expected, has, lacks) in CASES {
         let revision = node.get("/v1/kv/p");
         let revision = revision.split("etag: \"").nth(1).and_then(|rest| rest.split('"').next());
         let sent = sent.replace("$REVISION", revision.unwrap_or("0"));
-        let (mut stream, mut answers) = (node.connect(), Vec::new());
-        stream.set_read_timeout(Some(BOUND)).unwrap();
-        // A node that refuses early may close while we still send: the answer counts.
-        let _ = stream.write_all(sent.as_bytes());
-        // The next case may need what this one does. All connections end at the same time.
-        read_answers(&mut stream, &mut answers, expected.len());
-        let ending = std::thread::spawn(move || {
-            read_answers(&mut stream, &mut answers, usize::MAX);
-            answers
-        });
-        asked.push((case, sent, ending));
-    }
-    let mut wrong = String::new();
-    for ((section, rule, _, expected, has, lacks), sent, ending) in asked {
-        let answers = ending.join().unwrap();
-        let answers = String::from_utf8_lossy(&answers);
+        let mut stream = node.send(&sent);
+        let is_incomplete =
+            |received: &[u8]| statuses(&String::from_utf8_lossy(received)).len() < expected.len();
+        let mut answers = raw::read_while(&mut stream, is_incomplete).unwrap();
+        // The node still responds to pipelined requests after a half-close, so surplus responses are detected.
+        if let Err(error) = stream.shutdown(Shutdown::Write) {
+            assert_eq!(error.kind(), ErrorKind::NotConnected);
+        }
+        answers += &raw::read_to_end(&mut stream).unwrap();
         let is_right = statuses(&answers) == *expected
             && has.iter().all(|text| answers.contains(text))
             && !lacks.iter().any(|text| answers.contains(text));
@@ -504,8 +474,8 @@ fn a_body_that_its_client_cuts_off_is_not_stored() {
         let mut stream = node.connect();
         write!(stream, "PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\n{body}").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
-        let answer = read_until_closed(&mut stream, None);
-        assert!(answer.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&answer));
+        let answer = raw::read_to_end(&mut stream).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
         assert!(node.get(&format!("/v1/kv/{key}")).starts_with("HTTP/1.1 404"), "{key} was stored");
     }
 }
@@ -517,9 +487,9 @@ fn the_body_is_asked_for_before_it_comes() {
     let mut stream = node.connect();
     let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n";
     stream.write_all(head.as_bytes()).unwrap();
-    assert_eq!(read_until_closed(&mut stream, Some("\r\n\r\n")), b"HTTP/1.1 100 Continue\r\n\r\n");
+    assert_eq!(raw::read_until(&mut stream, "\r\n\r\n").unwrap(), "HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"x").unwrap();
-    assert!(read_until_closed(&mut stream, None).starts_with(b"HTTP/1.1 201"));
+    assert!(raw::read_to_end(&mut stream).unwrap().starts_with("HTTP/1.1 201"));
 }
 
 /// The table for people has these cases and no others.

@@ -1,0 +1,100 @@
+//! Connects the blocking backup reader and writer to object storage.
+
+use std::io::{self, Read, Write};
+
+use anyhow::{Context, ensure};
+use bytes::{Buf, Bytes};
+use hearth_raft::{Backup, BackupReader};
+use hearth_s3::{Download, Location};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+/// Maximum size of a chunk that a [`ChunkWriter`] sends.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Number of chunks that wait for the receiver before a [`ChunkWriter`] blocks.
+const QUEUED_CHUNKS: usize = 2;
+
+/// Sends its input to an async task. Blocks while the task is behind, and fails when it has ended.
+pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
+
+impl ChunkWriter {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Bytes>) {
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
+        (Self(sender), receiver)
+    }
+}
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.0.blocking_send(Bytes::copy_from_slice(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads a download on a thread that may block.
+pub(crate) struct DownloadReader {
+    download: Download,
+    part: Bytes,
+    runtime: Handle,
+}
+
+impl DownloadReader {
+    pub(crate) fn new(download: Download) -> Self {
+        Self { download, part: Bytes::new(), runtime: Handle::current() }
+    }
+}
+
+impl Read for DownloadReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.part.is_empty() {
+            let next = tokio::task::block_in_place(|| self.runtime.block_on(self.download.next()));
+            self.part = next.map_err(io::Error::other)?.unwrap_or_default();
+        }
+        let length = into.len().min(self.part.len());
+        self.part.copy_to_slice(&mut into[..length]);
+        Ok(length)
+    }
+}
+
+/// Uploads `backup`, then downloads and verifies it. An object that fails verification is deleted.
+pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()> {
+    let (header, mut upload) = (backup.header.clone(), object.upload().await?);
+    let uploaded = async {
+        let (writer, mut chunks) = ChunkWriter::new();
+        let written = backup.write(writer);
+        while let Some(chunk) = chunks.recv().await {
+            upload.write(&chunk).await?;
+        }
+        written.await?;
+        anyhow::Ok(upload.finish().await?)
+    };
+    if let Err(error) = uploaded.await {
+        if let Err(error) = upload.abort().await {
+            tracing::warn!("{error}");
+        }
+        return Err(error);
+    }
+    let verified = async {
+        let download =
+            object.download().await?.with_context(|| format!("{object} is missing after its upload"))?;
+        let (input, source) = (DownloadReader::new(download), object.to_string());
+        let verify = move || {
+            let reader = BackupReader::new(input, source.clone())?;
+            ensure!(reader.header == header, "{source} is not the backup that was uploaded");
+            Ok(reader.check()?)
+        };
+        tokio::task::spawn_blocking(verify).await?
+    };
+    let verified = verified.await;
+    if verified.is_err()
+        && let Err(error) = object.delete().await
+    {
+        tracing::warn!("{error}");
+    }
+    verified
+}

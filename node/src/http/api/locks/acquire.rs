@@ -1,0 +1,213 @@
+//! Acquiring a lock, waiting for it, and cancelling the wait.
+//!
+//! The state machine grants locks and cancels waits; this module only reports its decisions. The node watches
+//! the queue entry in its own state, and confirms a change with a linearizable read. It reports a wait as
+//! cancelled only after the cancellation was applied.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_raft::{Op, Reply, Store, Watched, WriteError, Written, lock_entry_key};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::http::app::access::REVALIDATION_INTERVAL;
+use crate::http::problem::{Code, Problem};
+use crate::http::request::caller::Caller;
+use crate::http::request::session;
+use crate::http::request::write::WriteOptions;
+
+/// A cancellation that failed is retried in the background for this long.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
+const CANCEL_RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A request that is read this long after its wait would have ended is considered abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+
+/// A validated request for a lock.
+pub(super) struct AcquireRequest {
+    pub(super) lock: String,
+    pub(super) session: u64,
+    pub(super) permits: u32,
+    pub(super) value: Bytes,
+    /// Zero if the request does not wait.
+    pub(super) wait: Duration,
+    /// Whether the queue entry outlives the request.
+    pub(super) keep: bool,
+}
+
+/// A queue entry as of `revision`.
+#[derive(Clone, Copy)]
+pub(super) struct Ticket {
+    pub(super) token: u64,
+    pub(super) revision: u64,
+}
+
+/// The ticket of a granted lock, or the error response.
+type Acquired = Result<Ticket, Problem>;
+
+/// Acquires a lock, waiting for up to `request.wait`.
+pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: AcquireRequest) -> Acquired {
+    let waiter = Waiter { deadline: Instant::now() + request.wait, caller, request };
+    if waiter.request.wait.is_zero() {
+        return match waiter.enqueue(options).await? {
+            (ticket, true) => Ok(ticket),
+            (_, false) => Err(Problem::new(
+                Code::LockTaken,
+                "lock: others hold it; the session's earlier queue entry is kept",
+            )),
+        };
+    }
+    // The client may have repeated the request elsewhere, and been told that its wait was cancelled.
+    if options.sent.elapsed() > waiter.request.wait + ABANDONED_AFTER {
+        return Err(Problem::new(
+            Code::NoLeader,
+            "this node was paused for longer than the wait. Repeat the request",
+        ));
+    }
+    let permit = waiter.caller.app.streams.enter(waiter.caller.name())?;
+    let (respond, response) = oneshot::channel();
+    // A disconnect drops the handler, even while its write is in flight. The task survives to cancel the wait.
+    tokio::spawn(async move {
+        waiter.run(options, respond).await;
+        drop(permit);
+    });
+    response.await.unwrap_or_else(|_| Err(interrupted("this node is stopping")))
+}
+
+struct Waiter {
+    caller: Caller,
+    request: AcquireRequest,
+    deadline: Instant,
+}
+
+impl Waiter {
+    /// Waits and responds. Sending fails only if the client has disconnected.
+    async fn run(&self, options: WriteOptions, mut respond: oneshot::Sender<Acquired>) {
+        // Retries under an idempotency key share this wait, so a broken connection must not cancel it.
+        let may_be_retried = options.key.is_some();
+        let enqueued = async { Ok((self.caller.store().await?, self.enqueue(options).await?)) };
+        let (store, ticket) = match enqueued.await {
+            Ok((store, (ticket, false))) => (store, ticket),
+            decided => return drop(respond.send(decided.map(|(_, (ticket, _))| ticket))),
+        };
+        let unauthorized = tokio::select! {
+            decided = self.decision(store, ticket) => return drop(respond.send(decided)),
+            problem = self.revocation() => Some(problem),
+            () = sleep_until(self.deadline) => None,
+            () = respond.closed(), if !may_be_retried => None,
+        };
+        if self.request.keep && unauthorized.is_none() {
+            return drop(respond.send(Err(self.timed_out("the queue entry is kept"))));
+        }
+
+        let mut cancelled = self.cancel(store, ticket).await;
+        drop(respond.send(match &cancelled {
+            Ok(Written { reply: Reply::Lock { token, granted: true }, revision, .. }) => {
+                Ok(Ticket { token: *token, revision: *revision })
+            }
+            Ok(Written { reply: Reply::Lock { .. }, .. }) => {
+                Err(interrupted("a later request of the session has taken over the wait"))
+            }
+            Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timed_out("the wait was cancelled"))),
+            Err(error) => Err(interrupted(&format!("failed to cancel the wait: {error}"))),
+        }));
+        let deadline = Instant::now() + CANCEL_TIMEOUT;
+        while let Err(error) = cancelled {
+            if Instant::now() >= deadline {
+                return tracing::warn!(%error, "failed to cancel a lock wait; it ends with its session");
+            }
+            sleep(CANCEL_RETRY_PAUSE).await;
+            cancelled = self.cancel(store, ticket).await;
+        }
+    }
+
+    /// Joins the queue, and returns the entry and whether it is granted.
+    async fn enqueue(&self, mut options: WriteOptions) -> Result<(Ticket, bool), Problem> {
+        let AcquireRequest { ref lock, session, permits, ref value, wait, .. } = self.request;
+        let op = Op::AcquireLock {
+            lock: lock.clone(),
+            session,
+            permits,
+            value: value.clone(),
+            wait: !wait.is_zero(),
+        };
+        let (Written { reply, revision, replayed }, _) = options.write(&self.caller, &op).await?;
+        match reply {
+            // The lock may have been released since the cached reply.
+            Reply::Lock { token, .. } if replayed => {
+                let view = self.caller.linearizable_view().await?;
+                let detail = "Idempotency-Key: this request's wait was cancelled, or its lock released. Use a new key to request the lock again";
+                let granted =
+                    view.holds_lock(lock, token).ok_or_else(|| Problem::new(Code::LockLost, detail))?;
+                Ok((Ticket { token, revision }, granted))
+            }
+            Reply::Lock { token, granted } => Ok((Ticket { token, revision }, granted)),
+            Reply::SessionRefused(refusal) => Err(session::refusal(session, refusal)),
+            _ => Err(Problem::unexpected()),
+        }
+    }
+
+    /// Waits until the entry is granted or removed, or until this node can no longer tell.
+    async fn decision(&self, store: &Store, Ticket { token, .. }: Ticket) -> Acquired {
+        let AcquireRequest { ref lock, session, .. } = self.request;
+        loop {
+            let watcher = store.watch(&lock_entry_key(lock, token), None).await;
+            let mut watcher = watcher.map_err(|error| interrupted(&error.to_string()))?;
+            if store.own_view().holds_lock(lock, token) != Some(false) {
+                // The local state may be stale. Waiters are bounded as streams, not by the read budget.
+                let view =
+                    store.linearizable_view().await.map_err(|error| interrupted(&error.to_string()))?;
+                match view.holds_lock(lock, token) {
+                    Some(true) => return Ok(Ticket { token, revision: view.revision() }),
+                    Some(false) => {}
+                    None => {
+                        self.caller.revalidate()?;
+                        return Err(view
+                            .session(session)
+                            .map_or_else(|| session::not_found(session), |_| lost(session)));
+                    }
+                }
+            }
+            match watcher.changed().await {
+                Watched::Events | Watched::Overflow => {}
+                Watched::Stopped => return Err(interrupted("this node is stopping or out of service")),
+                Watched::Stale => return Err(interrupted("this node cannot confirm that it is current")),
+            }
+        }
+    }
+
+    /// Waits until the client's credentials become invalid.
+    async fn revocation(&self) -> Problem {
+        loop {
+            sleep(REVALIDATION_INTERVAL).await;
+            if let Err(problem) = self.caller.revalidate() {
+                return problem;
+            }
+        }
+    }
+
+    /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation and under load.
+    async fn cancel(&self, store: &Store, ticket: Ticket) -> Result<Written, WriteError> {
+        let (lock, session) = (self.request.lock.clone(), self.request.session);
+        store.write(&Op::CancelWait { lock, session, revision: ticket.revision }).await
+    }
+
+    fn timed_out(&self, consequence: &str) -> Problem {
+        Problem::new(
+            Code::LockTaken,
+            format!("lock: others held it for {:?}; {consequence}", self.request.wait),
+        )
+    }
+}
+
+fn interrupted(reason: &str) -> Problem {
+    let detail = format!(
+        "{reason}. The session may still get the lock: repeat the request on any node, or release the lock"
+    );
+    Problem::new(Code::WaitInterrupted, detail)
+}
+
+/// Returns the error for a session without a queue entry.
+pub(super) fn lost(session: u64) -> Problem {
+    Problem::new(Code::LockLost, format!("session: {session} neither holds the lock nor waits for it"))
+}

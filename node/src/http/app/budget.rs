@@ -1,0 +1,134 @@
+//! A node's shared resources, of which no principal may use more than its share.
+//!
+//! A request first waits for its principal's share and then for the total. The backlog of one principal
+//! therefore queues behind itself, not in front of others. Without authentication only the total applies.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use hearth_raft::principal_share;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A fixed number of units, granted in FIFO order.
+pub(crate) struct Budget {
+    capacity: u32,
+    total: Arc<Semaphore>,
+    shares: Mutex<HashMap<String, Arc<Semaphore>>>,
+}
+
+/// Units of a [`Budget`]. Dropping the permit returns them.
+pub(crate) struct Permit {
+    total: OwnedSemaphorePermit,
+    share: Option<OwnedSemaphorePermit>,
+}
+
+impl Budget {
+    pub(crate) fn new(capacity: usize) -> Self {
+        let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
+        Self { capacity, total: Arc::new(Semaphore::new(capacity as usize)), shares: Mutex::default() }
+    }
+
+    /// Returns the number of units that `principal` may hold.
+    pub(crate) fn limit(&self, principal: Option<&str>) -> usize {
+        let capacity = u64::from(self.capacity);
+        usize::try_from(principal.map_or(capacity, |_| principal_share(capacity))).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the number of units in use.
+    pub(crate) fn used(&self) -> usize {
+        self.capacity as usize - self.total.available_permits()
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.total.available_permits() == 0
+    }
+
+    /// Takes `units` if they are available now. A request above [`Budget::limit`] takes the limit.
+    pub(crate) fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
+        let units = self.clamp(principal, units);
+        let share = principal.map(|name| self.share(name).try_acquire_many_owned(units)).transpose().ok()?;
+        Some(Permit { share, total: Arc::clone(&self.total).try_acquire_many_owned(units).ok()? })
+    }
+
+    /// Waits for `units`, without a timeout. A request above [`Budget::limit`] takes the limit.
+    #[expect(clippy::expect_used, reason = "the semaphores are private and never closed")]
+    pub(crate) async fn acquire(&self, principal: Option<&str>, units: usize) -> Permit {
+        let units = self.clamp(principal, units);
+        let share = match principal {
+            Some(name) => Some(self.share(name).acquire_many_owned(units).await.expect("never closed")),
+            None => None,
+        };
+        Permit {
+            share,
+            total: Arc::clone(&self.total).acquire_many_owned(units).await.expect("never closed"),
+        }
+    }
+
+    fn clamp(&self, principal: Option<&str>, units: usize) -> u32 {
+        u32::try_from(units.min(self.limit(principal)).max(1)).unwrap_or(u32::MAX)
+    }
+
+    fn share(&self, name: &str) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(share) = shares.get(name) {
+            return Arc::clone(share);
+        }
+        // Drop idle principals before the table grows, so that the active ones bound its size.
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| Arc::strong_count(share) > 1);
+        }
+        let share = Arc::new(Semaphore::new(self.limit(Some(name))));
+        shares.insert(name.to_owned(), Arc::clone(&share));
+        share
+    }
+}
+
+impl Permit {
+    pub(crate) fn units(&self) -> usize {
+        self.total.num_permits()
+    }
+
+    /// Adds a permit of the same budget and principal.
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.total.merge(other.total);
+        if let Some((share, more)) = self.share.as_mut().zip(other.share) {
+            share.merge(more);
+        }
+    }
+
+    /// Returns all but `units` to the budget.
+    pub(crate) fn truncate(&mut self, units: usize) {
+        let excess = self.units().saturating_sub(units);
+        drop(self.total.split(excess));
+        drop(self.share.as_mut().map(|share| share.split(excess)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn the_backlog_of_one_principal_does_not_block_another() {
+        let budget = Budget::new(8);
+        let mut held = budget.try_acquire(Some("greedy"), usize::MAX).unwrap();
+        let mut queued = Box::pin(budget.acquire(Some("greedy"), 4));
+        assert!(queued.as_mut().now_or_never().is_none());
+        assert_eq!(budget.used(), 6);
+        let _other = budget.try_acquire(Some("other"), 2).unwrap();
+        assert!(budget.try_acquire(None, 1).is_none());
+        held.truncate(2);
+        assert!(queued.now_or_never().is_some());
+    }
+
+    #[test]
+    fn idle_principals_are_forgotten() {
+        let budget = Budget::new(2);
+        let _held = budget.try_acquire(Some("active"), 1).unwrap();
+        (0..1000).for_each(|name| drop(budget.try_acquire(Some(&name.to_string()), 1).unwrap()));
+        assert!(budget.shares.lock().unwrap().len() < 10);
+        assert!(budget.try_acquire(Some("active"), 1).is_none());
+    }
+}

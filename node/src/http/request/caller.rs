@@ -1,0 +1,144 @@
+//! The client of a request, and its access to the store.
+//!
+//! Credentials are first checked against the local state, which may lag. A read is therefore authorized
+//! again after its view is taken, and a write carries its principal to the state machine.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use hearth_raft::{Principal, State, View};
+
+use crate::http::app::App;
+use crate::http::app::access::Holder;
+use crate::http::app::admission::Gate;
+use crate::http::app::buffers::Reservation;
+use crate::http::app::pacer::{BulkPermit, Cost};
+use crate::http::problem::{Code, Problem};
+
+/// The client of one request. It has no principal if authentication is disabled.
+pub(crate) struct Caller {
+    pub(crate) app: Arc<App>,
+    holder: Option<Holder>,
+    /// Set when the request turns out to be a bulk request.
+    bulk: OnceLock<BulkPermit>,
+}
+
+impl FromRequestParts<Arc<App>> for Caller {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
+        match parts.extensions.remove() {
+            // Fail closed if a route was declared open by mistake.
+            None if app.access.is_some() => {
+                Err(Problem::new(Code::Internal, "the request was not authenticated"))
+            }
+            holder => Ok(Self { app: Arc::clone(app), holder, bulk: OnceLock::new() }),
+        }
+    }
+}
+
+impl Caller {
+    pub(crate) fn principal(&self) -> Option<&Principal> {
+        self.holder.as_ref().map(|holder| &*holder.principal)
+    }
+
+    /// Returns the name of the principal.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.principal().map(|principal| &*principal.name)
+    }
+
+    /// Returns the store, or 503 if it does not open in time.
+    pub(crate) async fn store(&self) -> Result<&Gate, Problem> {
+        self.app.store().await
+    }
+
+    /// Fails with 401 if this node knows that the credentials are no longer valid.
+    pub(crate) fn revalidate(&self) -> Result<(), Problem> {
+        let (Some(holder), Some(access)) = (&self.holder, &self.app.access) else { return Ok(()) };
+        access
+            .revalidate(holder, self.app.store.get())
+            .map_err(|error| Problem::unauthenticated(error.to_string()))
+    }
+
+    /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the actions
+    /// that bypass the state machine.
+    pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
+        if self.principal().is_some_and(|principal| principal.token_id.is_some()) {
+            self.store().await?.linearizable_view(self.name()).await?;
+        }
+        self.revalidate()
+    }
+
+    /// Fails with 403 unless the principal may use all `keys`. Each comes with the name of its field.
+    pub(crate) fn check<'a, F: AsRef<str>>(
+        &self,
+        keys: impl IntoIterator<Item = (F, &'a str)>,
+    ) -> Result<(), Problem> {
+        let (Some(holder), Some(access)) = (&self.holder, &self.app.access) else { return Ok(()) };
+        if holder.grant.prefixes.is_empty() {
+            return Ok(());
+        }
+        keys.into_iter().try_for_each(|(field, key)| access.check_start(holder, field.as_ref(), key))
+    }
+
+    /// Returns whether the principal may use a session that `owner` opened.
+    pub(crate) fn may_use_session_of(&self, owner: &str) -> bool {
+        self.principal().is_none_or(|principal| principal.may_use_session_of(owner))
+    }
+
+    /// Returns a linearizable view in which the credentials are valid.
+    pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
+        let view = self.store().await?.linearizable_view(self.name()).await?;
+        self.revalidate().map(|()| view)
+    }
+
+    /// Returns a local view, at `revision` or later, in which the credentials are valid.
+    pub(crate) async fn view_from(&self, revision: u64) -> Result<View, Problem> {
+        let store = self.store().await?;
+        let view = store.view_from(store.own_view(), revision).await?;
+        self.revalidate().map(|()| view)
+    }
+
+    /// Waits for the request's turn if `cost` makes it a bulk request. The turn lasts until `self` is dropped.
+    pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
+        if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
+            let permit = self.store().await?.enter_bulk(self.name(), cost).await?;
+            self.bulk.get_or_init(|| permit);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.bulk.get().is_some()
+    }
+
+    /// Reserves memory for a response of `size_bytes(view)`, and returns the view to build it from.
+    ///
+    /// A view keeps overwritten values in memory. If the request has to wait, it therefore drops `view` and
+    /// continues with a newer one.
+    pub(crate) async fn reserve_response(
+        &self,
+        view: View,
+        size_bytes: impl Fn(&State) -> usize,
+    ) -> Result<(View, Reservation), Problem> {
+        let buffers = &self.store().await?.buffers;
+        let (mut bytes, revision) = (size_bytes(&view), view.revision());
+        if Cost::of_bytes(bytes) <= Cost::ORDINARY_MAX
+            && let Some(reservation) = buffers.try_reserve_read(self.name(), bytes)
+        {
+            return Ok((view, reservation));
+        }
+        drop(view);
+        loop {
+            let reservation = buffers.reserve_read(self.name(), bytes).await?;
+            self.pace(Cost::of_bytes(bytes)).await?;
+            let view = self.view_from(revision).await?;
+            match size_bytes(&view) {
+                needed if needed <= bytes => return Ok((view, reservation)),
+                // Doubling ends the loop even if the response keeps growing.
+                needed => bytes = 2 * needed,
+            }
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Input is honoured or rejected, never ignored.
+
+use hearth_testing::http::raw;
+use serde_json::{Value, json};
+
+use crate::served::Served;
+
+fn call(node: &Served, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
+    let response = node.request(line, headers, body);
+    (raw::status(&response).unwrap(), raw::json(&response).unwrap_or_default())
+}
+
+fn open_session(node: &Served) -> Value {
+    call(node, "POST /v1/sessions?ttl=1h", &[], "{}").1["session"].take()
+}
+
+/// The routes come from the OpenAPI document, so a new route is covered automatically.
+#[test]
+fn every_route_rejects_input_that_it_does_not_declare() {
+    let node = Served::ready(&[]);
+    let document = call(&node, "GET /openapi.json", &[], "").1;
+    let parameter = regex::Regex::new(r"\{\w+}").unwrap();
+    let mut routes = 0;
+    for (template, item) in document["paths"].as_object().unwrap() {
+        let path = parameter.replace(template, "1");
+        for method in ["get", "put", "post", "delete"] {
+            let Some(operation) = item.get(method) else { continue };
+            routes += 1;
+            let line = format!("{} {path}", method.to_uppercase());
+            let rejects = |line: &str, headers: &[&str], body, field: &str| {
+                let (status, problem) = call(&node, line, headers, body);
+                assert!(
+                    status == 400 && problem["detail"].as_str().unwrap().contains(field),
+                    "{line} {headers:?} {body}: {problem}"
+                );
+            };
+            rejects(&format!("{line}?unknown=1"), &[], "", "");
+            if operation.get("requestBody").is_none() {
+                rejects(&line, &[], r#"{"ttl":"60s"}"#, "takes no body");
+            }
+            for (name, value) in [("If-Fence", "a/1"), ("If-Match", "*"), ("Idempotency-Key", "k")] {
+                let is_declared =
+                    operation["parameters"].as_array().unwrap().iter().any(|known| known["name"] == name);
+                // A read is idempotent anyway.
+                if !is_declared && (method, name) != ("get", "Idempotency-Key") {
+                    rejects(&line, &[&format!("{name}: {value}")], "", name);
+                }
+            }
+        }
+    }
+    assert!(routes > 40, "{routes}");
+    assert_eq!(call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0, 400);
+    assert_eq!(call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0, 400);
+}
+
+#[test]
+fn every_write_honours_its_fence() {
+    let node = Served::ready(&[]);
+    let (session, other) = (open_session(&node), open_session(&node));
+    let token = call(&node, &format!("PUT /v1/locks/job?session={session}"), &[], "").1["token"].take();
+    let batch = json!({"operations": [
+        {"op": "put", "key": "b", "text": ""}, {"op": "put", "key": "c", "text": ""},
+        {"op": "add", "key": "n"}, {"op": "age", "name": "Ada", "age": 1},
+    ]});
+    let state = || {
+        ["/v1/kv", "/age/Ada", "/v1/sessions"].map(|path| {
+            let body = call(&node, &format!("GET {path}"), &[], "").1;
+            body.get("items").unwrap_or(&body).clone()
+        })
+    };
+    for (line, body) in [
+        ("PUT /v1/kv/a", "v"),
+        ("DELETE /v1/kv/a", ""),
+        ("POST /v1/txn", r#"{"then":[{"op":"add","key":"n"}]}"#),
+        ("POST /v1/batch", &batch.to_string()),
+        ("DELETE /v1/kv?prefix=b", ""),
+        ("PUT /age", r#"{"name":"Ada","age":36}"#),
+        ("DELETE /age/Ada", ""),
+        ("POST /v1/sessions?ttl=1h", ""),
+        (&format!("PUT /v1/elections/e?session={other}"), "v"),
+        (&format!("DELETE /v1/locks/e?session={other}"), ""),
+        (&format!("DELETE /v1/sessions/{other}"), ""),
+    ] {
+        let before = state();
+        let (_, stale) = call(&node, line, &["If-Fence: job/1"], body);
+        let results = stale["results"].as_array().cloned().unwrap_or(vec![stale]);
+        assert!(results.iter().all(|result| result["code"] == "lock_lost"), "{line}: {results:?}");
+        assert_eq!(state(), before, "{line}");
+        assert!(call(&node, line, &[&format!("If-Fence: job/{token}")], body).0 < 300, "{line}");
+        assert_ne!(state(), before, "{line}");
+    }
+}
+
+#[test]
+fn transactions_and_batches_attach_keys_to_sessions() {
+    let node = Served::ready(&[]);
+    for (line, field) in [("POST /v1/txn", "then"), ("POST /v1/batch", "operations")] {
+        let session = open_session(&node);
+        let put = |ttl: Option<&str>| {
+            let put = |key| json!({"op": "put", "key": key, "text": "", "session": session, "ttl": ttl});
+            call(&node, line, &[], &json!({field: [put("a"), put("b")]}).to_string())
+        };
+        assert_eq!((put(Some("1h")).0, put(None).0), (400, 200));
+        assert_eq!(call(&node, &format!("GET /v1/sessions/{session}"), &[], "").1["keys"], 2);
+        call(&node, &format!("DELETE /v1/sessions/{session}"), &[], "");
+        assert!(put(None).1.to_string().contains("session_not_found"));
+        assert_eq!(call(&node, "GET /v1/kv", &[], "").1["items"], json!([]));
+    }
+}
+
+#[test]
+fn a_delayed_duplicate_with_an_idempotency_key_does_not_revive_a_cancelled_wait() {
+    let node = Served::ready(&[]);
+    let (holder, waiter) = (open_session(&node), open_session(&node));
+    call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
+    let wait =
+        || call(&node, &format!("PUT /v1/locks/job?session={waiter}&wait=1s"), &["Idempotency-Key: k"], "").1;
+    assert_eq!(wait()["code"], "lock_taken");
+    call(&node, &format!("DELETE /v1/locks/job?session={holder}"), &[], "");
+    assert_eq!(wait()["code"], "lock_lost");
+    assert_eq!(call(&node, "GET /v1/locks/job", &[], "").1["holders"], json!([]));
+}
+
+#[test]
+fn closing_the_connection_cancels_a_wait() {
+    let node = Served::ready(&[]);
+    let (holder, waiter) = (open_session(&node), open_session(&node));
+    call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
+    let is_queued = || call(&node, "GET /v1/locks/job", &[], "").1["waiting"] != json!([]);
+    let connection =
+        node.send(raw::request(&format!("PUT /v1/elections/job?session={waiter}&wait=1h"), &[], "value"));
+    node.until("the queue entry", is_queued);
+    drop(connection);
+    node.until("the cancellation", || !is_queued());
+}
+
+#[test]
+fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
+    let node = Served::ready(&["--http-buffer-bytes-max=2MiB"]);
+    let (put, get) =
+        (json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}), json!({"op": "get", "key": "k"}));
+    // The transaction reads more than the node could foresee.
+    let (_, txn) = call(&node, "POST /v1/txn", &[], &json!({"then": [put, get]}).to_string());
+    assert_eq!(txn["results"][1]["found"], true);
+    let (_, batch) = call(&node, "POST /v1/batch", &[], &json!({"operations": vec![get; 50]}).to_string());
+    assert!(batch["results"].as_array().unwrap().iter().all(|result| result["status"] == 200));
+}
+
+#[test]
+fn lists_skip_internal_keys_in_both_directions() {
+    let node = Served::ready(&[]);
+    open_session(&node);
+    // Internal keys sort between the first two.
+    for key in ["%00a", "%00z", "a"] {
+        node.put_key(key, "");
+    }
+    for (query, expected) in [
+        ("", "\0a \0z a"),
+        ("after=%00a", "\0z a"),
+        ("after=%00hearth/", "\0z a"),
+        ("reverse=true", "a \0z \0a"),
+        ("reverse=true&after=%00z", "\0a"),
+        ("reverse=true&prefix=%00a", "\0a"),
+    ] {
+        let page = call(&node, &format!("GET /v1/kv?{query}"), &[], "").1;
+        let keys: Vec<_> =
+            page["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect();
+        assert_eq!(keys.join(" "), expected, "{query}");
+    }
+}
