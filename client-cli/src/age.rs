@@ -41,7 +41,7 @@ impl Client {
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<AgeWritten, Error> {
         let call = Call::write(Method::PUT, "/age", idempotency_key).json(&AgeBody { name, age })?;
-        let answer = self.call(call).await?;
+        let answer = self.call(self.with_fences(call)?).await?;
         Ok(AgeWritten { replayed: answer.is_replay(), ..answer.json()? })
     }
 
@@ -59,6 +59,6 @@ impl Client {
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<(), Error> {
         let path = below("/age", "name", name)?;
-        self.call(Call::write(Method::DELETE, path, idempotency_key)).await.map(drop)
+        self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?).await.map(drop)
     }
 }

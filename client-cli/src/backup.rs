@@ -60,7 +60,7 @@ pub struct Header {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// It is something else.
-    #[error("is no backup of Hearth's")]
+    #[error("is not a Hearth backup")]
     Foreign,
     /// Its end is missing.
     #[error("is truncated: it ends after {bytes} bytes without its last line")]

@@ -51,6 +51,8 @@ enum Json {
         content_type: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
         #[serde(flatten)]
         only_if: OnlyIf,
     },
@@ -139,7 +141,14 @@ impl Operation {
     /// Sets a key, whatever it holds.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
         let (key, value) = (key.into(), Base64(value.into()));
-        Self(Json::Put { key, value, content_type: None, ttl: None, only_if: OnlyIf::default() })
+        Self(Json::Put {
+            key,
+            value,
+            content_type: None,
+            ttl: None,
+            session: None,
+            only_if: OnlyIf::default(),
+        })
     }
 
     /// Deletes a key.
@@ -182,6 +191,16 @@ impl Operation {
     pub fn ttl(mut self, time: Duration) -> Self {
         if let Json::Put { ttl, .. } = &mut self.0 {
             *ttl = Some(ms_text(time));
+        }
+        self
+    }
+
+    /// Attaches the key of a put to a session, so that it is deleted when the session ends. The server rejects a put
+    /// that also has a TTL. Has no effect on other operations.
+    #[must_use]
+    pub fn session(mut self, id: u64) -> Self {
+        if let Json::Put { session, .. } = &mut self.0 {
+            *session = Some(id);
         }
         self
     }
@@ -240,11 +259,10 @@ impl Client {
         let began = Instant::now();
         let deadline = began + self.options().request_timeout.min(REPEAT_MAX);
         let mut known: Option<Vec<Done>> = None;
-        let mut is_json = false;
         // Whether an answer was lost: writes that it told of may have been applied.
         let mut is_lost = false;
         for failures in 1.. {
-            let call = request(operations, idempotency_key, is_json)?;
+            let call = self.with_fences(request(operations, idempotency_key, false)?)?;
             let mut call =
                 Call { kind: if idempotency_key.is_some() { Kind::Batch } else { Kind::Write }, ..call };
             if failures > 1 {
@@ -268,11 +286,6 @@ impl Client {
                         return Ok(results);
                     }
                     known = Some(results);
-                }
-                // A node of a release before CBOR: it has read nothing.
-                Err(Error::Api(problem)) if problem.code == "unsupported_media_type" && !is_json => {
-                    is_json = true;
-                    continue;
                 }
                 Err(error) => {
                     let is_unknown = error.outcome() == Outcome::Unknown;
@@ -337,29 +350,19 @@ mod tests {
         );
     }
 
-    /// A release before this one read JSON only.
     #[tokio::test]
-    async fn a_node_that_does_not_know_cbor_is_sent_json() {
-        let refusal = r#"{"status":415,"title":"t","detail":"d","code":"unsupported_media_type","retryable":false,"outcome":"not_applied","request_id":"r"}"#;
+    async fn a_batch_is_sent_and_received_as_cbor() {
         let json = serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
-        let headers = |kind: &str| vec![format!("content-type: {kind}")];
-        let responder = Responder::start(vec![
-            Reply::Answer("415 Unsupported Media Type", headers("application/problem+json"), refusal.into()),
-            Reply::Answer("200 OK", headers("application/json"), json.to_string().into()),
-            Reply::Answer("200 OK", headers("application/cbor"), cbor),
-        ])
-        .await;
+        let headers = vec!["content-type: application/cbor".to_owned()];
+        let responder = Responder::start(vec![Reply::Answer("200 OK", headers, cbor)]).await;
         let client = responder.client();
         let operations = [Operation::put("a", vec![0, 255])];
         let written = [Done::Written { revision: 5, result: None, replayed: false }];
-        for _ in 0..2 {
-            assert_eq!(client.batch(&operations, None).await.unwrap(), written);
-        }
+        assert_eq!(client.batch(&operations, None).await.unwrap(), written);
         let asked = responder.asked();
         let binary = asked[0].body.windows(2).any(|pair| pair == [0, 255]);
         assert!(binary && asked[0].headers.contains(&"content-type: application/cbor".to_owned()));
-        assert!(String::from_utf8_lossy(&asked[1].body).contains(r#""value":"AP8=""#));
     }
 
     #[test]

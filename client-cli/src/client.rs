@@ -19,12 +19,14 @@ use crate::attempts::Attempts;
 use crate::connection::{Answer, Connections, Failed, Opened, Streaming};
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome, Problem, Tried};
+use crate::fence::Fence;
 use crate::idempotency::IdempotencyKey;
 use crate::options::{Options, Token};
 use crate::retry::{Ended, Kind, Next, Turns};
 
 /// RFC 8949: the same fields as in JSON, and bytes as they are.
 const CBOR: &str = "application/cbor";
+const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Seconds since the write was sent with its key for the first time. A node that keeps answers for a shorter time does
 /// not apply it then.
@@ -40,6 +42,8 @@ const LIFE_SIGN_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// Sent with every write of keys or ages.
+    fences: Vec<Fence>,
 }
 
 struct Shared {
@@ -85,7 +89,21 @@ impl Client {
         };
         let connections = endpoints.into_iter().map(|endpoint| shared.new_connections(endpoint));
         shared.endpoints = connections.collect::<Result<_, _>>()?;
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self { shared: Arc::new(shared), fences: Vec::new() })
+    }
+
+    /// Returns a client whose writes of keys and ages, including transactions and batches, fail with `lock_lost` unless
+    /// the lock in `fence` is still held. It shares this client's connections and keeps its fences.
+    #[must_use]
+    pub fn fenced(&self, fence: Fence) -> Self {
+        let mut client = self.clone();
+        client.fences.push(fence);
+        client
+    }
+
+    /// Adds this client's fences to a write of keys or ages.
+    pub(crate) fn with_fences(&self, call: Call) -> Result<Call, Error> {
+        self.fences.iter().try_fold(call, |call, fence| call.header(IF_FENCE, fence.as_str()))
     }
 
     /// The endpoints, in the order given.

@@ -23,13 +23,10 @@ pub struct ClusterStatus {
     /// The store's revision.
     pub revision: u64,
     /// What every member can do; only `hearth cluster upgrade --commit` raises it.
-    #[serde(default = "first_level")]
     pub level: u16,
     /// Whether a change of the voters has begun and is not done.
-    #[serde(default)]
     pub changing: bool,
     /// Why the node that answered is no member any more; `None` while it is one.
-    #[serde(default)]
     pub removed: Option<String>,
     /// Every member, voters and learners.
     pub members: Vec<Member>,
@@ -48,13 +45,10 @@ pub struct Member {
     /// Whether it counts for the quorum.
     pub role: Role,
     /// What it is to be: a new member gets its vote once it has caught up.
-    #[serde(default)]
     pub wanted_role: Option<Role>,
     /// Whether its place is made and it has never been there.
-    #[serde(default)]
     pub awaited: bool,
     /// The member whose place it takes once it has caught up.
-    #[serde(default)]
     pub replaces: Option<String>,
     /// What it does at the moment.
     pub state: State,
@@ -65,7 +59,6 @@ pub struct Member {
     /// The version of the program.
     pub version: Option<String>,
     /// The newest level that its program can do.
-    #[serde(default)]
     pub level_max: Option<u16>,
     /// Its Raft term.
     pub term: Option<u64>,
@@ -138,11 +131,6 @@ impl ClusterStatus {
     pub fn quorum(&self) -> usize {
         self.voters() / 2 + 1
     }
-}
-
-/// That of servers which do not tell.
-fn first_level() -> u16 {
-    1
 }
 
 impl Client {

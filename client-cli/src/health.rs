@@ -15,6 +15,8 @@ pub struct Health {
     pub healthy: bool,
     /// Its checks, as far as it named them.
     pub checks: Vec<Check>,
+    /// The ID of its cluster; `None` while the node is starting.
+    pub cluster_id: Option<String>,
     /// How long the answer took, connecting included.
     pub took: Duration,
 }
@@ -43,9 +45,11 @@ impl Client {
         let began = Instant::now();
         let answer = self.ask(endpoint, &Call::get(Kind::Read, path)).await?;
         let took = began.elapsed();
+        let cluster_id =
+            answer.headers.get("hearth-cluster-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
         match answer.status.as_u16() {
-            200 => Ok(Health { healthy: true, checks: checks(&answer.body), took }),
-            503 => Ok(Health { healthy: false, checks: failing_checks(&answer), took }),
+            200 => Ok(Health { healthy: true, checks: checks(&answer.body), cluster_id, took }),
+            503 => Ok(Health { healthy: false, checks: failing_checks(&answer), cluster_id, took }),
             status => match Problem::parse(status, &answer.headers, &answer.body) {
                 Some(problem) => Err(Error::Api(Box::new(problem))),
                 None => Err(answer.unexpected(format!("status {status}"))),

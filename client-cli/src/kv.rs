@@ -134,7 +134,7 @@ impl Client {
             call = call.header(CONTENT_TYPE, content_type)?;
         }
         call.body = bytes.into();
-        let answer = self.call(call).await?;
+        let answer = self.call(self.with_fences(call)?).await?;
         Ok(Written { replayed: answer.is_replay(), ..answer.json()? })
     }
 
@@ -145,7 +145,7 @@ impl Client {
     pub async fn kv_delete(&self, key: &str, how: &Delete) -> Result<bool, Error> {
         let path = below("/v1/kv", "key", key)?;
         let call = Call::write(Method::DELETE, path, how.idempotency_key.as_ref());
-        match self.call(only_if(call, how.only_if)?).await {
+        match self.call(self.with_fences(only_if(call, how.only_if)?)?).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("key_not_found") => Ok(false),
             Err(error) => Err(error),
@@ -164,7 +164,7 @@ impl Client {
             return Err(Error::Usage("the prefix must not be empty".to_owned()));
         }
         let path = Query::of("/v1/kv").with("prefix", prefix).finish();
-        self.call(Call::write(Method::DELETE, path, idempotency_key)).await?.json()
+        self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?).await?.json()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Locks and elections: `/v1/locks/{name}`, `/v1/elections/{name}`.
 //!
 //! A lock belongs to a session. Each holder has a token, a number that grows from one to the next. A process that was stopped
-//! does not know that it has lost its lock: what it must not write then has to be written with [`Held::fence`], and the store
+//! does not know that it has lost its lock: what it must not write then has to be written through [`Client::fenced`], and the store
 //! refuses it.
 
 use std::time::Duration;
@@ -116,9 +116,15 @@ impl Client {
         wanted: &Wanted,
         wait: Duration,
     ) -> Result<Option<Held>, Error> {
+        if wanted.value.is_some() && wanted.permits != 1 {
+            return Err(Error::Usage(format!(
+                "an election has 1 permit, not {}: omit the value",
+                wanted.permits
+            )));
+        }
         let base = if wanted.value.is_some() { "/v1/elections" } else { "/v1/locks" };
         let mut path = Query::of(below(base, "lock", name)?).with("session", &session.to_string());
-        if wanted.value.is_none() && wanted.permits != 1 {
+        if wanted.permits != 1 {
             path = path.with("permits", &wanted.permits.to_string());
         }
         if !wait.is_zero() {
@@ -158,13 +164,39 @@ impl Session {
         loop {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             let wait = left.map_or(WAIT, |left| left.min(WAIT));
-            if let Some(held) = self.client().take_lock(name, self.id(), wanted, wait).await? {
-                return Ok(Some(held));
+            match self.client().take_lock(name, self.id(), wanted, wait).await {
+                Ok(None) => {}
+                // Another request cancelled the queue entry. If the session has ended, the next attempt says so.
+                Err(error) if error.has_code("lock_lost") && !wait.is_zero() => continue,
+                result => return result,
             }
             if wait < WAIT {
                 self.client().leave_lock(name, self.id()).await?;
                 return Ok(None);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::Options;
+    use crate::responder::{Responder, json, problem};
+    use crate::sessions::NewSession;
+
+    #[tokio::test]
+    async fn a_wait_survives_a_cancelled_queue_entry_and_an_interruption() {
+        let cancelled = problem("412 Precondition Failed", "lock_lost", false, "not_applied");
+        let interrupted = problem("503 Service Unavailable", "wait_interrupted", true, "unknown");
+        let first = Responder::start(vec![json(r#"{"session":2}"#), cancelled, interrupted]).await;
+        let second = Responder::start(vec![json(r#"{"name":"job","token":5}"#)]).await;
+        let client = Client::new(vec![first.endpoint.clone(), second.endpoint.clone()], Options::default());
+        let client = client.unwrap().fenced("outer/1".parse().unwrap());
+        let new = NewSession { ttl: Duration::from_secs(3600), name: String::new() };
+        let session = client.keep_session(&new).await.unwrap();
+        assert_eq!(session.lock("job", &Wanted::default(), None).await.unwrap().unwrap().token, 5);
+        let mut headers = first.asked().into_iter().flat_map(|request| request.headers);
+        assert!(!headers.any(|header| header.starts_with("if-fence")), "only store writes are fenced");
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use serde_json::{Map, Value};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::client::{Call, Client};
 use crate::connection::Streaming;
@@ -150,33 +150,12 @@ impl Logs {
     /// Tries one endpoint after the other until one sends the stream.
     async fn open(&mut self) -> Result<Step, Error> {
         let call = Call::get(Kind::Read, self.path());
-        while let Some((index, at)) = self.opening.next() {
-            let Some(endpoint) = self.client.endpoints().nth(index).cloned() else { break };
-            sleep_until(at).await;
-            let now = Instant::now();
-            let deadline = now + self.client.options().request_timeout;
-            let until = Kind::Read.share(now, deadline, self.client.endpoints().len());
-            match self.client.open(&endpoint, &call, until).await {
-                Ok((_, body)) => {
-                    self.client.prefer(index);
-                    let (rest, opened, resumed) =
-                        (BytesMut::new(), Instant::now(), self.delivered.times.is_some());
-                    let endpoint_of = endpoint.clone();
-                    self.stream = Some(Stream {
-                        index,
-                        endpoint: endpoint_of,
-                        body,
-                        rest,
-                        opened,
-                        gave: false,
-                        resumed,
-                    });
-                    return Ok(Step::Opened(endpoint));
-                }
-                Err(failed) => self.opening.failed(index, &endpoint, failed)?,
-            }
-        }
-        Err(self.opening.give_up(&self.client, self.options.reconnect_timeout))
+        let (index, endpoint, _, body) =
+            self.opening.open(&self.client, &call, self.options.reconnect_timeout).await?;
+        let (rest, opened, resumed) = (BytesMut::new(), Instant::now(), self.delivered.times.is_some());
+        self.stream =
+            Some(Stream { index, endpoint: endpoint.clone(), body, rest, opened, gave: false, resumed });
+        Ok(Step::Opened(endpoint))
     }
 
     fn path(&self) -> String {

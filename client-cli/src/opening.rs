@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use hyper::HeaderMap;
+use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::Attempts;
-use crate::client::{Client, Unanswered};
+use crate::client::{Call, Client, Unanswered};
+use crate::connection::Streaming;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Problem};
 use crate::retry::{Kind, Next, Turns};
@@ -66,6 +68,30 @@ impl Opening {
             Stream::Useless => self.turns.again(index, now, None, rand::random()),
         }
         self.begin(timeout);
+    }
+
+    /// Tries the endpoints in turn until one sends the stream. Returns its index and address, and the response.
+    pub(crate) async fn open(
+        &mut self,
+        client: &Client,
+        call: &Call,
+        reconnect_timeout: Duration,
+    ) -> Result<(usize, Endpoint, HeaderMap, Streaming), Error> {
+        while let Some((index, at)) = self.next() {
+            let Some(endpoint) = client.endpoints().nth(index).cloned() else { break };
+            sleep_until(at).await;
+            let now = Instant::now();
+            let deadline = now + client.options().request_timeout;
+            let until = Kind::Read.share(now, deadline, client.endpoints().len());
+            match client.open(&endpoint, call, until).await {
+                Ok((headers, body)) => {
+                    client.prefer(index);
+                    return Ok((index, endpoint, headers, body));
+                }
+                Err(failed) => self.failed(index, &endpoint, failed)?,
+            }
+        }
+        Err(self.give_up(client, reconnect_timeout))
     }
 
     /// Which endpoint to ask next, by index, and when; `None` when it is time to give up.

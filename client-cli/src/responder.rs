@@ -111,7 +111,13 @@ impl Responder {
 /// An endpoint where nothing listens.
 pub(crate) async fn closed_endpoint() -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string().parse().unwrap()
+    let address = listener.local_addr().unwrap();
+    // Closing the server side first leaves the port in TIME_WAIT. The kernel then does not assign it to a
+    // concurrent test, but it can still be bound explicitly.
+    let mut client = tokio::net::TcpStream::connect(address).await.unwrap();
+    drop(listener.accept().await.unwrap());
+    assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+    address.into()
 }
 
 /// `200 OK` with JSON.

@@ -11,7 +11,7 @@ use hyper::Method;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
 use crate::error::Error;
@@ -20,10 +20,8 @@ use crate::retry::Kind;
 use crate::wire::ms_text;
 
 const SESSIONS: &str = "/v1/sessions";
-/// A session is renewed so often in its time to live.
-const RENEWALS: u32 = 3;
-/// This part of its time to live is left when a session is given up for lost.
-const NOTICE: u32 = 4;
+/// Maximum number of initial renewals spent on finding a node that responds promptly.
+const INITIAL_RENEWALS_MAX: usize = 3;
 /// Pause before it is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -113,10 +111,46 @@ impl Client {
     pub async fn keep_session(&self, new: &NewSession) -> Result<Session, Error> {
         let sent = Instant::now();
         let id = self.open_session(new).await?;
-        let (certain, seen) = watch::channel(Standing::Lives(sent + new.ttl));
-        let task = tokio::spawn(renew(self.clone(), id, new.ttl, certain));
-        Ok(Session { client: self.clone(), id, standing: seen, task })
+        let notice = default_notice(new.ttl);
+        // A slow endpoint may have used up the time for which the session is known to live.
+        if sent.elapsed() >= renewal_interval(new.ttl, notice)
+            && let Some(session) = self.resume_session(id, new.ttl, notice).await?
+        {
+            return Ok(session);
+        }
+        Ok(Session::start(self, id, sent, new.ttl, notice))
     }
+
+    /// Renews an existing session now and then in the background. Returns `None` if it has ended. The session counts
+    /// as lost `notice` before it can expire.
+    pub(crate) async fn resume_session(
+        &self,
+        id: u64,
+        ttl: Duration,
+        notice: Duration,
+    ) -> Result<Option<Session>, Error> {
+        let mut sent = Instant::now();
+        for _ in 0..INITIAL_RENEWALS_MAX {
+            sent = Instant::now();
+            if !self.renew_session(id, sent + self.options().request_timeout).await? {
+                return Ok(None);
+            }
+            if sent.elapsed() < renewal_interval(ttl, notice) {
+                break;
+            }
+        }
+        Ok(Some(Session::start(self, id, sent, ttl, notice)))
+    }
+}
+
+/// Returns how long before its earliest expiry an unrenewed session counts as lost.
+pub(crate) fn default_notice(ttl: Duration) -> Duration {
+    ttl / 4
+}
+
+/// Returns a third of the TTL for the default notice, and proportionally less for a longer one.
+fn renewal_interval(ttl: Duration, notice: Duration) -> Duration {
+    (ttl - notice) * 4 / 9
 }
 
 /// How a session stands.
@@ -128,6 +162,13 @@ enum Standing {
     Lost { reason: String, certain: Instant },
 }
 
+impl Standing {
+    fn expiry(&self) -> Instant {
+        let (Self::Lives(certain) | Self::Lost { certain, .. }) = self;
+        *certain
+    }
+}
+
 /// A session that is renewed in the background. Dropped, it ends when its time to live is over; see [`Session::end`].
 pub struct Session {
     client: Client,
@@ -137,6 +178,26 @@ pub struct Session {
 }
 
 impl Session {
+    fn start(client: &Client, id: u64, renewed: Instant, ttl: Duration, notice: Duration) -> Self {
+        let (sender, standing) = watch::channel(Standing::Lives(renewed + ttl));
+        let task = tokio::spawn(renew(client.clone(), id, ttl, notice, sender));
+        Self { client: client.clone(), id, standing, task }
+    }
+
+    /// Returns the earliest time at which the cluster may expire the session.
+    pub(crate) fn expiry(&self) -> Instant {
+        self.standing.borrow().expiry()
+    }
+
+    /// Waits until the expiry differs from `known`, and returns it.
+    pub(crate) async fn expiry_changed(&self, known: Instant) -> Instant {
+        if self.standing.clone().wait_for(|standing| standing.expiry() != known).await.is_err() {
+            // The session is lost, so its expiry is final.
+            return std::future::pending().await;
+        }
+        self.expiry()
+    }
+
     /// What requests call it.
     pub fn id(&self) -> u64 {
         self.id
@@ -172,24 +233,25 @@ impl Drop for Session {
     }
 }
 
-async fn renew(client: Client, id: u64, ttl: Duration, standing: watch::Sender<Standing>) {
+async fn renew(client: Client, id: u64, ttl: Duration, notice: Duration, standing: watch::Sender<Standing>) {
     let Standing::Lives(mut certain) = *standing.borrow() else { return };
     let lost = |reason: String, certain| standing.send_replace(Standing::Lost { reason, certain });
-    let mut due = Instant::now() + ttl / RENEWALS;
+    let interval = renewal_interval(ttl, notice);
+    let mut due = certain - ttl + interval;
     let mut failed = None;
     loop {
-        let last = certain - ttl / NOTICE;
+        let last = certain - notice;
         sleep_until(due.min(last)).await;
         let sent = Instant::now();
         if sent >= last {
             let reason =
-                failed.map_or("this process stood still".to_owned(), |error: Error| error.to_string());
+                failed.map_or("this process was suspended".to_owned(), |error: Error| error.to_string());
             lost(format!("the session was not renewed in time: {reason}"), certain);
             return;
         }
         match client.renew_session(id, last).await {
             Ok(true) => {
-                (certain, due, failed) = (sent + ttl, sent + ttl / RENEWALS, None);
+                (certain, due, failed) = (sent + ttl, sent + interval, None);
                 standing.send_replace(Standing::Lives(certain));
             }
             Ok(false) => {
@@ -198,8 +260,7 @@ async fn renew(client: Client, id: u64, ttl: Duration, standing: watch::Sender<S
             }
             Err(error) => {
                 failed = Some(error);
-                sleep(PAUSE).await;
-                due = Instant::now();
+                due = Instant::now() + PAUSE;
             }
         }
     }

@@ -81,6 +81,9 @@ pub struct Info {
     /// How long it is still good; `None`: until it is revoked.
     #[serde(rename = "expires_in_ms", default, with = "ms")]
     pub expires_in: Option<Duration>,
+    /// Whether the token has expired.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
     /// Where it is kept; `None` for one that was just made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
@@ -99,6 +102,8 @@ pub enum Source {
     Cluster,
     /// In a file of the node that answered: only there it can be taken away.
     Configuration,
+    /// A client certificate that the same file lists.
+    Certificate,
     /// Somewhere that this client does not know.
     #[serde(other)]
     Unknown,
@@ -130,6 +135,7 @@ impl fmt::Display for Source {
         f.write_str(match self {
             Self::Cluster => "cluster",
             Self::Configuration => "configuration",
+            Self::Certificate => "certificate",
             Self::Unknown => "unknown",
         })
     }

@@ -56,6 +56,7 @@ pub struct PutOp {
     value: Bytes,
     content_type: Option<String>,
     ttl: Option<Duration>,
+    session: Option<u64>,
 }
 
 /// What a transaction did.
@@ -133,7 +134,7 @@ impl Client {
     /// with `result_too_large` (413) when it reads too much; nothing is applied then.
     pub async fn txn(&self, txn: &Txn, idempotency_key: Option<&IdempotencyKey>) -> Result<Applied, Error> {
         let call = Call::write(Method::POST, "/v1/txn", idempotency_key).json(txn)?;
-        let answer = self.call(call).await?;
+        let answer = self.call(self.with_fences(call)?).await?;
         Ok(Applied { replayed: answer.is_replay(), ..answer.json()? })
     }
 }
@@ -185,7 +186,7 @@ impl Test {
 impl Op {
     /// Sets a key.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> PutOp {
-        PutOp { key: key.into(), value: value.into(), content_type: None, ttl: None }
+        PutOp { key: key.into(), value: value.into(), content_type: None, ttl: None, session: None }
     }
 
     /// Deletes a key, if it exists.
@@ -216,11 +217,18 @@ impl PutOp {
         self.ttl = Some(ttl);
         self
     }
+
+    /// Attaches the key to a session, so that it is deleted when the session ends. The server rejects a put that also
+    /// has a TTL.
+    pub fn session(mut self, id: u64) -> Self {
+        self.session = Some(id);
+        self
+    }
 }
 
 impl From<PutOp> for Op {
     fn from(put: PutOp) -> Self {
-        Self(json::Op::put(put.key, put.value, put.content_type, put.ttl))
+        Self(json::Op::put(put.key, put.value, put.content_type, put.ttl, put.session))
     }
 }
 
@@ -247,7 +255,7 @@ mod tests {
             .then(Op::put("lock", "me").content_type("text/plain").ttl(Duration::from_millis(1500)))
             .then(Op::delete("x"))
             .then(Op::add("visits", -1))
-            .or_else(Op::put("e", ""))
+            .or_else(Op::put("e", "").session(12))
             .or_else(Op::get("greeting"));
         let key = "t-1".parse().unwrap();
         let applied = server.client().txn(&txn, Some(&key)).await.unwrap();
@@ -261,7 +269,7 @@ mod tests {
                    {"key": "d", "value": "AP8="}],
             "then": [{"op": "put", "key": "lock", "value": "bWU=", "content_type": "text/plain", "ttl": "1500ms"},
                      {"op": "delete", "key": "x"}, {"op": "add", "key": "visits", "by": -1}],
-            "else": [{"op": "put", "key": "e", "value": ""}, {"op": "get", "key": "greeting"}],
+            "else": [{"op": "put", "key": "e", "value": "", "session": 12}, {"op": "get", "key": "greeting"}],
         });
         assert_eq!(serde_json::from_slice::<serde_json::Value>(&sent.body).unwrap(), expected);
         // What is sent can be read from a file as well.

@@ -13,7 +13,6 @@ pub struct Verification {
     /// Whether all members that could be compared hold the same.
     pub equal: bool,
     /// Whether every member was compared. A server that does not say so calls less than that not equal.
-    #[serde(default)]
     pub complete: bool,
     /// The log index at which they were compared.
     pub revision: u64,

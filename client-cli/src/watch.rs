@@ -8,7 +8,6 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use hyper::header::{ACCEPT, HeaderName};
-use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
@@ -18,14 +17,15 @@ use crate::opening::Opening;
 use crate::path::Query;
 use crate::retry::Kind;
 
+pub use election::{ElectionStep, ElectionWatch};
 pub use event::{Change, Event, Set};
-use stream::{Read, Stream};
+use stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, Read, SILENCE_MAX, Stream};
 
+mod election;
 mod event;
 mod stream;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((4 << 20) - 1);
 
 /// What is watched, and how patiently.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Watch {
                     self.last_id = Some(event.id.clone());
                     return Ok(Step::Event(event));
                 }
-                Read::Nothing => {
+                Read::Nothing | Read::Leader(_) => {
                     self.last_id = stream.last_id().or(self.last_id.take());
                     continue;
                 }
@@ -112,10 +112,7 @@ impl Watch {
                     Ok(Step::Lost { endpoint: stream.endpoint.clone(), reason })
                 }
                 // If this one has an id, it is where the server stopped: possibly behind what was received.
-                Read::Overflow(detail) => {
-                    let reason = format!("this reader was too slow: {detail}");
-                    Ok(Step::Lost { endpoint: stream.endpoint.clone(), reason })
-                }
+                Read::Overflow(reason) => Ok(Step::Lost { endpoint: stream.endpoint.clone(), reason }),
                 Read::Broken(reason) => Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason }),
             };
             self.opening.resume(stream.index, stream.was(), self.options.reconnect_timeout);
@@ -142,25 +139,13 @@ impl Watch {
     /// Tries one endpoint after the other until one sends the stream.
     async fn open(&mut self) -> Result<Step, Error> {
         let call = self.call()?;
-        while let Some((index, at)) = self.opening.next() {
-            let Some(endpoint) = self.client.endpoints().nth(index).cloned() else { break };
-            sleep_until(at).await;
-            let now = Instant::now();
-            let deadline = now + self.client.options().request_timeout;
-            let until = Kind::Read.share(now, deadline, self.client.endpoints().len());
-            match self.client.open(&endpoint, &call, until).await {
-                Ok((headers, body)) => {
-                    self.client.prefer(index);
-                    let revision = store_revision(&headers);
-                    self.last_id = self.last_id.take().or(revision.map(|revision| revision.to_string()));
-                    let stream = Stream::new(index, endpoint.clone(), body, self.options.event_bytes_max);
-                    self.stream = Some(Box::new(stream));
-                    return Ok(Step::Opened { endpoint, revision });
-                }
-                Err(failed) => self.opening.failed(index, &endpoint, failed)?,
-            }
-        }
-        Err(self.opening.give_up(&self.client, self.options.reconnect_timeout))
+        let (index, endpoint, headers, body) =
+            self.opening.open(&self.client, &call, self.options.reconnect_timeout).await?;
+        let revision = store_revision(&headers);
+        self.last_id = self.last_id.take().or(revision.map(|revision| revision.to_string()));
+        self.stream =
+            Some(Box::new(Stream::new(index, endpoint.clone(), body, self.options.event_bytes_max)));
+        Ok(Step::Opened { endpoint, revision })
     }
 
     fn call(&self) -> Result<Call, Error> {
@@ -186,8 +171,8 @@ impl Default for WatchOptions {
             prefix: String::new(),
             after: None,
             values: true,
-            silence_max: Duration::from_secs(45),
-            reconnect_timeout: Duration::from_secs(600),
+            silence_max: SILENCE_MAX,
+            reconnect_timeout: RECONNECT_TIMEOUT,
             event_bytes_max: EVENT_BYTES_MAX,
         }
     }

@@ -13,6 +13,7 @@ fn hearth(args: &[&str]) -> Command {
     for name in ["ENDPOINTS", "CONTEXT", "CA", "CERT", "KEY", "TOKEN", "TOKEN_FILE", "TIMEOUT", "OUTPUT"] {
         command.env_remove(format!("HEARTH_{name}"));
     }
+    command.env_remove("HEARTH_FENCE");
     // Nor the contexts of whoever runs this.
     command.env("XDG_CONFIG_HOME", "/no/such/directory");
     command
@@ -52,11 +53,9 @@ fn read_request(stream: &mut TcpStream, end: &[u8]) {
 
 #[test]
 fn exit_codes_tell_failure_from_wrong_usage() {
-    let closed = {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().to_string()
-    };
-    let (code, stdout, stderr) = run(&["--endpoints", &closed, "status"]);
+    // Outside the ephemeral range, so no concurrent test can bind it.
+    let closed = "127.0.0.1:1";
+    let (code, stdout, stderr) = run(&["--endpoints", closed, "status"]);
     assert_eq!((code, stdout.as_str()), (Some(1), ""));
     let expected = format!("hearth: no endpoint answered: {closed} (connection refused)\n  hint: ");
     assert!(stderr.starts_with(&expected), "{stderr}");
@@ -72,6 +71,14 @@ fn exit_codes_tell_failure_from_wrong_usage() {
     let (code, _, stderr) = run(&["--token", "s3cret\nx", "cpu"]);
     assert_eq!(code, Some(2));
     assert!(!stderr.contains("s3cret"), "{stderr}");
+}
+
+#[test]
+fn flags_that_would_be_ignored_are_rejected() {
+    for args in [&["kv", "export", "-o", "table"][..], &["--token", "t", "lock", "--token-file", "f"]] {
+        let (code, _, stderr) = run(args);
+        assert!(code == Some(2) && stderr.contains("cannot be used with"), "{args:?}: {stderr}");
+    }
 }
 
 #[test]
@@ -180,6 +187,7 @@ fn what_is_typed_goes_over_variables_and_these_over_the_context() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn output_that_cannot_be_written_is_a_message_and_a_status() {
     let endpoint = serve_once(b"\r\n\r\n", b"v".to_vec());
     for args in [

@@ -2,10 +2,13 @@
 
 use std::process::ExitCode;
 
-use hearth_cli::commands::{self, ending::Ending, output::Output, usage};
+use hearth_cli::commands::{self, ending::Ending, output::Output, supervisor, usage};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
+    if let Some(exit_code) = supervisor::run_if_requested().await {
+        return exit_code;
+    }
     let cli = match usage::parsed() {
         Ok(cli) => cli,
         Err(exit_code) => return exit_code,

@@ -180,9 +180,9 @@ fn ages_stay_where_they_were_appended() {
 /// Behind this load balancer n1 answers; n2 is down, and n3 has never been there.
 #[tokio::test]
 async fn members_that_do_not_say_which_ages_they_have_are_named() {
-    let members = r#"{"cluster_id":"c","node":"n1","leader":"n1","term":1,"revision":9,"members":[
-        {"id":1,"name":"n1","role":"voter","state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","state":"unreachable","peer":"b:1"},
+    let members = r#"{"cluster_id":"c","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
+        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
         {"id":3,"name":"n3","role":"learner","state":"unreachable","peer":"c:1","awaited":true}]}"#;
     let ages = Reply::Answer("200 OK", vec!["Hearth-Node: n1".to_owned()], br#"[["p",36]]"#.to_vec());
     let edge = Responder::start(vec![json(members), ages]).await;

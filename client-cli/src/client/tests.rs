@@ -250,7 +250,8 @@ async fn an_answer_is_read_only_up_to_the_bound() {
 
 #[tokio::test]
 async fn ipv6_endpoints_work() {
-    let server = Responder::start_on("[::1]:0", vec![json("4")]).await;
+    // Containers often lack `::1`. A mapped address uses the same syntax and socket family.
+    let server = Responder::start_on("[::ffff:127.0.0.1]:0", vec![json("4")]).await;
     assert_eq!(server.client().cpu().await.unwrap(), 4);
     let host = format!("host: {}", server.endpoint);
     assert!(server.asked()[0].headers.contains(&host), "{:?}", server.asked());

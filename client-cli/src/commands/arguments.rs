@@ -5,6 +5,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::duration;
+use super::failure::Failure;
+use crate::client::Client;
+use crate::fence::Fence;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::{Condition, Consistency};
 
@@ -52,6 +55,28 @@ impl Idempotency {
     /// The key that was given, or a new one.
     pub(crate) fn key(&self) -> IdempotencyKey {
         self.idempotency_key.clone().unwrap_or_else(IdempotencyKey::random)
+    }
+}
+
+/// The lock that a write depends on.
+#[derive(Debug, Args)]
+pub struct Fencing {
+    /// Write only while this lock is held with this fencing token [default: HEARTH_FENCE, set by `hearth lock`]
+    #[arg(long, value_name = "LOCK/TOKEN")]
+    pub fence: Option<Fence>,
+}
+
+impl Fencing {
+    /// Returns `client` with the fence, if any. An empty variable means no fence, whereas an empty flag is an error.
+    pub(crate) fn apply(&self, client: &Client) -> Result<Client, Failure> {
+        let fence = match (&self.fence, std::env::var_os("HEARTH_FENCE")) {
+            (Some(fence), _) => fence.clone(),
+            (None, Some(text)) if !text.is_empty() => text.to_string_lossy().parse().map_err(|error| {
+                Failure::Usage(format!("invalid value '{}' for HEARTH_FENCE: {error}", text.display()))
+            })?,
+            (None, _) => return Ok(client.clone()),
+        };
+        Ok(client.fenced(fence))
     }
 }
 

@@ -162,9 +162,9 @@ mod tests {
     use crate::commands::tests::hearth;
     use crate::responder::{Responder, closed_endpoint, json, problem};
 
-    const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"members":[
-        {"id":1,"name":"n1","role":"voter","state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","state":"unreachable","peer":"b:1"}]}"#;
+    const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
+        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
     const SAID: &str =
         r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
     const SILENT: &str = r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads durations such as `500ms`, `10s`, `1h30m` and `7d`. A number alone is seconds here. The server refuses one, and
 /// is sent every duration with its unit. Zero is refused, and what is more than a year: what is added to a clock must not
@@ -14,7 +14,13 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The same up to a hundred years, which is as long as a key may live.
+/// Like [`parse`], but accepts zero.
+pub(crate) fn parse_or_zero(text: &str) -> Result<Duration, String> {
+    let is_zero = text.trim().parse() == Ok(0_u64) || humantime::parse_duration(text) == Ok(Duration::ZERO);
+    if is_zero { Ok(Duration::ZERO) } else { parse(text) }
+}
+
+/// Like [`parse`], but up to a hundred years, which is as long as a key may live.
 pub(crate) fn parse_long(text: &str) -> Result<Duration, String> {
     let seconds = || text.trim().parse().ok().map(Duration::from_secs);
     match humantime::parse_duration(text).ok().or_else(seconds) {

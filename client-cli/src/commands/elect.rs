@@ -1,12 +1,10 @@
 //! `hearth elect`
 
 use std::ffi::OsString;
-use std::time::Duration;
 
 use crate::client::Client;
-use crate::commands::duration;
 use crate::commands::failure::Failure;
-use crate::commands::holding::Holding;
+use crate::commands::holding::{HoldOptions, Holding};
 use crate::commands::output::Output;
 use crate::locks::Wanted;
 
@@ -21,12 +19,8 @@ pub struct Elect {
     pub name: String,
     /// What to announce, up to 4,096 bytes
     pub value: String,
-    /// How long it leads still when this machine dies: 1s to 1d
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
-    pub ttl: Duration,
-    /// How long to stand for election [default: as long as it takes]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-    pub wait: Option<Duration>,
+    #[command(flatten)]
+    options: HoldOptions,
     /// What to run
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
@@ -35,8 +29,8 @@ pub struct Elect {
 impl Elect {
     /// Stands for election, and runs the command.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self { name, value, ttl, wait, command } = self;
+        let Self { name, value, options, command } = self;
         let wanted = Wanted { permits: 1, value: Some(value) };
-        Holding { name, wanted, ttl, wait, command }.run(client, output).await
+        Holding::new(client, name, wanted, options, command)?.run(output).await
     }
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 
 use super::Cli;
-use super::failure::Failure;
+use super::failure::{EXIT_NO_LOCK, Failure};
 use super::output::{Colour, Format, painted, shows_colours};
 use crate::error::{Error, Outcome};
 
@@ -15,8 +15,6 @@ use crate::error::{Error, Outcome};
 const EXIT_NO_KEY: u8 = 3;
 /// The exit code when a write may have been applied.
 const EXIT_UNKNOWN: u8 = 4;
-/// A lock was not to be had, or was lost: `EX_TEMPFAIL` of `sysexits.h`, which few commands that run with one end with.
-const EXIT_NO_LOCK: u8 = 75;
 
 /// How the end of a command is told.
 #[derive(Debug, Clone, Copy, Default)]

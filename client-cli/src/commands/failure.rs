@@ -5,6 +5,9 @@ use std::io;
 use super::text::size;
 use crate::error::{Error, LOCK_TAKEN, Outcome, Problem};
 
+/// Exit code when a lock was not acquired or was lost: `EX_TEMPFAIL` in `sysexits.h`.
+pub(super) const EXIT_NO_LOCK: u8 = 75;
+
 /// Why a command did not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -38,7 +41,7 @@ pub enum Failure {
     #[error("{0}")]
     Usage(String),
     /// Others have the lock that a command was to run with.
-    #[error("others hold {0}")]
+    #[error("lock '{0}' is held by another session. Retry later, or raise --wait")]
     LockTaken(String),
     /// The lock with which a command ran is lost, or its session was before there was a lock.
     #[error("{0}")]
@@ -126,6 +129,9 @@ impl Problem {
         let hint = match self.status {
             401 => Some("name a file with a token by --token-file, or set HEARTH_TOKEN"),
             403 => Some("use a token that may do this: `hearth token create` makes them"),
+            412 if self.code == "lock_lost" => {
+                Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")
+            }
             412 => Some("it changed meanwhile: read it again before writing"),
             _ if self.outcome == Outcome::Unknown => Some(UNKNOWN),
             _ if self.retryable => Some("try again in a moment"),

@@ -38,6 +38,7 @@ mod scratch;
 pub mod security;
 pub mod session;
 pub mod status;
+pub mod supervisor;
 mod text;
 pub mod token;
 pub mod usage;

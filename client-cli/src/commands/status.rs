@@ -1,15 +1,20 @@
 //! `hearth status`: every member, and one line about the whole.
 
+use std::time::Duration;
+
 use super::failure::Failure;
+use super::health::compare_clusters;
 use super::output::{Colour, Format, Output};
 use super::text::{printable, size};
 use crate::client::Client;
 use crate::cluster::{ClusterStatus, Member, Role, State};
 
+/// How long to wait for the cluster IDs of the other endpoints.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Shows the cluster as the node that answers sees it.
 ///
-/// A table with one row per member and a summary, or the server's JSON. Succeeds whenever a node answers,
-/// also without a leader: `hearth health` is the one to fail.
+/// A table with one row per member and a summary, or the server's JSON.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 ROLE   voter: writes wait for a majority of them
@@ -24,7 +29,7 @@ LAG    how many changes it has still to apply
 With --wide also PEER, where the other nodes reach it; LOG and APPLIED, the last entry in its log and in its data.
 The level is what all members can do; `hearth cluster upgrade` raises it after an upgrade.
 
-Succeeds whenever a node answers; `hearth health` is the one that fails when something is wrong.
+Exit code 1 without a quorum, if the node was removed, or if the endpoints belong to different clusters.
 With -o json: the answer of GET /v1/cluster.")]
 pub struct Status {
     /// Show all that is known of each member
@@ -36,9 +41,17 @@ impl Status {
     /// Asks the cluster and writes the table, or the JSON.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let cluster = client.cluster().await?;
-        if output.format == Format::Json {
-            return output.json(&cluster);
+        match output.format {
+            Format::Json => output.json(&cluster)?,
+            Format::Table => self.show(&cluster, output)?,
         }
+        output.finish()?;
+        compare_clusters(client, COMPARE_TIMEOUT).await?;
+        let is_available = cluster.removed.is_none() && cluster.voters_reachable() >= cluster.quorum();
+        if is_available { Ok(()) } else { Err(Failure::Reported) }
+    }
+
+    fn show(&self, cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.wide {
             output.table(WIDE_HEADER, cluster.members.iter().map(wide_row).collect())?;
         } else {
@@ -56,7 +69,7 @@ impl Status {
         }
         let is_lost = cluster.voters_reachable() < cluster.quorum();
         let lost = if is_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
-        output.line(&(lost + &summary(&cluster)))?;
+        output.line(&(lost + &summary(cluster)))?;
         if cluster.changing {
             output.line("a change of the voters has begun and is not done")?;
         }
@@ -155,7 +168,7 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123; level 2 (as n1 sees it)`
+/// `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123; level 4 (as n1 sees it)`
 fn summary(cluster: &ClusterStatus) -> String {
     let (voters, reachable, quorum) = (cluster.voters(), cluster.voters_reachable(), cluster.quorum());
     let leader =

@@ -14,7 +14,12 @@ use crate::responder::{Reply, Responder, answer, closed_endpoint, json};
 /// Runs `hearth ARGS` against `endpoints`; what it printed, what it remarked, and how it ended.
 pub(super) async fn noted(endpoints: &str, args: &[&str]) -> (String, String, Result<(), Failure>) {
     let args = ["hearth", "--endpoints", endpoints].into_iter().chain(args.iter().copied());
-    ran(parse(Cli::command(), args).unwrap()).await
+    ran(parse(without_environment(), args).unwrap()).await
+}
+
+/// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
+pub(super) fn without_environment() -> clap::Command {
+    Cli::command().mut_args(|arg| arg.env(None))
 }
 
 /// The same for a command line that was read.
@@ -61,8 +66,10 @@ impl Transcript {
         let mut seen = format!("$ hearth {line}\n");
         // As wide everywhere, and without the variables of whoever runs this.
         let command = Cli::command().term_width(100).mut_args(|arg| arg.hide_env_values(true));
-        match parse(command, args) {
-            Err(help) => seen.push_str(&without_connection(&help.to_string())),
+        match parse(without_environment(), args.clone()) {
+            Err(usage) if usage.use_stderr() => seen.push_str(&without_connection(&usage.to_string())),
+            // The help lists the variables, so it needs the complete parser.
+            Err(_) => seen.push_str(&without_connection(&parse(command, args).unwrap_err().to_string())),
             Ok(mut cli) => {
                 if cli.connection.endpoints.is_empty() && self.contexts.is_none() {
                     cli.connection.endpoints = vec![server.endpoint.clone()];
@@ -169,7 +176,7 @@ async fn status_is_a_table_and_a_summary() {
     let below = "\
 n3 does not answer at 127.0.0.1:7082: Connection refused
 
-quorum 2 of 3, 2 voters reachable; leader n2; term 3; revision 9; level 2 (as n1 sees it)
+quorum 2 of 3, 2 voters reachable; leader n2; term 3; revision 9; level 4 (as n1 sees it)
 ";
     let table = "\
 NODE  ROLE     STATE        HTTP            LAG
@@ -189,26 +196,34 @@ n4    4   learner  learner      127.0.0.1:8083  127.0.0.1:7083  0.1.0    3     8
     assert_eq!(printed(json(CLUSTER), &["status", "--wide"]).await, format!("{wide}{below}"));
 }
 
+/// Returns the output of `hearth status` for this response, for which the command must fail.
+async fn failed_status(response: &str) -> String {
+    let server = Responder::start(vec![json(response)]).await;
+    let (text, result) = hearth(&server.endpoint.to_string(), &["status"]).await;
+    assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
+    text
+}
+
 #[tokio::test]
 async fn status_says_when_the_quorum_is_lost() {
-    let alone = r#"{"cluster_id":"ab","node":"n1","leader":null,"term":4,"revision":9,"members":[
-        {"id":1,"name":"n1","role":"voter","state":"candidate","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","state":"unreachable","peer":"b:1"},
-        {"id":3,"name":"n3","role":"voter","state":"unreachable","peer":"c:1"}]}"#;
-    let text = printed(json(alone), &["status"]).await;
+    let alone = r#"{"cluster_id":"ab","node":"n1","leader":null,"term":4,"revision":9,"level":4,"changing":false,"members":[
+        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"candidate","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
+        {"id":3,"name":"n3","role":"voter","awaited":false,"state":"unreachable","peer":"c:1"}]}"#;
+    let text = failed_status(alone).await;
     assert_eq!(
         text.lines().last().unwrap(),
-        "QUORUM LOST: quorum 2 of 3, 1 voter reachable; no leader; term 4; revision 9; level 1 (as n1 sees it)"
+        "QUORUM LOST: quorum 2 of 3, 1 voter reachable; no leader; term 4; revision 9; level 4 (as n1 sees it)"
     );
 }
 
 #[tokio::test]
 async fn status_tells_who_is_to_come_and_who_is_gone() {
-    let joining = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":4,"revision":9,"level":2,"members":[
-        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","state":"leader","peer":"a:1"},
+    let joining = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":4,"revision":9,"level":4,"changing":false,"members":[
+        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
         {"id":109,"name":"n2","role":"learner","wanted_role":"voter","awaited":true,"state":"unreachable","peer":"b:1",
          "error":"connection refused"},
-        {"id":112,"name":"n3","role":"learner","wanted_role":"voter","replaces":"n1","state":"learner","peer":"c:1"}]}"#;
+        {"id":112,"name":"n3","role":"learner","wanted_role":"voter","replaces":"n1","awaited":false,"state":"learner","peer":"c:1"}]}"#;
     let text = printed(json(joining), &["cluster", "status"]).await;
     let cells = |line: &str| {
         line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).take(3).collect::<Vec<_>>().join("|")
@@ -219,9 +234,9 @@ async fn status_tells_who_is_to_come_and_who_is_gone() {
     // That nobody answers there is as it should be.
     assert!(!text.contains("refused"), "{text}");
 
-    let removed = r#"{"cluster_id":"ab","node":"n3","leader":null,"term":4,"revision":9,"level":2,
+    let removed = r#"{"cluster_id":"ab","node":"n3","leader":null,"term":4,"revision":9,"level":4,"changing":false,
         "removed":"it was removed at log index 7","members":[]}"#;
-    let text = printed(json(removed), &["status"]).await;
+    let text = failed_status(removed).await;
     assert_eq!(text.lines().last(), Some("n3 IS NO MEMBER ANY MORE: it was removed at log index 7"));
 }
 
@@ -300,20 +315,20 @@ async fn ages_and_numbers_are_printed() {
     }
 }
 
-const CLUSTER: &str = r#"{"cluster_id":"ab12","node":"n1","leader":"n2","term":3,"revision":9,"level":2,"changing":false,"removed":null,"quorum":2,"members":[
+const CLUSTER: &str = r#"{"cluster_id":"ab12","node":"n1","leader":"n2","term":3,"revision":9,"level":4,"changing":false,"removed":null,"quorum":2,"members":[
 {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"follower",
- "level_max":2,"peer":"127.0.0.1:7080","http":"127.0.0.1:8080",
+ "level_max":4,"peer":"127.0.0.1:7080","http":"127.0.0.1:8080",
  "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":0,"last_contact_ms":12,
  "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"error":null},
 {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"leader",
- "level_max":2,"peer":"127.0.0.1:7081","http":"127.0.0.1:8081",
+ "level_max":4,"peer":"127.0.0.1:7081","http":"127.0.0.1:8081",
  "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":null,"last_contact_ms":null,
  "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"error":null},
 {"id":3,"name":"n3","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"unreachable",
- "level_max":2,"peer":"127.0.0.1:7082","http":null,
+ "level_max":4,"peer":"127.0.0.1:7082","http":null,
  "version":null,"term":null,"last_log_index":null,"applied_index":null,"lag":null,"last_contact_ms":5200,
  "disk_free_bytes":null,"data_bytes":null,"keys":null,"error":"not sent: 127.0.0.1:7082: Connection refused (os error 111)"},
 {"id":4,"name":"n4","role":"learner","wanted_role":"learner","awaited":false,"replaces":null,"state":"learner",
- "level_max":2,"peer":"127.0.0.1:7083","http":"127.0.0.1:8083",
+ "level_max":4,"peer":"127.0.0.1:7083","http":"127.0.0.1:8083",
  "version":"0.1.0","term":3,"last_log_index":8,"applied_index":8,"lag":1,"last_contact_ms":7,
  "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00ab","error":null}]}"#;

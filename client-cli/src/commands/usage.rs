@@ -5,12 +5,14 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, Error, ErrorKind};
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+use clap::parser::ValueSource;
 use clap::{Command, CommandFactory, FromArgMatches};
 
 use super::Cli;
 use super::context::file::usual_place;
 use super::ending::{Ending, wrong_usage};
+use super::kv::Kv;
 use super::output::Format;
 
 /// The command line of this process; else the exit code, after everything was said: the help on stdout, or
@@ -46,10 +48,32 @@ pub(super) fn parse<T>(command: Command, args: impl IntoIterator<Item = T>) -> R
 where
     T: Into<OsString> + Clone,
 {
-    let matches = command.try_get_matches_from(args)?;
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let matches = command.try_get_matches_from(&args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.connection.prefer_typed(&matches);
+    if let super::Command::Lock(lock) = &mut cli.command {
+        lock.has_separator = args.iter().any(|arg| arg == "--");
+    }
+    // clap's own conflicts would also apply to variables, which are only defaults.
+    let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    if is_typed("token") && is_typed("token_file") {
+        return Err(conflict("--token", "--token-file"));
+    }
+    if is_typed("output")
+        && cli.output == Format::Table
+        && matches!(cli.command, super::Command::Kv(Kv::Export(_)))
+    {
+        return Err(conflict("--output table", "kv export"));
+    }
     Ok(cli)
+}
+
+fn conflict(argument: &str, other: &str) -> Error {
+    let mut error = Error::new(ErrorKind::ArgumentConflict);
+    error.insert(ContextKind::InvalidArg, ContextValue::String(argument.to_owned()));
+    error.insert(ContextKind::PriorArg, ContextValue::String(other.to_owned()));
+    error
 }
 
 /// The parser. A variable that is empty counts as none.

@@ -32,11 +32,17 @@ pub use pace::Pace;
 pub use recorder::{Recorder, Seen};
 pub use running::Running;
 
-/// Pause after a failure, so that a server that is down is not asked in a tight loop.
-pub const FAILURE_PAUSE: Duration = Duration::from_millis(10);
-
 /// One connection, with one request in flight. It connects again by itself when it has to.
 pub trait Requester {
+    /// Pause after a failed request, so that a server that is down is not retried in a tight loop.
+    const FAILURE_PAUSE: Duration = Duration::from_millis(10);
+
+    /// Lets a client with its own schedule delay the request that became due at `due`. Returns the time from which
+    /// latency is measured, or `None` to end [`drive`]. The default does not wait.
+    fn ready(&mut self, due: Instant) -> impl Future<Output = Option<Instant>> + Send {
+        std::future::ready(Some(due))
+    }
+
     /// Sends a request of kind `operation` for `key`, and waits for the whole answer. Dropped half-way, it begins with a new
     /// connection the next time.
     ///
@@ -76,8 +82,8 @@ impl Plan {
 }
 
 /// Asks at `pace` until the time of `plan` is over and the last request is answered.
-pub async fn drive(
-    mut requester: impl Requester,
+pub async fn drive<R: Requester>(
+    mut requester: R,
     plan: Arc<Plan>,
     mut pace: Pace,
     mut random: StdRng,
@@ -85,7 +91,9 @@ pub async fn drive(
 ) {
     let mut limit = Limit { length: plan.timeout, timer: Box::pin(sleep(plan.timeout)) };
     let mut now = Instant::now();
-    while let Some(due) = pace.next(now, plan.end).await {
+    while let Some(due) = pace.next(now, plan.end).await
+        && let Some(due) = requester.ready(due).await
+    {
         let operation = plan.draw_operation(&mut random);
         let asking = requester.ask(operation, plan.keys.draw(&mut random));
         let answer = limit.within(asking, now.max(due)).await;
@@ -99,7 +107,9 @@ pub async fn drive(
                     let reason = failed.and_then(Result::err);
                     recorder.failed(reason.as_deref().unwrap_or("no answer in time"));
                 }
-                sleep(FAILURE_PAUSE).await;
+                if !R::FAILURE_PAUSE.is_zero() {
+                    sleep(R::FAILURE_PAUSE).await;
+                }
                 now = Instant::now();
             }
         }

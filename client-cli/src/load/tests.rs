@@ -30,6 +30,12 @@ fn plan(shares: Vec<u32>, warm_up: Duration, length: Duration) -> Plan {
     Plan { shares, keys: Keys::Uniform(10), timeout: 20 * MS, begin, end: begin + length }
 }
 
+/// Runs `load` with ever longer time units until it returns that it sent enough requests. A load ends at a fixed
+/// time, so a scheduling delay can only reduce their number.
+async fn with_enough_time(load: impl AsyncFn(Duration) -> bool) {
+    assert!(load(MS).await || load(5 * MS).await || load(25 * MS).await, "too few requests were sent");
+}
+
 #[test]
 fn kinds_of_requests_are_drawn_by_their_shares() {
     let mut random = StdRng::seed_from_u64(1);
@@ -41,36 +47,49 @@ fn kinds_of_requests_are_drawn_by_their_shares() {
 
 #[tokio::test]
 async fn errors_and_what_never_comes_are_no_answers() {
-    let connections = (0..4).map(|_| (Odd::default(), Pace::Closed)).collect();
-    let mut running = Running::start(plan(vec![1, 1], Duration::ZERO, 300 * MS), connections, 2, 1).unwrap();
-    let busy = running.ended().await;
-    let seen = running.take();
-    assert!((0.0..1.0).contains(&busy), "{busy}");
-    assert_eq!(seen.errors["no answer in time"], 4);
-    assert!(seen.errors["no"] > 10 && seen.latency[0].len() > 10, "{:?}", seen.errors);
-    assert_eq!(seen.latency[1].len(), 0);
-    assert_eq!(running.take().answers(), 0);
+    with_enough_time(async |unit| {
+        let connections = (0..4).map(|_| (Odd::default(), Pace::Closed)).collect();
+        let mut running =
+            Running::start(plan(vec![1, 1], Duration::ZERO, 300 * unit), connections, 2, 1).unwrap();
+        let busy = running.ended().await;
+        let seen = running.take();
+        assert!((0.0..1.0).contains(&busy), "{busy}");
+        assert_eq!(seen.latency[1].len(), 0);
+        assert_eq!(running.take().answers(), 0);
+        let errors = |reason: &str| seen.errors.get(reason).copied().unwrap_or(0);
+        assert!(errors("no answer in time") <= 4, "{:?}", seen.errors);
+        errors("no answer in time") == 4 && errors("no") > 10 && seen.latency[0].len() > 10
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn warming_up_is_not_counted() {
-    let asked = Arc::new(AtomicU64::new(10));
-    let connections = vec![(Odd { asked: Arc::clone(&asked) }, Pace::Closed)];
-    let mut running = Running::start(plan(vec![1], 100 * MS, 100 * MS), connections, 1, 1).unwrap();
-    running.ended().await;
-    let (seen, asked) = (running.take(), asked.load(Ordering::Relaxed) - 10);
-    assert!(seen.answers() > 0 && seen.answers() < asked, "{} of {asked}", seen.answers());
+    with_enough_time(async |unit| {
+        let asked = Arc::new(AtomicU64::new(10));
+        let connections = vec![(Odd { asked: Arc::clone(&asked) }, Pace::Closed)];
+        let mut running = Running::start(plan(vec![1], 100 * unit, 100 * unit), connections, 1, 1).unwrap();
+        running.ended().await;
+        let (seen, asked) = (running.take(), asked.load(Ordering::Relaxed) - 10);
+        seen.answers() > 0 && seen.answers() < asked
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn an_open_load_asks_as_often_as_it_should() {
-    let plan = plan(vec![1], Duration::ZERO, 500 * MS);
-    let pace = |number| Pace::open(200.0, number, 4, plan.begin).unwrap();
-    let asked = Arc::new(AtomicU64::new(10));
-    let connections = (0..4).map(|number| (Odd { asked: Arc::clone(&asked) }, pace(number))).collect();
-    let mut running = Running::start(plan.clone(), connections, 1, 1).unwrap();
-    running.ended().await;
-    assert_eq!(asked.load(Ordering::Relaxed) - 10, 100);
+    with_enough_time(async |unit| {
+        let plan = plan(vec![1], Duration::ZERO, 500 * unit);
+        let pace = |number| Pace::open(1.0 / (5 * unit).as_secs_f64(), number, 4, plan.begin).unwrap();
+        let asked = Arc::new(AtomicU64::new(10));
+        let connections = (0..4).map(|number| (Odd { asked: Arc::clone(&asked) }, pace(number))).collect();
+        let mut running = Running::start(plan.clone(), connections, 1, 1).unwrap();
+        running.ended().await;
+        let sent = asked.load(Ordering::Relaxed) - 10;
+        assert!(sent <= 100, "{sent}");
+        sent == 100
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use crate::error::{Outcome, Problem};
 
 const SECOND: Option<Duration> = Some(Duration::from_secs(1));
 
-/// Every code of the API, as `x-codes` in `/openapi.json` has them: `cluster/tests/error_codes.rs` compares them.
+/// Every code of the API, as `x-codes` in `/openapi.json` has them: `cluster/testing/tests/integration/error_codes.rs` compares them.
 const CODES: &str = include_str!("codes.json");
 
 #[derive(serde::Deserialize)]
@@ -71,6 +71,7 @@ fn every_refusal_and_every_kind_of_request() {
             | "change_underway"
             | "no_quorum" => (Elsewhere, Elsewhere, Elsewhere),
             "outcome_unknown" | "program_failed" | "program_timeout" => (Stop, Stop, Again(None)),
+            "wait_interrupted" => (Again(SECOND), Stop, Again(SECOND)),
             _ => (Stop, Stop, Stop),
         };
         let found = [Kind::Read, Kind::Compute, Kind::Write, Kind::WriteOnce].map(next);
@@ -150,6 +151,7 @@ fn every_code_settles_a_write_or_does_not() {
         "unauthorized",
         "unknown_host",
         "unknown_transfer_coding",
+        "wait_interrupted",
     ];
     let (settle, leave): (Vec<Problem>, Vec<Problem>) = problems().into_iter().partition(Problem::settles);
     let codes = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>();

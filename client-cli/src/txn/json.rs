@@ -49,6 +49,8 @@ pub(super) enum Op {
         content_type: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
     },
     Delete {
         key: String,
@@ -115,9 +117,10 @@ impl Op {
         value: Bytes,
         content_type: Option<String>,
         ttl: Option<Duration>,
+        session: Option<u64>,
     ) -> Self {
         let (value, ttl) = (Some(Base64(value)), ttl.map(ms_text));
-        Self::Put { key, value, text: None, content_type, ttl }
+        Self::Put { key, value, text: None, content_type, ttl, session }
     }
 
     fn check(&self) -> Result<(), &'static str> {
@@ -125,6 +128,7 @@ impl Op {
             Self::Put { value, text, .. } if value.is_some() == text.is_some() => {
                 Err("exactly one of value, text")
             }
+            Self::Put { ttl: Some(_), session: Some(_), .. } => Err("at most one of ttl, session"),
             _ => Ok(()),
         }
     }
@@ -159,6 +163,10 @@ mod tests {
             ("{\n\"then\": [}", "the transaction is not JSON: expected value at line 2 column 10"),
             ("[]", "the transaction is not a JSON object with if, then and else"),
             (r#"{"els":[]}"#, r#"the transaction has an unknown field "els": it has if, then and else"#),
+            (
+                r#"{"then":[{"op":"put","key":"a","text":"","ttl":"1s","session":7}]}"#,
+                "then[0]: at most one of ttl, session",
+            ),
             (r#"{"if":{}}"#, "if: not a list"),
             (r#"{"if":[{"exists":true}]}"#, "if[0]: missing field `key`"),
             (r#"{"if":[{"key":"a"}]}"#, "if[0]: exactly one of exists, revision, value, text"),

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sse_core::MessageEvent;
 
+use crate::locks::Party;
 use crate::wire::Base64;
 
 /// A change of one key.
@@ -53,8 +54,12 @@ pub struct Set {
 /// Anything that comes in a stream.
 pub(super) enum Message {
     Event(Event),
-    /// The last one: the reader is too slow, in the server's words.
+    /// The leader of an election, if any.
+    Leader(Option<Party>),
+    /// The server is ending the stream because the reader is too slow.
     Overflow(String),
+    /// The server is ending the stream for this reason.
+    Error(String),
     /// An event of a kind that this client does not know.
     Unknown,
 }
@@ -78,7 +83,9 @@ struct KeyData {
 }
 
 #[derive(Deserialize)]
-struct OverflowData {
+struct ErrorData {
+    #[serde(default)]
+    code: String,
     #[serde(default)]
     detail: String,
 }
@@ -105,7 +112,16 @@ impl Message {
             }
             "delete" => gone(Change::Delete).map(Self::Event),
             "expire" => gone(Change::Expire).map(Self::Event),
-            "overflow" => Ok(Self::Overflow(data::<OverflowData>(message)?.detail)),
+            "leader" => Ok(Self::Leader(Some(data(message)?))),
+            "vacant" => Ok(Self::Leader(None)),
+            "overflow" => {
+                let ErrorData { detail, .. } = data(message)?;
+                Ok(Self::Overflow(format!("this reader was too slow: {detail}")))
+            }
+            "error" => {
+                let ErrorData { code, detail } = data(message)?;
+                Ok(Self::Error(format!("{detail} ({code})")))
+            }
             _ => Ok(Self::Unknown),
         }
     }

@@ -10,7 +10,15 @@ use tokio::time::Instant;
 use super::event::{Event, Message};
 use crate::connection::Streaming;
 use crate::endpoint::Endpoint;
+use crate::locks::Party;
 use crate::opening;
+
+/// Default maximum size of an event.
+pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((4 << 20) - 1);
+/// Default time after which a silent stream counts as broken: three heartbeats.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45);
+/// Default time allowed for replacing a broken stream.
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A stream that is being read.
 ///
@@ -38,6 +46,8 @@ pub(super) enum Read {
     Nothing,
     /// It ended, for this reason: to be resumed.
     End(String),
+    /// The leader of an election, if any.
+    Leader(Option<Party>),
     /// The server ended it because it was read too slowly.
     Overflow(String),
     /// It makes no sense, in this way: resuming would not help.
@@ -89,7 +99,9 @@ impl Stream {
                 }
                 _ => Read::Event(event),
             },
-            Ok(Message::Overflow(detail)) => Read::Overflow(detail),
+            Ok(Message::Leader(leader)) => Read::Leader(leader),
+            Ok(Message::Overflow(reason)) => Read::Overflow(reason),
+            Ok(Message::Error(reason)) => Read::End(reason),
             Ok(Message::Unknown) => Read::Nothing,
             Err(what) => Read::Broken(what),
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Change, Event, Set, Step, WatchOptions};
+use super::{Change, ElectionStep, Event, Set, Step, WatchOptions};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
@@ -283,4 +283,33 @@ async fn nothing_is_lost_when_the_caller_stops_waiting() {
     }
     assert_eq!(ids, ["6", "7"]);
     assert_eq!(server.lines().len(), 1);
+}
+
+const STALE: &str =
+    "event: error\ndata: {\"code\":\"no_leader\",\"detail\":\"stale\",\"retryable\":true}\n\n";
+
+#[tokio::test]
+async fn a_watch_reports_an_error_event_and_resumes_on_another_node() {
+    let stale = Responder::start(vec![stream(&[&head(4), "id: 6\n\n", STALE], Ending::Silent)]).await;
+    let current = Responder::start(vec![stream(&[&head(6), &put("7", "k")], Ending::Silent)]).await;
+    let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch(WatchOptions::default());
+    assert!(matches!(watch.next().await.unwrap(), Step::Opened { .. }));
+    let lost = Step::Lost { endpoint: stale.endpoint.clone(), reason: "stale (no_leader)".to_owned() };
+    assert_eq!(watch.next().await.unwrap(), lost);
+    assert_eq!(watch.next_event().await.unwrap().id, "7");
+    assert!(current.asked()[0].headers.contains(&"last-event-id: 6".to_owned()));
+}
+
+#[tokio::test]
+async fn an_election_stream_reports_an_error_event_and_resumes_on_another_node() {
+    let leader = "event: leader\ndata: {\"name\":\"e\",\"session\":2,\"token\":3,\"value\":\"v\"}\n\n";
+    let stale = Responder::start(vec![stream(&[&head(4), leader, STALE], Ending::Silent)]).await;
+    let current =
+        Responder::start(vec![stream(&[&head(6), "event: vacant\ndata: {}\n\n"], Ending::Silent)]).await;
+    let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch_election("e");
+    assert!(matches!(watch.next().await.unwrap(), ElectionStep::Leader(Some(leader)) if leader.token == 3));
+    let lost =
+        ElectionStep::Lost { endpoint: stale.endpoint.clone(), reason: "stale (no_leader)".to_owned() };
+    assert_eq!(watch.next().await.unwrap(), lost);
+    assert_eq!(watch.next().await.unwrap(), ElectionStep::Leader(None));
 }

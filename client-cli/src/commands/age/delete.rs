@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::commands::arguments::Idempotency;
+use crate::commands::arguments::{Fencing, Idempotency};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
@@ -17,6 +17,9 @@ pub struct Delete {
     /// Makes it safe to send it again.
     #[command(flatten)]
     pub idempotency: Idempotency,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 #[derive(Serialize)]
@@ -28,6 +31,7 @@ struct Shown<'a> {
 impl Delete {
     /// Deletes, and says so.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         client.age_delete(&self.name, Some(&self.idempotency.key())).await?;
         match output.format {
             Format::Json => output.json(&Shown { name: &self.name, deleted: true }),

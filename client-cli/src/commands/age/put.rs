@@ -1,7 +1,7 @@
 //! `hearth age put`
 
 use crate::client::Client;
-use crate::commands::arguments::Idempotency;
+use crate::commands::arguments::{Fencing, Idempotency};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
@@ -17,6 +17,9 @@ pub struct Put {
     /// Makes it safe to send it again.
     #[command(flatten)]
     pub idempotency: Idempotency,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 fn age(text: &str) -> Result<u8, &'static str> {
@@ -27,6 +30,7 @@ fn age(text: &str) -> Result<u8, &'static str> {
 impl Put {
     /// Adds, and says which revision it got.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         let written = client.age_put(&self.name, self.age, Some(&self.idempotency.key())).await?;
         match output.format {
             Format::Json => output.json(&written),

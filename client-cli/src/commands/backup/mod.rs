@@ -1,5 +1,9 @@
 //! `hearth backup`: the whole store in a file.
 
+use std::path::Path;
+
+use hearth_s3::{Location, is_url};
+
 use super::connection::Connection;
 use super::failure::Failure;
 use super::output::Output;
@@ -12,7 +16,7 @@ pub mod save;
 /// What to do with backups.
 #[derive(Debug, clap::Subcommand)]
 pub enum Backup {
-    /// Write a backup of the running cluster to a file
+    /// Write a backup of the running cluster to a file, S3 or stdout
     Save(save::Save),
     /// Read a backup and say what it holds, or what is wrong with it
     Inspect(inspect::Inspect),
@@ -25,9 +29,23 @@ impl Backup {
     pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::Save(command) => command.run(&to.client(output)?, output).await,
-            Self::Inspect(command) => command.run(output),
+            Self::Inspect(command) => command.run(output).await,
             Self::Restore(command) => Err(command.run()),
         }
+    }
+}
+
+/// Returns the S3 object that `argument` names, or `None` if it is a file path.
+fn s3_object(argument: &Path) -> Result<Option<Location>, Failure> {
+    let Some(url) = argument.to_str().filter(|text| is_url(text)) else { return Ok(None) };
+    let url =
+        url.parse().map_err(|reason| Failure::Usage(format!("invalid backup URL {url:?}: {reason}")))?;
+    Ok(Some(Location::new(&url)?))
+}
+
+impl From<hearth_s3::Error> for Failure {
+    fn from(error: hearth_s3::Error) -> Self {
+        Self::Failed(error.to_string())
     }
 }
 

@@ -44,7 +44,7 @@ async fn inspect_shows_a_whole_backup_and_says_what_else_it_may_be() {
         (&flipped, " is damaged: its checksum does not match"),
         (&good[..90].to_vec(), " is truncated: it ends after 90 bytes without its last line"),
         (&sample(3), " has the backup format 3, and this version knows up to 1: use a newer Hearth"),
-        (&b"text\n".to_vec(), " is no backup of Hearth's"),
+        (&b"text\n".to_vec(), " is not a Hearth backup"),
     ] {
         fs::write(file, bytes).unwrap();
         let (text, result) = hearth("a:1", &inspect).await;

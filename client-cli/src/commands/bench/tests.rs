@@ -17,7 +17,9 @@ async fn run(args: &[&str], first: Vec<crate::responder::Reply>) -> (Responder, 
 async fn what_a_run_sends_is_as_any_client_sends_it_and_is_removed() {
     let (alive, written) = (json("{}"), json(r#"{"key":"k","revision":7,"created":true}"#));
     let replies = [vec![alive, written.clone()], vec![written; 20]].concat();
-    let (server, text, _, is_ok) = run(&["put", "--value-bytes", "3", "--keys", "1"], replies).await;
+    // The final cleanup is retried until the timeout.
+    let args = ["put", "--value-bytes", "3", "--keys", "1", "--timeout", "2s"];
+    let (server, text, _, is_ok) = run(&args, replies).await;
     // The server answers the rest with errors.
     assert!(!is_ok && text.contains("put") && text.contains("status 500"), "{text}");
     let asked = server.asked();

@@ -19,6 +19,7 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::options::Options;
 use crate::retry::Kind;
+use crate::sys;
 
 const NODES: u16 = 3;
 /// Where ports are looked for: below those that the system gives to connections.
@@ -160,7 +161,7 @@ impl Cluster {
                 What::KillFollower | What::PauseFollower => (leader + others) % self.endpoints.len(),
             };
             // One that was killed a moment ago may not be there again.
-            let Some(process) = self.process(node) else { continue };
+            let Some(process) = self.process(node)? else { continue };
             let begin = began.elapsed();
             let signal = |signal| kill_process(process, signal).map_err(std::io::Error::from);
             if length.is_zero() {
@@ -186,19 +187,9 @@ impl Cluster {
     }
 
     /// The process of a node: the child of the supervisor that has its name.
-    fn process(&self, node: usize) -> Option<Pid> {
-        let (parent, name) = (self.supervisor.id()?.to_string(), format!("--name\0n{}\0", node + 1));
-        let processes =
-            fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let is_it = |id: &String| {
-            // Name in brackets, state, parent.
-            let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-            let parents = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1));
-            parents == Some(&parent)
-                && fs::read_to_string(format!("/proc/{id}/cmdline")).is_ok_and(|line| line.contains(&name))
-        };
-        let mut processes = processes.filter(|name| name.bytes().all(|byte| byte.is_ascii_digit()));
-        Pid::from_raw(processes.find(is_it)?.parse().ok()?)
+    fn process(&self, node: usize) -> std::io::Result<Option<Pid>> {
+        let Some(supervisor) = self.supervisor.id() else { return Ok(None) };
+        sys::process::find_child(supervisor, &["--name", &format!("n{}", node + 1)])
     }
 }
 

@@ -1,4 +1,4 @@
-//! What `hearth check` says before there is a cluster to check; with one, it is tried in `cluster/tests/check.rs`.
+//! What `hearth check` says before there is a cluster to check; with one, it is tried in `cluster/testing/tests/integration/check.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::change::{Consent, make, tell};
+use super::change::{Consent, make};
 use super::start::{NewNode, certificates, command, is_out_of_reach};
 use crate::client::Client;
 use crate::cluster::Role;
@@ -76,7 +76,11 @@ pub(super) async fn add(
     });
     let Some(changed) = make(&change, consent, client, output).await? else { return Ok(()) };
     if output.format == Format::Table {
-        tell(&changed, output)?;
+        let pending = match node.replaces {
+            Some(old) => format!("{old} remains a member until {} has started and caught up", node.name),
+            None => format!("{} becomes a member when it starts", node.name),
+        };
+        output.line(&format!("\nreserved a member ID for {}; {pending}", node.name))?;
         output.finish()?;
     }
     // The place is made, whatever comes of this question: a failure here must not pass for one of the change.
@@ -95,7 +99,7 @@ pub(super) async fn add(
     match (output.format, start) {
         (Format::Json, start) => output.json(&Shown { changed: &changed, start: start.ok().as_deref() }),
         (Format::Table, Ok(start)) if node.is_secured => output.line(&format!(
-            "make its certificates where the CAs are:\n\n  {}\n\ncopy its folder to its machine, and start it beside \
+            "if it has no credentials yet, issue them where the CAs are:\n\n  {}\n\ncopy its folder to its machine, and start it beside \
              that:\n\n  {start}",
             certificates(node)
         )),
@@ -115,13 +119,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_place_that_was_made_is_no_failure_when_nobody_says_whom_to_join() {
-        for (format, told) in [("table", "\ndone: add n4, revision 7\n"), ("json", "\"revision\":7")] {
+        for (format, told) in
+            [("table", "\nreserved a member ID for n4; n4 becomes"), ("json", "\"revision\":7")]
+        {
             let refused = problem("500 Internal Server Error", "internal", false, "not_applied");
             let server = Responder::start(vec![json(CHANGED), refused]).await;
             let args = ["cluster", "add", "n4", "--peer", "host4:7080", "--yes", "-o", format];
             let (text, notes, result) = noted(&server.endpoint.to_string(), &args).await;
             result.unwrap();
-            assert!(text.contains(told) && !text.contains("start"), "{text}");
+            assert!(text.contains(told) && !text.contains("hearthd"), "{text}");
             assert!(notes.contains("the place is made"), "{notes}");
             assert_eq!(server.lines(), ["POST /v1/cluster/members", "GET /v1/cluster"]);
         }

@@ -73,7 +73,7 @@ pub(super) async fn make_and_tell(
 }
 
 /// Writes `done: remove n2, revision 7`.
-pub(super) fn tell(changed: &Changed, output: &mut Output<'_>) -> Result<(), Failure> {
+fn tell(changed: &Changed, output: &mut Output<'_>) -> Result<(), Failure> {
     let revision = changed.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
     output.line(&format!("\ndone: {}{revision}", changed.change))
 }

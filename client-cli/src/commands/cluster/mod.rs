@@ -9,6 +9,7 @@ use super::output::Output;
 use super::status::Status;
 
 pub mod add;
+pub mod bootstrap;
 mod change;
 pub mod demote;
 pub mod promote;
@@ -26,6 +27,8 @@ pub mod verify;
 pub enum Cluster {
     /// Show every member of the cluster, its leader and its quorum: the same as `hearth status`
     Status(Status),
+    /// Permit an empty node to create a new cluster, once
+    Bootstrap(bootstrap::Bootstrap),
     /// Make a place for a new member, and say how to start it
     Add(add::Add),
     /// Give a learner a vote
@@ -53,6 +56,7 @@ impl Cluster {
     pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::Status(command) => command.run(&to.client(output)?, output).await,
+            Self::Bootstrap(command) => Err(command.run()),
             Self::Add(command) => command.run(&to.client(output)?, output).await,
             Self::Promote(command) => command.run(&to.client(output)?, output).await,
             Self::Demote(command) => command.run(&to.client(output)?, output).await,

@@ -17,12 +17,16 @@ pub struct Recover {
     /// Do not ask
     #[arg(long)]
     pub yes: bool,
+    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    #[arg(long)]
+    pub keep_tokens: bool,
 }
 
 impl Recover {
     /// Hands over to `hearthd`; comes back only when there is none.
     pub fn run(self) -> Failure {
         let flags = ["recover".into(), "--data-dir".into(), self.data_dir.into()];
-        become_hearthd(flags.into_iter().chain(self.yes.then(|| "--yes".into())))
+        let switches = [self.yes.then(|| "--yes".into()), self.keep_tokens.then(|| "--keep-tokens".into())];
+        become_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
     }
 }

@@ -88,8 +88,8 @@ mod tests {
 
     #[test]
     fn a_cluster_with_tls_gets_no_member_without() {
-        let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"members":[
-            {"id":1,"name":"n1","role":"voter","state":"leader","peer":"host1:7080"}]}"#;
+        let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
+            {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"host1:7080"}]}"#;
         let (cluster, peer) = (serde_json::from_str(cluster).unwrap(), "host4:7080".parse().unwrap());
         let node = |is_secured| NewNode {
             name: "n4",

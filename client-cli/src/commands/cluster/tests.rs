@@ -52,24 +52,24 @@ fn refused(code: &str, detail: &str, risk: Option<&str>) -> Reply {
 
 fn status(level: u16, knows: &[Option<u16>], host: &str) -> Reply {
     let member = |(knows, id): (&Option<u16>, u64)| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "state": "follower",
+        json!({"id": id, "name": format!("n{id}"), "role": "voter", "awaited": false, "state": "follower",
             "peer": format!("{host}{id}:7080"), "version": knows.map(|_| "0.1.0"), "level_max": knows})
     };
     let members: Vec<_> = knows.iter().zip(1..).map(member).collect();
     let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": level,
-        "members": members});
+        "changing": false, "members": members});
     reply(&cluster.to_string())
 }
 
 /// What a node of `hearthd dev` answers; the last one has most of the log.
 fn dev() -> Reply {
     let member = |id: u16| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "state": "follower", "last_log_index": id,
+        json!({"id": id, "name": format!("n{id}"), "role": "voter", "awaited": false, "state": "follower", "last_log_index": id,
             "peer": format!("127.0.0.1:{}", 7079 + id), "http": format!("127.0.0.1:{}", 8079 + id)})
     };
     let members = [1, 2, 3].map(member);
-    let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": 2,
-        "members": members});
+    let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": 5,
+        "changing": false, "members": members});
     reply(&cluster.to_string())
 }
 
@@ -77,21 +77,21 @@ fn dev() -> Reply {
 fn cases() -> Vec<(&'static str, Vec<Reply>)> {
     let three = ["n1 voter", "n2 voter", "n3 voter"];
     let with_fourth = ["n1 voter", "n2 voter", "n3 voter", "n4 learner silent"];
-    let all = [Some(2); 3];
+    let all = [Some(5); 3];
     vec![
         (
             "add n4 --peer host4:7080 --yes",
-            vec![changed("add n4", &three, &with_fourth), status(2, &all, "host")],
+            vec![changed("add n4", &three, &with_fourth), status(5, &all, "host")],
         ),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
-            vec![changed("add n4", &three, &with_fourth), status(2, &all, "host")],
+            vec![changed("add n4", &three, &with_fourth), status(5, &all, "host")],
         ),
         ("add n4 --peer 127.0.0.1:7083 --yes", vec![changed("add n4", &three, &with_fourth), dev()]),
         ("add n4 --peer host4:7080 --yes", vec![changed("add n4", &three, &with_fourth), dev()]),
         (
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
-            vec![changed("replace n3 by n4", &three, &with_fourth), status(2, &all, "127.0.0.")],
+            vec![changed("replace n3 by n4", &three, &with_fourth), status(5, &all, "127.0.0.")],
         ),
         (
             "remove n3 --yes",
@@ -145,23 +145,23 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
             "update-address n3 --peer host9:7080 --yes",
             vec![changed("update the address of n3", &three, &three)],
         ),
-        ("upgrade", vec![status(1, &all, "host"), changed("upgrade", &three, &three)]),
+        ("upgrade", vec![status(4, &all, "host"), changed("upgrade", &three, &three)]),
         (
             "upgrade",
             vec![
-                status(1, &[Some(2), Some(1), None], "host"),
+                status(4, &[Some(5), Some(4), None], "host"),
                 refused("level_too_low", "n2, n3 does not answer, or runs an earlier release", None),
             ],
         ),
         (
             "upgrade -o json",
             vec![
-                status(2, &[Some(2)], "host"),
-                refused("pointless_change", "the cluster is at level 2, the newest there is", None),
+                status(5, &[Some(5)], "host"),
+                refused("pointless_change", "the cluster is at level 5, the newest there is", None),
             ],
         ),
         ("upgrade --commit --yes", vec![changed("upgrade", &three, &three)]),
-        ("upgrade --commit --yes", vec![refused("pointless_change", "the cluster is at level 2", None)]),
+        ("upgrade --commit --yes", vec![refused("pointless_change", "the cluster is at level 5", None)]),
     ]
 }
 

@@ -95,22 +95,12 @@ fn show(cluster: &ClusterStatus, reason: Option<&str>, output: &mut Output<'_>) 
     let newest = cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level);
     if newest > cluster.level {
         output.line(&format!("the cluster is at level {}", cluster.level))?;
-    }
-    for level in cluster.level + 1..=newest {
-        output.line(&format!("level {level} brings {}", brings(level)))?;
+        output.line(&format!("level {newest} is available: see the release notes for its features"))?;
     }
     match reason {
         Some(reason) => output.line(reason),
         None => output.line(
             "use it with `hearth cluster upgrade --commit`; the release before cannot be used any more then",
         ),
-    }
-}
-
-/// What a level is for.
-fn brings(level: u16) -> &'static str {
-    match level {
-        2 => "members that join, replace others and stay learners, and their HTTP addresses",
-        _ => "what its release notes say",
     }
 }

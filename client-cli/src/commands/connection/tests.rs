@@ -4,17 +4,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use clap::CommandFactory;
-
-use crate::commands::Cli;
 use crate::commands::failure::Failure;
-use crate::commands::tests::ran;
+use crate::commands::tests::{ran, without_environment};
 use crate::commands::usage::parse;
 use crate::responder::{Responder, json};
 
 /// Runs `hearth LINE` with the contexts in `file`.
 async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {
-    let mut cli = parse(Cli::command(), ["hearth"].into_iter().chain(line.split(' '))).unwrap();
+    let mut cli = parse(without_environment(), ["hearth"].into_iter().chain(line.split(' '))).unwrap();
     cli.connection.contexts = Some(file.to_owned());
     let (_, notes, result) = ran(cli).await;
     (notes, result)

@@ -3,11 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use clap::CommandFactory;
-
 use super::file::Contexts;
-use crate::commands::Cli;
-use crate::commands::tests::{Transcript, ran};
+use crate::commands::tests::{Transcript, ran, without_environment};
 use crate::commands::usage::parse;
 
 #[tokio::test]
@@ -62,7 +59,7 @@ async fn paths_are_kept_from_the_root_on() {
         "--key",
         "k",
     ];
-    let mut cli = parse(Cli::command(), args).unwrap();
+    let mut cli = parse(without_environment(), args).unwrap();
     cli.connection.contexts = Some(file.clone());
     ran(cli).await.2.unwrap();
     let context = Contexts::read(&file).unwrap().take(None).unwrap().unwrap();

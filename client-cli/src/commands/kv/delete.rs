@@ -4,7 +4,7 @@ use clap::ArgGroup;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::commands::arguments::{Idempotency, if_match};
+use crate::commands::arguments::{Fencing, Idempotency, if_match};
 use crate::commands::confirm::confirm;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
@@ -33,6 +33,9 @@ pub struct Delete {
     /// Makes it safe to send it again.
     #[command(flatten)]
     pub idempotency: Idempotency,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 #[derive(Serialize)]
@@ -51,6 +54,7 @@ struct ShownPrefix<'a> {
 impl Delete {
     /// Deletes, and says so.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         match (&self.key, &self.prefix) {
             (Some(key), _) => self.delete_key(key, client, output).await,
             (None, Some(prefix)) => self.delete_prefix(prefix, client, output).await,

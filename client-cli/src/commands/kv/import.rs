@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::batch::{BODY_BYTES_MAX, Done, OPERATIONS_MAX, Operation};
 use crate::client::Client;
+use crate::commands::arguments::Fencing;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::error::{Error, Problem};
@@ -32,7 +33,8 @@ const OPERATION_BYTES: usize = 200;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A line is an object with key, value (text) or value_base64, and if wanted content_type and expires_in_ms, after which the \
-key goes away by itself. Other fields are ignored.
+key goes away by itself. The exported fields revision, created_revision and size are accepted but not restored. \
+Any other field is an error.
 
 Keys that are there are overwritten, and others left alone. With -o json: {\"set\",\"kept\",\"lines\"}.")]
 pub struct Import {
@@ -45,15 +47,25 @@ pub struct Import {
     /// Leave keys alone that are there
     #[arg(long)]
     pub keep: bool,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Line {
     key: String,
     value: Option<String>,
     value_base64: Option<String>,
     content_type: Option<String>,
     expires_in_ms: Option<u64>,
+    #[serde(rename = "revision")]
+    _revision: Option<u64>,
+    #[serde(rename = "created_revision")]
+    _created_revision: Option<u64>,
+    #[serde(rename = "size")]
+    _size: Option<u64>,
 }
 
 impl Line {
@@ -108,6 +120,7 @@ struct Progress {
 impl Import {
     /// Reads and sends all lines.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         let name = self.file.display().to_string();
         let (source, length): (Box<dyn Read>, Option<u64>) = if name == "-" {
             (Box::new(io::stdin()), None)
@@ -299,6 +312,7 @@ mod tests {
             (r#"{"key":"k"}"#, "exactly one of value, value_base64"),
             (r#"{"key":"k","value":"","value_base64":""}"#, "exactly one of value, value_base64"),
             (r#"{"value":"x"}"#, "missing field `key` at column 13"),
+            (r#"{"key":"k","value":"x","ttl":"1s"}"#, "unknown field `ttl`"),
             ("foo", "no JSON: expected ident at column 2"),
             (r#"{"key":"k","value_base64":"*"}"#, "value_base64: "),
         ] {

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::input::read_input;
 use crate::client::Client;
-use crate::commands::arguments::{Idempotency, if_match};
+use crate::commands::arguments::{Fencing, Idempotency, if_match};
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
@@ -44,6 +44,9 @@ pub struct Put {
     /// Makes it safe to send it again.
     #[command(flatten)]
     pub idempotency: Idempotency,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 #[derive(Serialize)]
@@ -56,6 +59,7 @@ struct Shown<'a> {
 impl Put {
     /// Reads the value, writes it to the cluster, and says which revision it got.
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         let bytes = self.read_value()?;
         let content_type = self.content_type.take().unwrap_or_else(|| guessed(&bytes).to_owned());
         let how = kv::Put {

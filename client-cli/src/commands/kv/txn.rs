@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::input::read_input;
 use super::shown::short;
 use crate::client::Client;
-use crate::commands::arguments::Idempotency;
+use crate::commands::arguments::{Fencing, Idempotency};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::txn::{self, Applied, Done};
@@ -21,7 +21,7 @@ The transaction is JSON; each part may be left out:
    \"else\": [{\"op\":\"get\",\"key\":\"lock\"}]}
 
 A condition names a key and one of exists (true, false), revision (0: there is no such key), text, or value (base64). \
-Operations are put (key, one of text and value, and if wanted content_type and ttl), delete (key), get (key) and add (key, \
+Operations are put (key, one of text and value, and if wanted content_type and one of ttl and session), delete (key), get (key) and add (key, \
 and by, which is 1 if left out; an integer of 64 bits in decimal). They see what those before them did. At most 128 \
 operations and 128 conditions.
 
@@ -34,11 +34,15 @@ pub struct Txn {
     /// Makes it safe to send it again.
     #[command(flatten)]
     pub idempotency: Idempotency,
+    /// The lock that the write depends on.
+    #[command(flatten)]
+    pub fencing: Fencing,
 }
 
 impl Txn {
     /// Reads and checks the transaction, applies it, and writes what it did.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let client = &self.fencing.apply(client)?;
         let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
         let applied = client.txn(&txn, Some(&self.idempotency.key())).await?;
         if output.format == Format::Json {

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::DIR;
 use super::authority::{Authority, Lifetime, Subject};
+use super::revoke::is_revoked;
 use crate::commands::arguments::name;
 use crate::commands::duration;
 use crate::commands::failure::Failure;
@@ -16,7 +17,7 @@ use crate::commands::text::shell_word;
 use crate::tls::date;
 use crate::tokens::Role;
 
-/// Makes a client certificate, or renews it. It is good for the same as a token, and cannot be revoked: it ends.
+/// Makes a client certificate, or renews it. `hearth security revoke` revokes it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 It is written to NAME.crt and NAME.key, for --cert and --key.
@@ -55,6 +56,11 @@ impl Client {
     /// Signs and writes it.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let (dir, name) = (private::absolute(&self.dir)?, self.name);
+        if is_revoked(&dir, &name) {
+            return Err(Failure::Failed(format!(
+                "certificates named {name} are revoked. Choose another name"
+            )));
+        }
         let subject = Subject::Client { name: &name, role: self.role };
         let signed = Authority::read(&dir, "ca")?.sign(subject, Lifetime::of(self.valid_for))?;
         signed.write(&dir, &name)?;

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::DIR;
 use super::authority::{Authority, Lifetime, Subject};
-use super::node::{Authorities, Home, Node, Others, Place, configure};
-use super::secret::{TokenFile, hex, random, secret, token};
+use super::node::{Authorities, Home, Node, Others, Place, configure, copy_shared_files};
+use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random, secret, token};
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
@@ -31,7 +31,7 @@ For instance: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 n3=10.0
   peer-ca.crt peer-ca.key   the CA of nodes: who has a certificate of it can be a member
   peer.secret               what nodes prove to each other that they know
   admin.token tokens.toml   a token that may do everything, and what the nodes keep of it
-  admin.crt admin.key       a client certificate that may do the same
+  admin.crt admin.key       a client certificate with the admin role
   n1/ n2/ …                 what each node needs, to be copied to its machine
 
 The keys of both CAs stay here: no node needs them. Nodes on one host get ports one after the other.
@@ -115,15 +115,18 @@ impl Init {
             .write(dir, ADMIN)?;
 
         let (token, entry) = token(ADMIN, Role::Admin)?;
-        let tokens = toml::to_string(&TokenFile { token: vec![entry] })
+        let certificate =
+            vec![CertificateEntry { name: ADMIN.to_owned(), role: Role::Admin, revoked: false }];
+        let tokens = toml::to_string(&TokenFile { token: vec![entry], certificate })
             .map_err(|error| Failure::Failed(format!("the tokens cannot be written: {error}")))?;
-        private::write(&dir.join("tokens.toml"), &tokens)?;
+        private::write(&dir.join("tokens.toml"), &format!("{TOKEN_FILE_COMMENT}{tokens}"))?;
         private::write(&dir.join("admin.token"), &format!("{token}\n"))?;
         private::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
 
         let mut places = Vec::new();
         for node in &self.nodes {
-            authorities.equip(node, dir, lifetime)?;
+            authorities.certify(node, dir, lifetime)?;
+            copy_shared_files(&node.name, dir)?;
             places.push(node.place(&places));
         }
         for place in &places {
@@ -167,6 +170,13 @@ impl Init {
         let commands: BTreeSet<String> =
             shown.nodes.iter().map(|node| format!("  hearthd --config {}", word(&node.config))).collect();
         commands.iter().try_for_each(|command| output.line(command))?;
+        if let Some(first) = places.iter().min_by_key(|place| &place.name) {
+            let data_dir = word(&self.home(first, dir).data_dir());
+            output.line(&format!(
+                "\nthen create the cluster, once, on the machine of {}:\n\n  hearth cluster bootstrap --data-dir {data_dir}",
+                first.name
+            ))?;
+        }
         let options = format!(
             "--endpoints {} --ca {} --token-file {}",
             shell_word(&shown.endpoints.join(",")),

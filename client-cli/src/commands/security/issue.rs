@@ -8,7 +8,9 @@ use serde::Serialize;
 use super::DIR;
 use super::authority::Lifetime;
 use super::init::{ShownNode, check_install_dir};
-use super::node::{Authorities, Home, Node, Others, Place, configure, installed_in, is_configured, places};
+use super::node::{
+    Authorities, Home, Node, Others, Place, configure, copy_shared_files, installed_in, is_configured, places,
+};
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
@@ -19,8 +21,8 @@ use crate::tls::date;
 /// Makes the folder of a node that comes later, or renews the certificates of one that is there.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A new node gets a configuration with which it joins the others. The configuration of a node that has one stays as it is; \
-its certificates, the CAs, the secret and the tokens are written anew. A running node takes new files by itself.
+A new node gets a complete folder, with a configuration that joins the others. For an existing node, only server.crt, \
+server.key, peer.crt and peer.key change. A running node reloads them by itself.
 With -o json: [{\"name\",\"dir\",\"config\",\"is_new\",\"ends_at\"}].")]
 pub struct Issue {
     /// Each node: its name, then the names and addresses at which others reach it, the usual one first
@@ -55,12 +57,24 @@ impl Issue {
         let (authorities, lifetime) = (Authorities::read(&dir)?, Lifetime::of(self.valid_for));
         let mut known = places(&dir)?;
         let install_dir = self.install_dir.clone().or_else(|| installed_in(&dir));
+        for node in &self.nodes {
+            if let Some(Place { http, .. }) = known.get(&node.name).filter(|place| !node.covers(&place.http))
+            {
+                return Err(Failure::Failed(format!(
+                    "{} advertises {http}, which the new certificate would not cover. Add that host, or first change \
+                     http_advertise and peer_advertise in its hearthd.toml",
+                    dir.join(&node.name).display()
+                )));
+            }
+        }
         let mut all = Vec::new();
         for node in &self.nodes {
-            let server = authorities.equip(node, &dir, lifetime)?;
+            let server = authorities.certify(node, &dir, lifetime)?;
             let home = Home::of(&node.name, &dir, install_dir.as_deref());
             let is_new = !is_configured(&node.name, &dir);
             if is_new {
+                copy_shared_files(&node.name, &dir)?;
+                output.note("if you edited tokens.toml on the running nodes, copy that file to the new node");
                 let members: Vec<Place> = known.values().cloned().collect();
                 let place = node.place(&members);
                 configure(&place, Others::Members(&members), &dir, &home)?;
@@ -94,7 +108,7 @@ impl Issue {
                 output.line(&format!("\n  hearthd --config {config}\n"))?;
             } else {
                 output.line(&format!(
-                    "renewed {folder} until {ends_at}: copy it over the one on its machine"
+                    "renewed {folder} until {ends_at}. Copy only server.crt, server.key, peer.crt and peer.key to its machine"
                 ))?;
             }
         }

@@ -13,6 +13,7 @@ pub mod client;
 pub mod init;
 pub mod issue;
 mod node;
+pub mod revoke;
 mod secret;
 pub mod show;
 
@@ -28,6 +29,8 @@ pub enum Security {
     Issue(issue::Issue),
     /// Make or renew a client certificate
     Client(client::Client),
+    /// Revoke a client certificate, or a token in the nodes' token file
+    Revoke(revoke::Revoke),
     /// Show whose certificates there are, and when they end; fails when one has ended
     Show(show::Show),
 }
@@ -39,6 +42,7 @@ impl Security {
             Self::Init(command) => command.run(output),
             Self::Issue(command) => command.run(output),
             Self::Client(command) => command.run(output),
+            Self::Revoke(command) => command.run(output),
             Self::Show(command) => command.run(output),
         }
     }

@@ -98,6 +98,12 @@ impl Node {
         Ok(Self { name: own, hosts: hosts.collect::<Result<_, _>>()? })
     }
 
+    /// Returns whether a certificate for this node is valid for `address`, a `host:port`.
+    pub(super) fn covers(&self, address: &str) -> bool {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        is_loopback(host) || self.hosts.iter().chain([&self.name]).any(|own| own.eq_ignore_ascii_case(host))
+    }
+
     /// Where it answers: at the usual ports, or the next ones that no node of `others` has on the same host.
     pub(super) fn place(&self, others: &[Place]) -> Place {
         let host = self.hosts.first().map(String::as_str).unwrap_or_default();
@@ -122,8 +128,8 @@ impl Authorities {
         Ok(Self { http: Authority::read(dir, "ca")?, peer: Authority::read(dir, "peer-ca")? })
     }
 
-    /// Writes what proves who `node` is, and what all nodes share, to its folder in `dir`.
-    pub(super) fn equip(&self, node: &Node, dir: &Path, lifetime: Lifetime) -> Result<Signed, Failure> {
+    /// Writes the certificates and keys of `node` to its folder in `dir`, and returns the HTTPS certificate.
+    pub(super) fn certify(&self, node: &Node, dir: &Path, lifetime: Lifetime) -> Result<Signed, Failure> {
         let folder = dir.join(&node.name);
         private::create_dirs(&folder)?;
         let Node { name, hosts } = node;
@@ -131,13 +137,33 @@ impl Authorities {
         let server = self.http.sign(Subject::Server { node: name, hosts }, lifetime)?;
         peer.write(&folder, "peer")?;
         server.write(&folder, "server")?;
-        for file in SHARED {
-            let from = dir.join(file);
-            let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
-            private::write(&folder.join(file), &fs::read_to_string(&from).map_err(unreadable)?)?;
-        }
         Ok(server)
     }
+}
+
+/// Copies the files that all nodes share to the new folder of the node `name`.
+///
+/// Each comes from the copy in `dir` that changed last, so that an edit to one node's file is not undone.
+pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
+    for file in SHARED {
+        let newest = copies(file, dir)?
+            .into_iter()
+            .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
+        let from = newest.unwrap_or_else(|| dir.join(file));
+        let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
+        private::write(&dir.join(name).join(file), &fs::read_to_string(&from).map_err(unreadable)?)?;
+    }
+    Ok(())
+}
+
+/// Returns the paths of `file` in `dir` and in its node folders, where it exists.
+pub(super) fn copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let folders = places(dir)?.into_keys().map(|name| dir.join(name));
+    Ok(std::iter::once(dir.to_owned())
+        .chain(folders)
+        .map(|folder| folder.join(file))
+        .filter(|path| path.exists())
+        .collect())
 }
 
 impl Signed {
@@ -189,6 +215,11 @@ impl Home {
         Self { folder, is_elsewhere: install_dir.is_some() }
     }
 
+    /// The node's data directory.
+    pub(super) fn data_dir(&self) -> PathBuf {
+        if self.is_elsewhere { PathBuf::from(INSTALLED_DATA) } else { self.folder.join("data") }
+    }
+
     /// The configuration there.
     pub(super) fn configuration(&self) -> PathBuf {
         self.folder.join(CONFIGURATION)
@@ -224,12 +255,12 @@ fn configuration(place: &Place, others: Others<'_>, home: &Home) -> Result<Strin
             ("join", format!("[{}]", all.join(", ")))
         }
     };
-    let data = if home.is_elsewhere { PathBuf::from(INSTALLED_DATA) } else { home.folder.join("data") };
     let mut text = String::from("# `hearthd --print-config` shows all keys.\n\n");
     for (key, value) in [
         ("name", quoted(name)),
         others,
-        ("data_dir", path(data)?),
+        ("bootstrap", quoted("manual")),
+        ("data_dir", path(home.data_dir())?),
         ("http_listen", quoted(&listen(http))),
         ("http_advertise", quoted(http)),
         ("peer_listen", quoted(&listen(peer))),

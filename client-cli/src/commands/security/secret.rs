@@ -13,7 +13,24 @@ use crate::tokens::Role;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TokenFile {
     pub(super) token: Vec<Entry>,
+    #[serde(default)]
+    pub(super) certificate: Vec<CertificateEntry>,
 }
+
+/// Lists or revokes the client certificates with one common name.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CertificateEntry {
+    pub(super) name: String,
+    pub(super) role: Role,
+    pub(super) revoked: bool,
+}
+
+/// The first lines of a token file.
+pub(super) const TOKEN_FILE_COMMENT: &str = "\
+# To revoke a token or client certificate, run `hearth security revoke NAME`.
+# Deleting a [[certificate]] entry does not revoke the certificate; `revoked = true` does.
+
+";
 
 /// One token, as a node keeps it: it can tell the secret when it sees it, and not find it out.
 #[derive(Debug, Serialize, Deserialize)]

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::DIR;
 use super::certificate::Certificate;
+use super::revoke::is_revoked;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::text::shell_word;
@@ -26,7 +27,7 @@ const OWN_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 ROLE  ca: it signs others; server: a node for its clients; peer: a node among nodes; else what a client may do
 
 What ends in fewer than 30 days is marked, and the command that renews it is shown. Exit code 1 when one has ended.
-With -o json: [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\"}].")]
+With -o json: [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\",\"revoked\"}].")]
 pub struct Show {
     /// PEM files, and directories with files NAME.crt and NAME.pem
     #[arg(value_name = "DIR|FILE", default_value = DIR)]
@@ -39,6 +40,8 @@ struct Found {
     certificate: Certificate,
     /// Whole days; `None` when it has ended.
     days_left: Option<u64>,
+    /// Whether it is a client certificate that the token file beside it revokes.
+    is_revoked: bool,
 }
 
 #[derive(Serialize)]
@@ -50,6 +53,7 @@ struct Shown<'a> {
     ends_at: String,
     /// 0 when it has ended, too.
     days_left: u64,
+    revoked: bool,
 }
 
 impl Show {
@@ -82,7 +86,11 @@ impl Show {
                 renewals.iter().try_for_each(|command| output.line(&format!("  {command}")))?;
             }
         }
-        if all.iter().any(|found| found.days_left.is_none()) { Err(Failure::Reported) } else { Ok(()) }
+        if all.iter().any(|found| found.days_left.is_none() && !found.is_revoked) {
+            Err(Failure::Reported)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -113,7 +121,9 @@ fn read(file: PathBuf, now: SystemTime, all: &mut Vec<Found>) -> Result<(), Fail
     for certificate in Certificate::all(&text, &file)? {
         let left = certificate.ends.duration_since(now).ok();
         let days_left = left.map(|left| left.as_secs() / DAY.as_secs());
-        all.push(Found { file: file.clone(), certificate, days_left });
+        let is_client = ["read", "write", "admin"].contains(&certificate.role.as_str());
+        let is_revoked = is_client && file.parent().is_some_and(|dir| is_revoked(dir, &certificate.whose));
+        all.push(Found { file: file.clone(), certificate, days_left, is_revoked });
     }
     Ok(())
 }
@@ -126,7 +136,15 @@ impl Found {
     fn shown(&self) -> Shown<'_> {
         let Certificate { whose, role, names, .. } = &self.certificate;
         let days_left = self.days_left.unwrap_or_default();
-        Shown { file: &self.file, whose, role, names, ends_at: self.ends_at(), days_left }
+        Shown {
+            file: &self.file,
+            whose,
+            role,
+            names,
+            ends_at: self.ends_at(),
+            days_left,
+            revoked: self.is_revoked,
+        }
     }
 
     fn row(&self) -> [String; 6] {
@@ -138,6 +156,7 @@ impl Found {
             if names.is_empty() { "-".to_owned() } else { names.join(",") },
             self.ends_at(),
             match self.days_left {
+                _ if self.is_revoked => "REVOKED".to_owned(),
                 None => "ENDED".to_owned(),
                 Some(days) if days < DAYS_MIN => format!("{days} !"),
                 Some(days) => days.to_string(),
@@ -147,7 +166,7 @@ impl Found {
 
     /// The command that makes a new one, when it is time: for what `security issue` and `security client` have made.
     fn renewal(&self) -> Option<String> {
-        if self.days_left.is_some_and(|days| days >= DAYS_MIN) {
+        if self.is_revoked || self.days_left.is_some_and(|days| days >= DAYS_MIN) {
             return None;
         }
         let Certificate { whose, role, names, .. } = &self.certificate;

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use clap::CommandFactory;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -18,9 +17,8 @@ use super::authority::{Authority, Lifetime, Subject};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash};
-use crate::commands::Cli;
 use crate::commands::failure::Failure;
-use crate::commands::tests::{Transcript, ran};
+use crate::commands::tests::{Transcript, ran, without_environment};
 use crate::commands::usage::parse;
 use crate::responder::{Responder, json};
 use crate::tokens::Role;
@@ -29,7 +27,7 @@ use crate::tokens::Role;
 async fn security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
     let dir = dir.to_str().unwrap();
     let args = ["hearth", "security"].into_iter().chain(line.split(' ')).chain(["--dir", dir]);
-    let (stdout, notes, result) = ran(parse(Cli::command(), args).unwrap()).await;
+    let (stdout, notes, result) = ran(parse(without_environment(), args).unwrap()).await;
     (stdout + &notes, result)
 }
 
@@ -188,7 +186,7 @@ async fn a_node_is_asked_with_nothing_but_these_files() {
     {
         args.extend([format!("--{flag}"), dir.join(file).display().to_string()]);
     }
-    let (stdout, notes, result) = ran(parse(Cli::command(), args).unwrap()).await;
+    let (stdout, notes, result) = ran(parse(without_environment(), args).unwrap()).await;
     result.unwrap();
     assert_eq!((stdout.as_str(), notes.as_str()), ("7\n", ""));
     let authorization = format!("authorization: Bearer {}", read(&dir, "admin.token").trim());
@@ -240,11 +238,15 @@ async fn issue_equips_a_node_that_comes_later_and_renews_one_that_is_there() {
     assert!(is_server(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
 
     let before = read(&dir, "n1/server.crt");
+    let moved = security("issue n1=10.0.0.9", &dir).await.1.unwrap_err().to_string();
+    assert!(moved.contains("advertises 10.0.0.1:8080") && read(&dir, "n1/server.crt") == before, "{moved}");
+    fs::write(dir.join("n1/tokens.toml"), "token = []").unwrap();
     fs::write(dir.join("n1/hearthd.toml"), "changed by hand").unwrap();
     let (text, result) = security("issue n1=10.0.0.9 --valid-for 40d", &dir).await;
     result.unwrap();
     assert!(text.starts_with(&format!("renewed {}/n1 until ", dir.display())), "{text}");
     assert_eq!(read(&dir, "n1/hearthd.toml"), "changed by hand");
+    assert_eq!(read(&dir, "n1/tokens.toml"), "token = []");
     assert!(read(&dir, "n1/server.crt") != before && is_server(&dir, "n1/server.crt", "ca.crt", "10.0.0.9"));
 
     // While one CA takes over from another both are in the file; the key says which signs.
@@ -261,11 +263,25 @@ async fn issue_equips_a_node_that_comes_later_and_renews_one_that_is_there() {
 }
 
 #[tokio::test]
+async fn a_revoked_name_stays_revoked_on_every_node() {
+    let (_folder, dir) = made("init n1=10.0.0.1 n2=10.0.0.2").await;
+    assert!(security("revoke nobody", &dir).await.1.is_err());
+    security("revoke admin", &dir).await.1.unwrap();
+    security("issue n1=10.0.0.1 n3=10.0.0.3", &dir).await.1.unwrap();
+    let expected: toml::Table =
+        "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true".parse().unwrap();
+    for node in ["n1", "n2", "n3"] {
+        assert_eq!(read(&dir, &format!("{node}/tokens.toml")).parse::<toml::Table>().unwrap(), expected);
+    }
+    assert!(security("client admin --role admin", &dir).await.1.is_err());
+}
+
+#[tokio::test]
 async fn show_marks_what_ends_soon_and_fails_when_something_has_ended() {
     let (_folder, dir) = made("init n1=10.0.0.1,node1.example").await;
     let show = async |path: &Path, format: &str| {
         let args = ["hearth", "security", "show", path.to_str().unwrap(), "-o", format];
-        let (stdout, _, result) = ran(parse(Cli::command(), args).unwrap()).await;
+        let (stdout, _, result) = ran(parse(without_environment(), args).unwrap()).await;
         (stdout, result)
     };
     let (text, result) = show(&dir, "table").await;

@@ -1,4 +1,4 @@
-//! What the commands about sessions and locks ask for and print, in `transcript.txt`. `cluster/tests/coordination.rs` runs
+//! Golden requests and output of the session and lock commands. The `supervision` cluster tests run
 //! commands under real locks.
 
 use crate::commands::tests::Transcript;
@@ -36,6 +36,12 @@ async fn every_command_is_as_written() {
         ("lock nightly -o json", vec![json(LOCK)]),
         ("lock free", vec![json(r#"{"name":"free","permits":null,"holders":[],"waiting":[]}"#)]),
         ("lock nightly --wait 1m", vec![]),
+        ("lock nightly --", vec![]),
+        ("lock nightly -- ", vec![]),
+        ("elect scheduler here -- ", vec![]),
+        ("lock nightly --quiet", vec![]),
+        ("lock nightly --grace 1s", vec![]),
+        ("lock nightly --ttl 500ms -- true", vec![]),
         ("lock -- true", vec![]),
         ("lock nightly --permits 0 -- true", vec![]),
         ("elect -h", vec![]),

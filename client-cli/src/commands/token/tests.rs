@@ -16,6 +16,7 @@ fn listed() -> Reply {
     json(
         r#"{"revision":9,"items":[
         {"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/","ci/"],"expires_in_ms":2591999000,"source":"cluster"},
+        {"id":"00000000000000bb","name":"old","role":"read","prefixes":[],"expires_in_ms":0,"expired":true,"source":"cluster"},
         {"id":"fedcba9876543210","name":"admin","role":"admin","prefixes":[],"expires_in_ms":null,"source":"configuration"},
         {"id":"00000000000000aa","name":"later","role":null,"prefixes":[],"expires_in_ms":null,"source":"vault"}]}"#,
     )

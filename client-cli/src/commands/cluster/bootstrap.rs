@@ -1,0 +1,26 @@
+//! `hearth cluster bootstrap`
+
+use std::path::PathBuf;
+
+use crate::commands::failure::Failure;
+use crate::commands::hearthd::become_hearthd;
+
+/// Permits an empty node with `bootstrap = "manual"` to create a new cluster, once.
+///
+/// Runs `hearthd bootstrap`, which is looked for beside this program, then in PATH.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Run it on the machine of the initial member whose name sorts first, before or after starting the node.
+Do not run it for a node that lost its disk: start that node with --rejoin.")]
+pub struct Bootstrap {
+    /// The node's data directory
+    #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
+    pub data_dir: PathBuf,
+}
+
+impl Bootstrap {
+    /// Replaces this process with `hearthd`. Returns only if that fails.
+    pub fn run(self) -> Failure {
+        become_hearthd(["bootstrap".into(), "--data-dir".into(), self.data_dir.into()])
+    }
+}

@@ -1,0 +1,4 @@
+//! Process control and signal handling, which differ between Linux and macOS.
+
+pub(crate) mod process;
+pub(crate) mod signals;
