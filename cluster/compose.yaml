@@ -1,7 +1,5 @@
-# A cluster with its load balancer and Prometheus; by profiles also alerts, dashboards and logs.
-# `cluster/up` starts all of it, `cluster/down` ends it. By itself:
-#
-#   docker compose -f cluster/compose.yaml up --build      (or docker-compose, from 1.28 on)
+# `docker compose up` in this directory starts three nodes, the load balancer and Prometheus.
+# `./up` also enables the profiles for alerts, dashboards and logs. See README.md.
 #
 # Only these are published, on loopback, because nothing here asks for a token: the edge, and what people
 # look at. HEARTH_EDGE_ADDRESS, HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS and
@@ -24,11 +22,9 @@ x-service: &service
 
 x-node: &node
   <<: *service
-  image: hearth:local
-  build:
-    context: ..
-    args:
-      PROFILE: ${HEARTH_BUILD_PROFILE:-dist}
+  image: ${HEARTH_IMAGE:-hearth:local}
+  # The service n1 builds the image for all nodes. No registry has it.
+  pull_policy: never
   # Longer than a stop may take: HEARTH_STOP_DELAY, two times HEARTH_STOP_TIMEOUT, and 5 s.
   stop_grace_period: 35s
   read_only: true
@@ -68,6 +64,10 @@ x-node-environment: &node-environment
 services:
   n1:
     <<: *node
+    build:
+      context: ..
+      args:
+        PROFILE: ${HEARTH_BUILD_PROFILE:-release}
     hostname: n1
     environment:
       <<: *node-environment
@@ -252,7 +252,7 @@ services:
     profiles: [logs]
     command: [run, --storage.path=/var/lib/alloy/data, '--server.http.listen-addr=127.0.0.1:12345', /etc/alloy/config.alloy]
     environment:
-      COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-cluster}
+      COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-hearth}
     mem_limit: 512m
     volumes:
       - ../monitoring/loki/config.alloy:/etc/alloy/config.alloy:ro

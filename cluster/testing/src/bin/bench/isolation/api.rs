@@ -1,0 +1,153 @@
+//! Authenticated requests to one node.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use hearth_testing::http::{Client, Reply};
+use hyper::body::Incoming;
+use hyper::{Method, Response};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+/// Maximum number of operations in a batch.
+pub const BATCH_OPERATIONS: usize = 1000;
+/// Appears in a batch response only if an operation failed.
+pub const FAILED_OPERATION: &str = r#""code":"#;
+/// Maximum wait for a response, including retries.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause before a request is repeated.
+pub const PAUSE: Duration = Duration::from_millis(10);
+
+/// A request with a prebuilt body.
+#[derive(Clone)]
+pub struct Request {
+    method: Method,
+    path: String,
+    body: Bytes,
+}
+
+impl Request {
+    pub fn get(path: impl Into<String>) -> Self {
+        Self { method: Method::GET, path: path.into(), body: Bytes::new() }
+    }
+
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self { method: Method::DELETE, ..Self::get(path) }
+    }
+
+    pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
+        Self { method: Method::PUT, path: path.into(), body: body.into() }
+    }
+
+    pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
+        Self { method: Method::POST, ..Self::put(path, body) }
+    }
+
+    /// A transaction of comma-separated JSON `operations`.
+    pub fn txn(operations: &str) -> Self {
+        Self::post("v1/txn", format!(r#"{{"then":[{operations}]}}"#))
+    }
+
+    /// A batch of comma-separated JSON `operations`.
+    pub fn batch(operations: &str) -> Self {
+        Self::post("v1/batch", format!(r#"{{"operations":[{operations}]}}"#))
+    }
+
+    pub fn is_batch(&self) -> bool {
+        self.path == "v1/batch"
+    }
+}
+
+/// Comma-separated puts to `data/NUMBER`. `fields` is appended to each JSON object.
+pub fn puts(numbers: impl Iterator<Item = usize>, value_bytes: usize, fields: &str) -> String {
+    let value = "v".repeat(value_bytes);
+    let put = |number| format!(r#"{{"op":"put","key":"data/{number}","text":"{value}"{fields}}}"#);
+    numbers.map(put).collect::<Vec<_>>().join(",")
+}
+
+/// A connection pool and a token.
+#[derive(Clone)]
+pub struct Api {
+    client: Client,
+    /// Value of the `Authorization` header.
+    pub authorization: String,
+}
+
+impl Api {
+    pub fn new(client: Client, token: &str) -> Self {
+        Self { client, authorization: format!("Bearer {token}") }
+    }
+
+    /// Creates a token and returns a client that uses it.
+    pub async fn with_new_token(&self, name: &str, role: &str) -> Result<Self> {
+        let request = Request::post("v1/tokens", json!({ "name": name, "role": role }).to_string());
+        let created = self.json(&request).await?;
+        Ok(Self::new(self.client.clone(), created["token"].as_str().context("the response has no token")?))
+    }
+
+    /// Sends `request` once and waits for the response headers.
+    pub async fn open(&self, Request { method, path, body }: &Request) -> Result<Response<Incoming>> {
+        self.client.open(method.clone(), path, &[("authorization", &self.authorization)], body.clone()).await
+    }
+
+    /// Sends `request`, retrying while the node is overloaded or unavailable. Fails on a status not in `statuses`.
+    pub async fn send(&self, request: &Request, statuses: &[u16]) -> Result<Reply> {
+        let (Request { method, path, body }, start) = (request, Instant::now());
+        let headers = [("authorization", self.authorization.as_str())];
+        loop {
+            let reply = self.client.request(method.clone(), path, &headers, body.clone()).await?;
+            let (status, text) = (reply.status, reply.text());
+            if statuses.contains(&status) && !(request.is_batch() && text.contains(FAILED_OPERATION)) {
+                return Ok(reply);
+            }
+            let retryable = status == 504 || text.contains(r#""retryable":true"#);
+            ensure!(retryable && start.elapsed() < TIMEOUT, "{method} {path} failed: {status} {text:.300}");
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Sends a request that must succeed, and parses the response.
+    pub async fn json(&self, request: &Request) -> Result<Value> {
+        self.send(request, &[200, 201]).await?.json()
+    }
+
+    /// Creates a session and returns its ID.
+    pub async fn create_session(&self, query: &str) -> Result<u64> {
+        let created = self.json(&Request::post(format!("v1/sessions?{query}"), "")).await?;
+        created["session"].as_u64().context("the response has no session ID")
+    }
+
+    /// Sends `requests` over `connections`. Each is taken from the iterator just before it is sent.
+    pub async fn send_all(
+        &self,
+        connections: usize,
+        statuses: &'static [u16],
+        requests: impl Iterator<Item = Request>,
+    ) -> Result<Vec<Reply>> {
+        let (mut in_flight, mut replies) = (JoinSet::new(), Vec::new());
+        for request in requests {
+            let api = self.clone();
+            in_flight.spawn(async move { api.send(&request, statuses).await });
+            if in_flight.len() >= connections
+                && let Some(reply) = in_flight.join_next().await
+            {
+                replies.push(reply??);
+            }
+        }
+        for reply in in_flight.join_all().await {
+            replies.push(reply?);
+        }
+        Ok(replies)
+    }
+
+    /// Writes `count` keys in batches over one connection. `fields` is called for each batch; see [`puts`].
+    pub async fn fill(&self, count: usize, value_bytes: usize, fields: impl Fn() -> String) -> Result<()> {
+        let step = BATCH_OPERATIONS.min((2 << 20) / value_bytes);
+        for first in (0..count).step_by(step) {
+            let batch = Request::batch(&puts((first..count).take(step), value_bytes, &fields()));
+            self.send(&batch, &[200]).await?;
+        }
+        Ok(())
+    }
+}

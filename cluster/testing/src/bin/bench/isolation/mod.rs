@@ -1,0 +1,286 @@
+//! `bench isolation`: how much one client's most expensive requests slow down another client's puts.
+//!
+//! A victim sends small puts on one connection from its own thread, while another client with another token loops
+//! a scenario. Both use the leader. Each scenario gets a new three-node cluster, so that it inherits neither a
+//! backlog nor allocated memory. The baseline runs at the start, in the middle and at the end. Rows go to stderr
+//! as they are measured, relative to the baselines so far. The final table on stdout uses the median of all three.
+//!
+//! Known shortcomings: clients and nodes share this machine's processors. Without `--rate`, a stall delays only
+//! one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have no latency. Memory
+//! is sampled, so short peaks are missed. Concurrent prefix deletes share one set of keys.
+
+mod api;
+mod expiry;
+mod other;
+mod scenarios;
+
+use std::net::SocketAddr;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hearth_cli::load::http1::Connection;
+use hearth_cli::load::request::{self, KEY_PLACE};
+use hearth_cli::load::{Keys, Pace, Plan, Requester, Running};
+use hearth_testing::http::{Client, metric_sum};
+use hearth_testing::load::Window;
+use hearth_testing::{Cluster, credentials, seed};
+use tokio::task::JoinSet;
+
+use self::api::{Api, Request, TIMEOUT};
+use self::expiry::Mass;
+use self::other::{OtherClient, Outcome, Tally};
+use self::scenarios::{SMALL_BYTES, Scenario};
+use crate::output::{median, mib};
+use crate::setup::{self, ServerArguments};
+
+/// Target for the victim's p99, as a multiple of the baseline.
+const RATIO_MAX: f64 = 5.0;
+/// The victim runs alone for this long before the measurement.
+const WARMUP: Duration = Duration::from_millis(200);
+/// Interval between memory samples. Frequent scrapes would show in the victim's p99.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Measure put latency beside a client that loops the most expensive request of each route.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Run only the baseline and the scenarios whose names contain one of these comma-separated strings.
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
+    /// Duration of each measurement, such as 3s or 0.5s.
+    #[arg(long, default_value = "3s", value_parser = parse_seconds)]
+    duration: Duration,
+    /// Number of connections of the other client.
+    #[arg(long, default_value = "1")]
+    connections: NonZeroUsize,
+    /// Victim puts per second, with latency measured from the scheduled time. Without it, the loop is closed.
+    #[arg(long)]
+    rate: Option<NonZeroU32>,
+    /// Instead of the scenarios, measure how much a mass expiry delays other expiries.
+    #[arg(long, conflicts_with_all = ["only", "duration", "connections", "rate"])]
+    mass_expiry: bool,
+    /// Number of sessions that expire together.
+    #[arg(long, default_value_t = 50_000, requires = "mass_expiry")]
+    sessions: usize,
+    /// Number of keys that expire together.
+    #[arg(long, default_value_t = 500_000, requires = "mass_expiry")]
+    keys: usize,
+    /// Time allowed for creating the sessions or keys before they expire.
+    #[arg(long, default_value = "15s", value_parser = parse_seconds, requires = "mass_expiry")]
+    expiry_lead: Duration,
+    #[command(flatten)]
+    servers: ServerArguments,
+}
+
+fn parse_seconds(text: &str) -> Result<Duration> {
+    const EXPECTED: &str = "expected 0.01 to 3600 seconds, such as 3s or 0.5s";
+    let seconds = text.strip_suffix('s').unwrap_or(text).parse().context(EXPECTED)?;
+    ensure!((0.01..=3600.0).contains(&seconds), EXPECTED);
+    Ok(Duration::from_secs_f64(seconds))
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let secrets = directory.path().join("secrets");
+    credentials::make(&["n1=127.0.0.1".to_owned()], &secrets).await?;
+    setup::print_machine()?;
+    if !arguments.mass_expiry {
+        return run_scenarios(&arguments, &secrets).await;
+    }
+    println!("\n{}", expiry::HEADER);
+    for (mass, count) in [(Mass::Sessions, arguments.sessions), (Mass::Keys, arguments.keys)] {
+        let (_cluster, _, admin) = start_cluster(&arguments, &secrets).await?;
+        expiry::measure(&admin, mass, count, arguments.expiry_lead).await?;
+    }
+    Ok(())
+}
+
+async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
+    let (mut selected, baseline, only) = (scenarios::all(), scenarios::baseline(), &arguments.only);
+    let names: Vec<_> = selected.iter().chain([&baseline]).map(|scenario| scenario.name).collect();
+    for part in only {
+        ensure!(
+            names.iter().any(|name| name.contains(part)),
+            "no scenario matches {part:?}. Choose from {names:?}"
+        );
+    }
+    selected.retain(|scenario| only.is_empty() || only.iter().any(|part| scenario.name.contains(part)));
+    for position in [selected.len(), selected.len() / 2, 0] {
+        selected.insert(position, baseline.clone());
+    }
+
+    eprintln!("\n{}", Row::HEADER);
+    let (mut rows, mut baselines, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
+    for scenario in &selected {
+        match measure(arguments, secrets, scenario).await {
+            Ok(row) => {
+                baselines.extend((row.name == baseline.name).then(|| row.victim.quantile_ms(0.99)));
+                invalid.extend((!row.other.is_valid()).then_some(row.name));
+                eprintln!("{}", row.markdown(median(baselines.clone())));
+                rows.push(row);
+            }
+            Err(error) => {
+                eprintln!("{} failed: {error:#}", scenario.name);
+                invalid.push(scenario.name);
+            }
+        }
+    }
+    let baseline_ms = median(baselines);
+    println!("\n{}", Row::HEADER);
+    for row in &rows {
+        println!("{}", row.markdown(baseline_ms));
+    }
+    let missed: Vec<_> =
+        rows.iter().filter(|row| !row.meets_target(baseline_ms)).map(|row| row.name).collect();
+    println!("\nBaseline p99: {baseline_ms:.2} ms. Over {RATIO_MAX} times that, or with errors: {missed:?}");
+    ensure!(invalid.is_empty(), "scenarios failed or received unexpected responses: {invalid:?}");
+    Ok(())
+}
+
+/// Returns a cluster that requires tokens, its leader's address, and an administrator's client of the leader.
+async fn start_cluster(arguments: &Arguments, secrets: &Path) -> Result<(Cluster, SocketAddr, Api)> {
+    let flag = format!("--security-tokens={}", secrets.join("tokens.toml").display());
+    let mut cluster = arguments.servers.start(3, &[&flag]).await?;
+    let leader = cluster.leader().await?;
+    let address = cluster.node(leader).http;
+    let token = std::fs::read_to_string(secrets.join("admin.token")).context("read the admin token")?;
+    Ok((cluster, address, Api::new(Client::with_timeout(address, TIMEOUT)?, token.trim())))
+}
+
+async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> Result<Row> {
+    let (cluster, leader, admin) = start_cluster(arguments, secrets).await?;
+    let victim = admin.with_new_token("victim", "write").await?;
+    let other = admin.with_new_token("other", "admin").await?;
+    scenario.fixture.create(&other).await?;
+    let mut clients = Vec::new();
+    for _ in 0..arguments.connections.get() {
+        clients.push(OtherClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?);
+    }
+
+    let begin = Instant::now() + WARMUP;
+    let mut victim = Victim::start(arguments, leader, &victim.authorization, begin)?;
+    tokio::time::sleep_until(begin.into()).await;
+    let mut memory = Memory { resident_before: resident_bytes(&cluster)?, buffer_bytes: 0, growth_bytes: 0 };
+    let loops: JoinSet<_> =
+        clients.into_iter().map(|client| client.run(begin + arguments.duration)).collect();
+    let tallies = tokio::select! {
+        tallies = loops.join_all() => tallies,
+        Err(error) = memory.sample_forever(&cluster, &admin) => return Err(error),
+    };
+    let elapsed = begin.elapsed();
+    victim.ended().await;
+    let mut other = Tally::default();
+    for tally in tallies {
+        other.add(tally?);
+    }
+    Ok(Row { name: scenario.name, victim: Window { elapsed, results: victim.take() }, other, memory })
+}
+
+/// Sends every put that is due before `end`, however late, so that a stall at the end counts in full.
+struct Victim {
+    connection: Connection,
+    put: request::Request,
+    end: Instant,
+}
+
+impl Victim {
+    fn start(
+        arguments: &Arguments,
+        node: SocketAddr,
+        authorization: &str,
+        begin: Instant,
+    ) -> Result<Running> {
+        let put = format!(
+            "PUT /v1/kv/{KEY_PLACE} HTTP/1.1\r\nHost: node\r\nAuthorization: {authorization}\r\n\
+             Content-Length: {SMALL_BYTES}\r\n\r\n{}",
+            "v".repeat(SMALL_BYTES)
+        );
+        let pace = match arguments.rate {
+            Some(rate) => Pace::Open { next: Instant::now(), interval: Duration::from_secs(1) / rate.get() },
+            None => Pace::Closed,
+        };
+        let (put, end) = (request::Request::new(put.into_bytes(), None), begin + arguments.duration);
+        let victim = Self { connection: Connection::new(node.into(), None), put, end };
+        let plan =
+            Plan { shares: vec![1], keys: Keys::Uniform(100), timeout: TIMEOUT, begin, end: end + TIMEOUT };
+        Running::start(plan, vec![(victim, pace)], 1, seed::seed()).context("start the victim's thread")
+    }
+}
+
+impl Requester for Victim {
+    async fn ready(&mut self, due: Instant) -> Option<Instant> {
+        (due < self.end).then_some(due)
+    }
+
+    async fn ask(&mut self, _: usize, key: u32) -> Result<(), String> {
+        self.put.ask(&mut self.connection, key).await
+    }
+}
+
+/// Peak memory use during one scenario.
+struct Memory {
+    /// RSS of each node at the start, in bytes.
+    resident_before: Vec<u64>,
+    /// Peak of the leader's buffer gauge.
+    buffer_bytes: u64,
+    /// Peak RSS growth of any node.
+    growth_bytes: u64,
+}
+
+impl Memory {
+    /// Returns only on failure.
+    async fn sample_forever(&mut self, cluster: &Cluster, admin: &Api) -> Result<()> {
+        loop {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            for (now, before) in resident_bytes(cluster)?.iter().zip(&self.resident_before) {
+                self.growth_bytes = self.growth_bytes.max(now.saturating_sub(*before));
+            }
+            let metrics = admin.send(&Request::get("metrics"), &[200]).await?.text();
+            let gauge =
+                metric_sum(&metrics, "hearth_http_buffer_bytes").context("the buffer gauge is missing")?;
+            self.buffer_bytes = self.buffer_bytes.max(gauge);
+        }
+    }
+}
+
+fn resident_bytes(cluster: &Cluster) -> Result<Vec<u64>> {
+    cluster.nodes().iter().map(|node| node.process()?.resident_bytes()).collect()
+}
+
+/// The results of one scenario.
+struct Row {
+    name: &'static str,
+    victim: Window,
+    other: Tally,
+    memory: Memory,
+}
+
+impl Row {
+    const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | other req/s | other fastest ms \
+        | buffers MiB | RSS growth MiB | other outcomes |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+
+    fn meets_target(&self, baseline_ms: f64) -> bool {
+        self.victim.quantile_ms(0.99) <= RATIO_MAX * baseline_ms && self.victim.results.failures() == 0
+    }
+
+    fn markdown(&self, baseline_ms: f64) -> String {
+        let Self { name, victim, other, memory } = self;
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| victim.quantile_ms(quantile));
+        let outcomes = other.outcomes.iter().filter_map(|(outcome, count)| match outcome {
+            Outcome::Expected => None,
+            Outcome::Status(status) => Some(format!("{count} × {status}")),
+            _ => Some(format!("{count} × {outcome:?}")),
+        });
+        format!(
+            "| {name} | {p50:.2} | {p99:.2} | {max:.1} | {:.1} | {} | {:.1} | {:.2} | {:.0} | {:.0} | {} |",
+            p99 / baseline_ms,
+            victim.results.failures(),
+            other.outcomes.values().sum::<u64>() as f64 / victim.elapsed.as_secs_f64(),
+            other.fastest.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3),
+            mib(memory.buffer_bytes),
+            mib(memory.growth_bytes),
+            outcomes.collect::<Vec<_>>().join(", "),
+        )
+    }
+}

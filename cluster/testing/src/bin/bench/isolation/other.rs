@@ -1,0 +1,167 @@
+//! The client that loops a scenario beside the victim.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use tokio::time::{timeout, timeout_at};
+
+use super::api::{Api, FAILED_OPERATION, Request, TIMEOUT};
+use super::scenarios::{self, Action, PREFIX_KEYS, SESSION_KEYS, SMALL_BYTES, Scenario};
+
+/// Maximum number of unread responses, over all connections. Beyond it, the oldest is closed.
+const UNREAD_MAX: usize = 200;
+/// Revisions skipped at the start of the watch history, which the victim's puts keep evicting.
+const REPLAY_MARGIN: u64 = 16;
+
+/// The result of one measured request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outcome {
+    Expected,
+    Status(u16),
+    /// Also happens when the node rejects a body that is still being sent.
+    Disconnected,
+    TimedOut,
+    ShortResponse,
+    FailedOperation,
+}
+
+/// Outcomes of the measured requests.
+#[derive(Default)]
+pub struct Tally {
+    pub outcomes: BTreeMap<Outcome, u64>,
+    /// Lowest latency of an expected response.
+    pub fastest: Option<Duration>,
+}
+
+impl Tally {
+    pub fn add(&mut self, other: Self) {
+        for (outcome, count) in other.outcomes {
+            *self.outcomes.entry(outcome).or_default() += count;
+        }
+        self.fastest = self.fastest.into_iter().chain(other.fastest).min();
+    }
+
+    /// Whether there was an expected response, and load can explain all other outcomes.
+    pub fn is_valid(&self) -> bool {
+        use Outcome::{Disconnected, Expected, Status};
+        let is_allowed =
+            |outcome: &Outcome| matches!(outcome, Expected | Disconnected | Status(410 | 429 | 503 | 504));
+        self.fastest.is_some() && self.outcomes.keys().all(is_allowed)
+    }
+}
+
+/// One connection of the other client. It ignores `Retry-After`.
+pub struct OtherClient {
+    api: Api,
+    scenario: Scenario,
+    /// The next measured request.
+    request: Request,
+    unread: VecDeque<Incoming>,
+    unread_max: usize,
+}
+
+impl OtherClient {
+    /// Prepares the first request of one of `connections`.
+    pub async fn new(api: Api, scenario: Scenario, connections: usize) -> Result<Self> {
+        let request = prepare(&api, &scenario.action).await?;
+        Ok(Self { api, scenario, request, unread: VecDeque::new(), unread_max: UNREAD_MAX / connections })
+    }
+
+    /// Loops until `end`, and waits for the last measured request.
+    pub async fn run(mut self, end: Instant) -> Result<Tally> {
+        let mut tally = Tally::default();
+        loop {
+            let mut last_revision = None;
+            if matches!(self.scenario.action, Action::Replay) {
+                let written = self.api.json(&Request::put("v1/kv/marker", "")).await?;
+                last_revision = Some(written["revision"].as_u64().context("the response has no revision")?);
+                self.request = prepare(&self.api, &self.scenario.action).await?;
+            }
+            let start = Instant::now();
+            let outcome = timeout(TIMEOUT, self.exchange(last_revision)).await.unwrap_or(Outcome::TimedOut);
+            let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
+            tally.add(Tally { outcomes: [(outcome, 1)].into(), fastest });
+            if fastest.is_some()
+                && matches!(self.scenario.action, Action::DeletePrefix | Action::EndSession)
+                && let Ok(request) = timeout_at(end.into(), prepare(&self.api, &self.scenario.action)).await
+            {
+                self.request = request?;
+            }
+            if Instant::now() >= end {
+                return Ok(tally);
+            }
+        }
+    }
+
+    /// Sends the measured request. A watch stream is read up to `last_revision`.
+    async fn exchange(&mut self, last_revision: Option<u64>) -> Outcome {
+        let Ok(response) = self.api.open(&self.request).await else { return Outcome::Disconnected };
+        let (status, mut body) = (response.status().as_u16(), response.into_body());
+        if status == self.scenario.status && matches!(self.scenario.action, Action::Unread(_)) {
+            self.unread.push_front(body);
+            self.unread.truncate(self.unread_max);
+            return Outcome::Expected;
+        }
+        // Large responses are checked by size, which is cheaper than scanning them.
+        let scan = status == 200 && self.request.is_batch() && self.scenario.response_bytes_min == 0;
+        let mut bytes = 0;
+        while let Some(frame) = body.frame().await {
+            let Ok(frame) = frame else { return Outcome::Disconnected };
+            let Some(data) = frame.data_ref() else { continue };
+            bytes += data.len();
+            if scan && String::from_utf8_lossy(data).contains(FAILED_OPERATION) {
+                return Outcome::FailedOperation;
+            }
+            if last_revision.is_some() && last_event_revision(data) >= last_revision {
+                break;
+            }
+        }
+        if status != self.scenario.status {
+            Outcome::Status(status)
+        } else if bytes < self.scenario.response_bytes_min {
+            Outcome::ShortResponse
+        } else {
+            Outcome::Expected
+        }
+    }
+}
+
+/// Does the unmeasured part of `action` and returns the request to measure.
+async fn prepare(api: &Api, action: &Action) -> Result<Request> {
+    Ok(match action {
+        Action::Repeat(request) | Action::Unread(request) => request.clone(),
+        Action::DeletePrefix => {
+            api.fill(PREFIX_KEYS, SMALL_BYTES, String::new).await?;
+            scenarios::delete_prefix()
+        }
+        Action::EndSession => {
+            let session = api.create_session("ttl=1d").await?;
+            // Single puts, because earlier releases cannot attach keys in a batch.
+            for key in 0..SESSION_KEYS {
+                api.json(&Request::put(format!("v1/kv/{session}/{key}?session={session}"), "v")).await?;
+            }
+            Request::delete(format!("v1/sessions/{session}"))
+        }
+        Action::Replay => {
+            let response = api.open(&Request::get("v1/watch?after=1")).await?;
+            let after = match response.headers().get("hearth-oldest-revision") {
+                Some(oldest) => oldest.to_str()?.parse::<u64>()? + REPLAY_MARGIN,
+                None => 1,
+            };
+            Request::get(format!("v1/watch?after={after}"))
+        }
+        Action::Acquire => {
+            let session = api.create_session("ttl=1d").await?;
+            Request::put(format!("v1/locks/queue?session={session}&wait=1ms"), "")
+        }
+    })
+}
+
+/// The last event ID in a chunk of a watch stream, if that ID completes a revision.
+fn last_event_revision(chunk: &[u8]) -> Option<u64> {
+    let id = chunk.rsplit(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"id: "))?;
+    String::from_utf8_lossy(id).parse().ok()
+}

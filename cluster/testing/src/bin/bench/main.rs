@@ -1,0 +1,90 @@
+//! Benchmarks, one per subcommand. `docs/benchmarks.md` has the results.
+//!
+//! ```text
+//! cargo run --release -p hearth-testing --bin bench -- --help
+//! ```
+
+mod compute;
+mod elections;
+mod failover;
+mod growth;
+mod idle;
+mod isolation;
+mod output;
+mod overload;
+mod peer_flood;
+mod requests;
+mod scale;
+mod sessions;
+mod setup;
+mod snapshot_transfer;
+mod space;
+mod versus;
+mod watchers;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+use hearth_testing::program::{self, GlobalArguments};
+use tokio::runtime::Builder;
+
+/// Start local Hearth clusters and measure their performance.
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    global: GlobalArguments,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Versus(versus::options::Arguments),
+    Compute(compute::Arguments),
+    Growth(growth::Arguments),
+    Idle(idle::Arguments),
+    Scale(scale::Arguments),
+    Failover(failover::Arguments),
+    Elections(elections::Arguments),
+    Overload(overload::Arguments),
+    Isolation(isolation::Arguments),
+    Sessions(sessions::Arguments),
+    SnapshotTransfer(snapshot_transfer::Arguments),
+    Space(space::Arguments),
+    Watchers(watchers::Arguments),
+    PeerFlood(peer_flood::Arguments),
+}
+
+fn main() -> ExitCode {
+    let Cli { command, global } = Cli::parse();
+    if cfg!(debug_assertions) {
+        eprintln!("warning: results of an unoptimised build are not representative. Build with --release");
+    }
+    let mut runtime = match command {
+        // This benchmark also relays all peer traffic.
+        Command::Elections(_) => Builder::new_multi_thread(),
+        // The load generator must not take a second core from the servers.
+        _ => Builder::new_current_thread(),
+    };
+    program::run(&global, &mut runtime, run(command))
+}
+
+async fn run(command: Command) -> Result<()> {
+    match command {
+        Command::Versus(arguments) => versus::run(arguments).await,
+        Command::Compute(arguments) => compute::run(arguments).await,
+        Command::Growth(arguments) => growth::run(arguments).await,
+        Command::Idle(arguments) => idle::run(arguments).await,
+        Command::Scale(arguments) => scale::run(arguments).await,
+        Command::Failover(arguments) => failover::run(arguments).await,
+        Command::Elections(arguments) => elections::run(arguments).await,
+        Command::Overload(arguments) => overload::run(arguments).await,
+        Command::Isolation(arguments) => isolation::run(arguments).await,
+        Command::Sessions(arguments) => sessions::run(arguments).await,
+        Command::SnapshotTransfer(arguments) => snapshot_transfer::run(arguments).await,
+        Command::Space(arguments) => space::run(arguments).await,
+        Command::Watchers(arguments) => watchers::run(arguments).await,
+        Command::PeerFlood(arguments) => peer_flood::run(arguments).await,
+    }
+}

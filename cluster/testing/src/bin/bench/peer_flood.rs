@@ -1,0 +1,109 @@
+//! `bench peer-flood`: write throughput while unauthenticated connections flood the peer ports.
+//!
+//! Three nodes share a peer secret. Windows with and without the flood alternate. Each flooding connection sends nothing,
+//! half a TLS hello, or garbage. In the last window a follower is killed and must rejoin.
+//!
+//! Fails if median throughput drops below 90 %, if there is an election, or if the follower does not rejoin.
+//!
+//! Known shortcoming: the flood shares the CPUs with the nodes, so its own cost counts as lost throughput.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hearth_testing::load::Load;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+use crate::output::median;
+use crate::requests::{self, Operation};
+use crate::setup::{self, ServerArguments};
+
+/// Bytes that the flooding connections send.
+const PAYLOADS: [&[u8]; 3] = [b"", &[0x16, 3, 1, 0x40, 0], &[0xff; 100]];
+/// Minimum throughput during the flood, relative to the baseline.
+const SHARE_MIN: f64 = 0.9;
+const WARMUP: Duration = Duration::from_secs(2);
+
+/// Measure write throughput while unauthenticated connections flood the peer ports.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of unauthenticated connections.
+    #[arg(long, default_value_t = 10_000, alias = "strangers")]
+    connections: usize,
+    /// Seconds to wait before reconnecting after a node closes a connection.
+    #[arg(long, default_value_t = 10)]
+    patience: u64,
+    /// Duration of each measurement, in seconds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// Number of rounds, each measured with and without the flood.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    #[command(flatten)]
+    servers: ServerArguments,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let flag = setup::peer_secret_flag(directory.path())?;
+    let mut cluster = arguments.servers.start(3, &[&flag]).await?;
+    setup::print_machine()?;
+    let leader = cluster.leader().await?;
+    let term = cluster.node(leader).client.metric("hearth_raft_term").await?;
+    let nodes = setup::addresses(&cluster);
+    let peers: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.peer).collect();
+    let (window, patience) =
+        (Duration::from_secs(arguments.seconds), Duration::from_secs(arguments.patience));
+
+    let mut load = Load::start(requests::connect(&nodes, 64, Operation::Put, 256).await?, 100_000);
+    load.run_for(WARMUP).await;
+    let (mut alone, mut flooded) = (Vec::new(), Vec::new());
+    for round in 1..=arguments.rounds {
+        alone.push(load.run_for(window).await.rate());
+        let mut flood = JoinSet::new();
+        for (number, peer) in (0..arguments.connections).zip(peers.iter().cycle()) {
+            flood.spawn(hold_connection(*peer, PAYLOADS[number % PAYLOADS.len()], patience));
+        }
+        load.run_for(WARMUP).await;
+        flooded.push(load.run_for(window).await.rate());
+        println!(
+            "round {round}: {:.0} writes/s alone, {:.0} during the flood",
+            alone[alone.len() - 1],
+            flooded[flooded.len() - 1]
+        );
+        if round == arguments.rounds {
+            let now = cluster.node(leader).client.metric("hearth_raft_term").await?;
+            ensure!(now == term, "{} elections", now - term);
+            let (follower, began) = ((leader + 1) % nodes.len(), Instant::now());
+            cluster.kill(follower)?;
+            cluster.restart(follower).await.context("restart a follower during the flood")?;
+            println!("a follower that was killed is back after {:.1?}", began.elapsed());
+        }
+    }
+    let (alone, flooded) = (median(alone), median(flooded));
+    println!(
+        "{alone:.0} writes/s alone, {flooded:.0} with {} flooding connections: {:.2}",
+        arguments.connections,
+        flooded / alone
+    );
+    ensure!(flooded >= SHARE_MIN * alone, "less than {:.0} % of the writes", SHARE_MIN * 100.0);
+    Ok(())
+}
+
+/// Holds a connection to `peer`, and comes back when it has ended.
+async fn hold_connection(peer: SocketAddr, payload: &[u8], patience: Duration) {
+    loop {
+        let mut connected = TcpStream::connect(peer).await;
+        if let Ok(stream) = &mut connected {
+            let mut answer = [0; 256];
+            // Whatever comes of it.
+            if stream.write_all(payload).await.is_ok() {
+                while stream.read(&mut answer).await.is_ok_and(|read| read > 0) {}
+            }
+        }
+        tokio::time::sleep(patience).await;
+        drop(connected);
+    }
+}

@@ -1,0 +1,201 @@
+//! Pre-encoded Hearth requests, and the standard loads made of them.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use anyhow::{Error, Result};
+use clap::ValueEnum;
+use hearth_cli::batch;
+use hearth_cli::load::http1::Connection;
+use hearth_cli::load::request::{KEY_PLACE, Prepared, Request};
+use hearth_cli::load::{Requester, ask_each};
+use hearth_testing::load::{Load, Window};
+use hearth_testing::seed;
+use rand::RngExt;
+use serde_json::Value;
+
+/// Of sessions that are there to be renewed as often as possible: none of them ends by itself.
+const SESSION_TTL: Duration = Duration::from_secs(3600);
+/// Length of every generated key.
+pub const KEY_BYTES: u64 = KEY_PLACE.len() as u64;
+/// Keys that one batch overwrites.
+pub const BATCH_PUTS: usize = 32;
+
+/// The keys of a batch, with a place for the key's digits in each.
+pub fn batch_keys() -> impl Iterator<Item = String> {
+    (0..BATCH_PUTS).map(|number| format!("{KEY_PLACE}/{number}"))
+}
+
+/// One kind of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Operation {
+    /// Overwrite a key.
+    Put,
+    /// Linearizable read.
+    Get,
+    /// Read from the node's local state (serializable in etcd).
+    GetLocal,
+    /// No-op request that measures HTTP overhead (Hearth only).
+    Empty,
+    /// Overwrite 32 keys in one request (a transaction in etcd).
+    Batch,
+    /// Renew a session (a lease in etcd). Each connection has its own.
+    KeepAlive,
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::GetLocal => "get-local",
+            Self::Empty => "empty",
+            Self::Batch => "batch",
+            Self::KeepAlive => "keep-alive",
+        })
+    }
+}
+
+/// Opens `count` connections, round-robin over `nodes`, that send `operation` with random values.
+pub async fn connect(
+    nodes: &[SocketAddr],
+    count: usize,
+    operation: Operation,
+    value_bytes: usize,
+) -> Result<Vec<Prepared>> {
+    let mut clients = Vec::new();
+    for (&address, number) in nodes.iter().cycle().take(count).zip(0..) {
+        let value = random_value(number, value_bytes);
+        clients.push(prepare(Connection::open(address).await?, address, operation, &value).await?);
+    }
+    Ok(clients)
+}
+
+/// Opens `count` connections, round-robin over `nodes`, that all send `request`.
+pub async fn connect_with(nodes: &[SocketAddr], count: usize, request: &Request) -> Result<Vec<Prepared>> {
+    let mut clients = Vec::new();
+    for &address in nodes.iter().cycle().take(count) {
+        clients
+            .push(Prepared { connection: Connection::open(address).await?, requests: vec![request.clone()] });
+    }
+    Ok(clients)
+}
+
+/// An incompressible value, determined by the seed and `stream`.
+pub fn random_value(stream: u64, bytes: usize) -> Vec<u8> {
+    seed::random(stream).random_iter().take(bytes).collect()
+}
+
+/// Sends one successful request for each of `keys`, in roughly ascending order.
+pub async fn send_each(clients: Vec<impl Requester + Send + 'static>, keys: Range<u32>) -> Result<()> {
+    ask_each(clients, keys, &Arc::default()).await.map_err(Error::msg)
+}
+
+/// Writes each of `keys` once.
+pub async fn fill(
+    nodes: &[SocketAddr],
+    connections: usize,
+    keys: Range<u32>,
+    value_bytes: usize,
+) -> Result<()> {
+    send_each(connect(nodes, connections, Operation::Put, value_bytes).await?, keys).await
+}
+
+/// Measures puts to 10,000 keys from 64 connections, after a warm-up of one second. Every measured put must succeed.
+pub async fn measure_puts(nodes: &[SocketAddr], value_bytes: usize, window: Duration) -> Result<Window> {
+    let mut load = Load::start(connect(nodes, 64, Operation::Put, value_bytes).await?, 10_000);
+    load.run_for(Duration::from_secs(1)).await;
+    load.run_for(window).await.ensure_no_errors()
+}
+
+/// `connection`, which leads to `address`, as one that asks one kind of request. Reads are right when they have as many bytes
+/// as `value`.
+///
+/// # Errors
+/// When the node does not open a session that the operation needs.
+pub async fn prepare(
+    mut connection: Connection,
+    address: SocketAddr,
+    operation: Operation,
+    value: &[u8],
+) -> io::Result<Prepared> {
+    let session = match operation {
+        Operation::KeepAlive => open_session(&mut connection, SESSION_TTL).await?,
+        _ => 0,
+    };
+    let is_read = matches!(operation, Operation::Get | Operation::GetLocal);
+    let request = Request::new(bytes(address, operation, value, session)?, is_read.then_some(value.len()));
+    // What became of each put is in the answer: "code" where it failed, which begins with 0x64 in CBOR.
+    let request = request.without((operation == Operation::Batch).then_some("dcode"));
+    Ok(Prepared { connection, requests: vec![request] })
+}
+
+/// Opens a session, and gives its id.
+///
+/// # Errors
+/// What was answered instead.
+pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
+    let request = format!("POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n", ttl.as_secs());
+    connection.ask(request.as_bytes()).await?;
+    let answer: Value = serde_json::from_slice(connection.body())?;
+    answer["session"].as_u64().ok_or_else(|| io::Error::other(format!("no session: {answer}")))
+}
+
+/// The request that renews it.
+#[must_use]
+pub fn keep_alive(session: u64) -> Vec<u8> {
+    format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
+}
+
+fn bytes(address: SocketAddr, operation: Operation, value: &[u8], session: u64) -> io::Result<Vec<u8>> {
+    let line = match operation {
+        Operation::Put => format!("PUT /v1/kv/{KEY_PLACE}"),
+        Operation::Get => format!("GET /v1/kv/{KEY_PLACE}"),
+        Operation::GetLocal => format!("GET /v1/kv/{KEY_PLACE}?consistency=local"),
+        Operation::Empty => "GET /livez".to_owned(),
+        Operation::Batch => return batch(value),
+        Operation::KeepAlive => return Ok(keep_alive(session)),
+    };
+    let mut bytes = format!("{line} HTTP/1.1\r\nHost: {address}\r\n").into_bytes();
+    if operation == Operation::Put {
+        bytes.extend_from_slice(format!("Content-Length: {}\r\n\r\n", value.len()).as_bytes());
+        bytes.extend_from_slice(value);
+    } else {
+        bytes.extend_from_slice(b"\r\n");
+    }
+    Ok(bytes)
+}
+
+fn batch(value: &[u8]) -> io::Result<Vec<u8>> {
+    let puts: Vec<_> = batch_keys().map(|key| batch::Operation::put(key, value.to_vec())).collect();
+    let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
+    Ok(with_body("POST /v1/batch", "application/cbor", &body))
+}
+
+/// A request with a method and path, whose `body` and answer are of a media type.
+#[must_use]
+pub fn with_body(line: &str, media_type: &str, body: &[u8]) -> Vec<u8> {
+    let length = body.len();
+    let head = format!(
+        "{line} HTTP/1.1\r\nHost: node\r\nContent-Type: {media_type}\r\nAccept: {media_type}\r\nContent-Length: {length}\r\n\r\n"
+    );
+    [head.as_bytes(), body].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_whole() {
+        let address = "127.0.0.1:8080".parse().unwrap();
+        let expected =
+            "PUT /v1/kv/k-------- HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nContent-Length: 3\r\n\r\nabc";
+        assert_eq!(bytes(address, Operation::Put, b"abc", 0).unwrap(), expected.as_bytes());
+        let expected = "GET /v1/kv/k--------?consistency=local HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n";
+        assert_eq!(bytes(address, Operation::GetLocal, b"abc", 0).unwrap(), expected.as_bytes());
+    }
+}

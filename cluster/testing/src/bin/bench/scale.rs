@@ -1,0 +1,227 @@
+//! `bench scale`: what a cluster with a million keys takes: time to start, memory, and the price that reads pay
+//! for a checkpoint.
+//!
+//! Three nodes are filled over HTTP. Then rounds of: overwrite a quarter of the keys, read from all
+//! nodes until the checkpoint of that has been written, and compare the reads that were answered while a
+//! node wrote with those before. At last a node is killed and started again: with a fresh checkpoint, and
+//! with a quarter of the keys to be replayed from the log.
+//!
+//! Known shortcomings: three nodes and the load share this machine's processors, so three checkpoints at
+//! once take from the reads what on three machines they would not.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hearth_cli::load::request::Prepared;
+use hearth_cli::load::{Recorder, Requester};
+use hearth_testing::Cluster;
+use hearth_testing::checkpoints::Watch;
+use hearth_testing::load::{Load, Window};
+
+use crate::output::{self, mib};
+use crate::requests::{self, KEY_BYTES, Operation};
+use crate::setup::{self, ServerArguments};
+
+/// Connections that write as fast as they can.
+const FILL_CONNECTIONS: usize = 192;
+/// Connections that read, of each kind.
+const READ_CONNECTIONS: usize = 8;
+/// Time after which a checkpoint is written: half of it goes by until the last one is, and the rest is long
+/// enough for the overwrites and a look at reads alone.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
+/// How long a checkpoint may take to be begun and written.
+const CHECKPOINT_BOUND: Duration = Duration::from_secs(90);
+
+/// Measure memory, restart time and read latency during checkpoints with many keys.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of keys.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=99_999_999))]
+    keys: u32,
+    /// Value size in bytes.
+    #[arg(long, default_value_t = 256)]
+    value_bytes: usize,
+    /// Number of checkpoints during which to measure reads.
+    #[arg(long, default_value_t = 3)]
+    rounds: u32,
+    /// Pause between reads on each connection, in milliseconds. 0 reads as fast as possible.
+    #[arg(long, default_value_t = 2)]
+    pause_ms: u64,
+    #[command(flatten)]
+    servers: ServerArguments,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
+    let mut cluster = arguments.servers.start(3, &[&interval]).await?;
+    setup::print_machine()?;
+
+    let nodes = setup::addresses(&cluster);
+    let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let checkpoints = Watch::start(&clients);
+    let begun = Instant::now();
+    requests::fill(&nodes, FILL_CONNECTIONS, 0..arguments.keys, arguments.value_bytes).await?;
+    let seconds = begun.elapsed().as_secs_f64();
+    let data_bytes = u64::from(arguments.keys) * (KEY_BYTES + arguments.value_bytes as u64);
+    let keys_per_second = f64::from(arguments.keys) / seconds;
+    println!(
+        "\n{} keys, {:.0} MiB, written in {seconds:.1} s, {keys_per_second:.0} /s",
+        arguments.keys,
+        mib(data_bytes)
+    );
+
+    print_memory(&cluster, "after loading", data_bytes)?;
+    checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+    print_memory(&cluster, "after the checkpoint", data_bytes)?;
+
+    reads(&arguments, &nodes, &checkpoints).await?;
+
+    println!("\nkill -9 to ready, target 8 s");
+    let follower = (cluster.leader().await? + 1) % nodes.len();
+    restart(&mut cluster, follower, "nothing to replay").await?;
+    print_memory(&cluster, "after restarting one", data_bytes)?;
+    checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+    let quarter = arguments.keys / 4;
+    requests::fill(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
+    restart(&mut cluster, follower, &format!("{quarter} entries to replay, at most")).await?;
+    print_memory(&cluster, "after restarting one", data_bytes)
+}
+
+/// Kills a node and starts it again.
+async fn restart(cluster: &mut Cluster, node: usize, what: &str) -> Result<()> {
+    let metrics = async |name| cluster.node(node).client.metric(name).await;
+    let behind = metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
+    cluster.kill(node)?;
+    let begun = Instant::now();
+    cluster.restart(node).await?;
+    println!("{:.2} s  {what} ({behind} applied since its checkpoint)", begun.elapsed().as_secs_f64());
+    Ok(())
+}
+
+/// Reads before and while checkpoints are written.
+async fn reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &Watch) -> Result<()> {
+    let kinds = [Operation::Get, Operation::GetLocal];
+    // Of each kind, without and with a checkpoint.
+    let mut seen = [(); 2].map(|()| [Window::default(), Window::default()]);
+    let mut written_seconds = Vec::new();
+    for _ in 0..arguments.rounds {
+        checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+        requests::fill(nodes, FILL_CONNECTIONS, 0..arguments.keys / 4, arguments.value_bytes).await?;
+        let begun = Instant::now();
+        let mut loops = Vec::new();
+        for operation in kinds {
+            let clients =
+                requests::connect(nodes, READ_CONNECTIONS, operation, arguments.value_bytes).await?;
+            let pause = Duration::from_millis(arguments.pause_ms);
+            let readers =
+                clients.into_iter().map(|client| SamplingReader { client, pause, samples: Vec::new() });
+            loops.push(Load::start(readers.collect(), arguments.keys));
+        }
+        checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+        // So that the watch has seen the last one.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let ended: Vec<_> = checkpoints.seen().into_iter().filter(|seen| seen.end > begun).collect();
+        let begin = ended.iter().map(|seen| seen.begin).min().context("no checkpoint was seen")?;
+        let end = ended.iter().map(|seen| seen.end).max().context("no checkpoint was seen")?;
+        written_seconds.extend(ended.iter().map(|seen| (seen.end - seen.begin).as_secs_f64()));
+        for (reads, seen) in loops.iter_mut().zip(&mut seen) {
+            let samples: Vec<_> = reads.stop().await?.into_iter().flat_map(|reader| reader.samples).collect();
+            // The first moments still have the end of the overwrites.
+            let alone = begun + Duration::from_secs(1);
+            ensure!(begin > alone, "the checkpoint began before reads were looked at without it");
+            seen[0].add(&window(&samples, alone..begin));
+            seen[1].add(&window(&samples, begin..end));
+        }
+    }
+    let mut table =
+        output::table(2, ["", "", "reads/s", "p50 ms", "p99 ms", "p99.9 ms", "seconds", "errors"]);
+    for (operation, [without, with]) in kinds.iter().zip(&seen) {
+        for (what, window) in [("no checkpoint", without), ("checkpoint", with)] {
+            let mut row = vec![operation.to_string(), what.to_owned(), format!("{:.0}", window.rate())];
+            row.extend([0.5, 0.99, 0.999].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))));
+            row.extend([
+                format!("{:.1}", window.elapsed.as_secs_f64()),
+                window.results.failures().to_string(),
+            ]);
+            table.add_row(row);
+        }
+        let times = format!("{:.2}", with.quantile_ms(0.99) / without.quantile_ms(0.99));
+        table.add_row([operation.to_string(), "times".to_owned(), String::new(), String::new(), times]);
+    }
+    println!(
+        "\nreads, {READ_CONNECTIONS} connections of each kind, target of p99 at most 2.00 times\n{table}"
+    );
+    written_seconds.sort_by(f64::total_cmp);
+    let longest = written_seconds.last().copied().unwrap_or(f64::NAN);
+    println!("{} checkpoints, the longest {longest:.1} s", written_seconds.len());
+    Ok(())
+}
+
+fn print_memory(cluster: &Cluster, when: &str, data_bytes: u64) -> Result<()> {
+    let mut table = output::table(1, ["node", "MiB", "x data", "peak MiB", "x data"]);
+    for node in cluster.nodes() {
+        let process = node.process()?;
+        let (now, peak) = (process.resident_bytes()?, process.resident_peak_bytes()?);
+        let mut row = vec![node.name.clone()];
+        for bytes in [now, peak] {
+            row.extend([format!("{:.0}", mib(bytes)), format!("{:.2}", bytes as f64 / data_bytes as f64)]);
+        }
+        table.add_row(row);
+    }
+    println!("\nresident memory {when}, target at most 2.50 of the data\n{table}");
+    Ok(())
+}
+
+/// Completion time of a read, and its latency or error.
+type Sample = (Instant, Result<Duration, String>);
+
+/// Keeps every sample, because the start of a checkpoint is only known after it has ended.
+struct SamplingReader {
+    client: Prepared,
+    pause: Duration,
+    samples: Vec<Sample>,
+}
+
+impl Requester for SamplingReader {
+    async fn ready(&mut self, _: Instant) -> Option<Instant> {
+        if !self.pause.is_zero() {
+            tokio::time::sleep(self.pause).await;
+        }
+        Some(Instant::now())
+    }
+
+    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
+        let start = Instant::now();
+        let result = self.client.ask(operation, key).await;
+        self.samples.push((Instant::now(), result.clone().map(|()| start.elapsed())));
+        result
+    }
+}
+
+fn window(samples: &[Sample], interval: Range<Instant>) -> Window {
+    let recorder = Recorder::new(1);
+    for (_, result) in samples.iter().filter(|(completed, _)| interval.contains(completed)) {
+        match result {
+            Ok(latency) => recorder.answered(0, *latency, false),
+            Err(reason) => recorder.failed(reason),
+        }
+    }
+    Window { elapsed: interval.end - interval.start, results: recorder.take() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_contains_the_reads_completed_in_it() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let mut samples: Vec<Sample> = (0..10).map(|n| (start + ms(n), Ok(ms(n)))).collect();
+        samples.extend([3, 7].map(|n| (start + ms(n), Err("rejected".to_owned()))));
+        let window = window(&samples, start + ms(2)..start + ms(5));
+        assert_eq!((window.results.answers(), window.results.failures(), window.elapsed), (3, 1, ms(3)));
+        assert_eq!([0.0, 0.5, 1.0].map(|q| window.quantile_ms(q).round()), [2.0, 3.0, 4.0]);
+    }
+}

@@ -1,0 +1,61 @@
+//! Starting the cluster of a benchmark and observing its processes.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use hearth_testing::process::Process;
+use hearth_testing::{Cluster, Options, machine};
+
+/// Configuration of the servers under test.
+#[derive(clap::Args)]
+pub struct ServerArguments {
+    /// Additional flags for every Hearth node.
+    #[arg(last = true)]
+    pub flags: Vec<String>,
+}
+
+impl ServerArguments {
+    /// Options for `nodes` nodes with `flags`, followed by the flags from the command line.
+    pub fn options(&self, nodes: usize, flags: &[&str]) -> Options {
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).chain(self.flags.iter().cloned()).collect();
+        Options { nodes, flags, ..Options::default() }
+    }
+
+    /// Starts a cluster with [`Self::options`] and waits until it is ready.
+    pub async fn start(&self, nodes: usize, flags: &[&str]) -> Result<Cluster> {
+        Cluster::start(self.options(nodes, flags)).await
+    }
+}
+
+/// Measures the disk that clusters use, and prints a description of the machine.
+pub fn print_machine() -> Result<machine::Machine> {
+    let machine = machine::describe(tempfile::tempdir()?.path())?;
+    println!("{machine}");
+    Ok(machine)
+}
+
+/// Writes a peer secret into `directory` and returns the flag that enables peer TLS with it.
+pub fn peer_secret_flag(directory: &Path) -> Result<String> {
+    let path = directory.join("secret");
+    std::fs::write(&path, "a secret that is only for a measurement").context("write the peer secret")?;
+    Ok(format!("--security-peer-secret={}", path.display()))
+}
+
+/// Client addresses of all nodes.
+pub fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
+    cluster.nodes().iter().map(|node| node.http).collect()
+}
+
+/// Total CPU time of all nodes since they started.
+pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
+    cluster.nodes().iter().map(|node| node.process()?.cpu_time()).sum()
+}
+
+/// CPU usage of `process` during the next `window`, in percent of one core.
+pub async fn cpu_percent(process: &Process, window: Duration) -> Result<f64> {
+    let (start, before) = (Instant::now(), process.cpu_time()?);
+    tokio::time::sleep(window).await;
+    Ok(process.cpu_time()?.saturating_sub(before).div_duration_f64(start.elapsed()) * 100.0)
+}

@@ -1,0 +1,116 @@
+//! What is measured, as given on the command line.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use crate::requests::Operation;
+use crate::setup::ServerArguments;
+
+/// Compare throughput, latency and CPU cost with etcd or another Hearth build, on three nodes each.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Operations to measure, in order.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,get-local,empty")]
+    pub only: Vec<Operation>,
+    /// Connection counts to measure. Each connection has one request in flight.
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256",
+          value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub connections: Vec<u32>,
+    /// Measurement time per round, in seconds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub seconds: u64,
+    /// Warm-up time before each round, in seconds.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=3600))]
+    pub warmup: u64,
+    /// Number of rounds per operation and connection count. The table shows medians.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Number of keys, all written before the first round.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=99_999_999))]
+    pub keys: u32,
+    /// Do not measure etcd.
+    #[arg(long)]
+    pub skip_etcd: bool,
+    /// Baseline hearthd executable, measured in alternation with the current one.
+    #[arg(long, value_name = "PATH")]
+    pub before: Option<PathBuf>,
+    /// Also measure Hearth with peer TLS and with client TLS.
+    #[arg(long)]
+    pub tls: bool,
+    /// etcd executable, as a path or a name on PATH.
+    #[arg(long, value_name = "PATH", default_value = "etcd")]
+    pub etcd: PathBuf,
+    /// Parent directory for server data [default: the temporary directory].
+    #[arg(long, value_name = "DIR")]
+    pub directory: Option<PathBuf>,
+    /// Write the results of every round to this file as JSON.
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+    #[command(flatten)]
+    pub servers: ServerArguments,
+}
+
+/// What is measured against what.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum System {
+    /// This workspace's server.
+    Hearth,
+    /// An earlier build of it.
+    Before,
+    /// This workspace's server, whose nodes talk over TLS.
+    PeerTls,
+    /// The same, asked over TLS.
+    Https,
+    /// The one to compare with.
+    Etcd,
+}
+
+impl fmt::Display for System {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(match self {
+            Self::Hearth => "hearth",
+            Self::Before => "before",
+            Self::PeerTls => "peer-tls",
+            Self::Https => "https",
+            Self::Etcd => "etcd",
+        })
+    }
+}
+
+/// Whether a system has such a request.
+pub fn is_known_to(operation: Operation, system: System) -> bool {
+    system != System::Etcd || operation != Operation::Empty
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    #[test]
+    fn defaults_and_lists() {
+        let options = Cli::parse_from(["versus"]).arguments;
+        assert_eq!(options.connections, [1, 64, 256]);
+        assert_eq!(options.only.len(), 4);
+        let options =
+            Cli::parse_from(["versus", "--only", "get-local", "--connections", "3,5", "--", "--x"]).arguments;
+        assert_eq!(options.only, [Operation::GetLocal]);
+        assert_eq!(options.connections, [3, 5]);
+        assert_eq!(options.servers.flags, ["--x"]);
+    }
+
+    #[test]
+    fn senseless_numbers_are_refused() {
+        for arguments in [["--connections", "0"], ["--rounds", "0"], ["--seconds", "0"], ["--only", "scan"]] {
+            let line = std::iter::once("versus").chain(arguments);
+            assert!(Cli::try_parse_from(line).is_err(), "{arguments:?}");
+        }
+    }
+}

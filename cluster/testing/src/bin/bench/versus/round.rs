@@ -1,0 +1,150 @@
+//! One window of one system, in figures.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_testing::load::Load;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::cpu::Used;
+use super::options::{Arguments, System};
+use super::target::TargetCluster;
+use crate::requests::Operation;
+
+/// Maximum total CPU usage of idle servers: enough for heartbeats, but not for a checkpoint.
+const IDLE_CORES_MAX: f64 = 0.15;
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// One window of one system.
+#[derive(Clone, Debug)]
+pub struct Round {
+    /// What was asked for.
+    pub operation: Operation,
+    /// How many asked.
+    pub connections: u32,
+    /// Who was asked.
+    pub system: System,
+    /// From 1.
+    pub number: u32,
+    /// Requests answered as they should be.
+    pub operations: u64,
+    /// Requests that were not.
+    pub errors: u64,
+    /// The first of those.
+    pub first_error: Option<String>,
+    /// The measures, in the order of [`MEASURES`].
+    pub measures: [f64; MEASURES.len()],
+    /// Processors used by the servers that had no load.
+    pub others_cores: f64,
+    /// Processors used by programs that have no part in this.
+    pub strangers_cores: f64,
+    /// Share of its one processor that the client used.
+    pub client_share: f64,
+    /// Whether the leader was another one at the end.
+    pub leader_changed: bool,
+}
+
+/// What each round measures: its name in the table, in JSON, and its decimals.
+pub const MEASURES: [(&str, &str, usize); 6] = [
+    ("op/s", "throughput_per_second", 0),
+    ("p50 ms", "p50_ms", 3),
+    ("p99 ms", "p99_ms", 3),
+    ("p99.9 ms", "p99_9_ms", 3),
+    ("server CPU µs/op", "server_cpu_us_per_operation", 1),
+    ("client CPU µs/op", "client_cpu_us_per_operation", 1),
+];
+
+impl Round {
+    /// Loads `target`, one of `all`, while the others stay idle. Failed requests are counted and are not an error.
+    pub async fn measure(
+        arguments: &Arguments,
+        operation: Operation,
+        connections: u32,
+        number: u32,
+        target: &TargetCluster,
+        all: &[TargetCluster],
+    ) -> Result<Self> {
+        wait_idle(all).await?;
+        let leader = target.leader().await?;
+        let mut load = Load::start(target.connect(operation, connections).await?, arguments.keys);
+        load.run_for(Duration::from_secs(arguments.warmup)).await;
+        let before = Used::now(target, all)?;
+        sleep(Duration::from_secs(arguments.seconds)).await;
+        let used = Used::now(target, all)? - before;
+        let window = load.finish().await?;
+        Ok(Self {
+            operation,
+            connections,
+            system: target.system,
+            number,
+            operations: window.results.answers(),
+            errors: window.results.failures(),
+            first_error: window.results.errors.keys().next().cloned(),
+            measures: [
+                window.rate(),
+                window.quantile_ms(0.5),
+                window.quantile_ms(0.99),
+                window.quantile_ms(0.999),
+                window.per_success_us(used.servers),
+                window.per_success_us(used.client),
+            ],
+            others_cores: used.others.div_duration_f64(window.elapsed),
+            strangers_cores: used.strangers().div_duration_f64(window.elapsed),
+            client_share: used.client.div_duration_f64(window.elapsed),
+            leader_changed: target.leader().await? != leader,
+        })
+    }
+
+    /// The same for programs.
+    pub fn to_json(&self) -> Value {
+        let mut object = json!({
+            "operation": self.operation.to_string(),
+            "connections": self.connections,
+            "system": self.system.to_string(),
+            "round": self.number,
+            "operations": self.operations,
+            "errors": self.errors,
+            "first_error": self.first_error,
+            "client_share": self.client_share,
+            "others_cores": self.others_cores,
+            "strangers_cores": self.strangers_cores,
+            "leader_changed": self.leader_changed,
+        });
+        for ((_, name, _), value) in MEASURES.iter().zip(self.measures) {
+            object[name] = json!(value);
+        }
+        object
+    }
+}
+
+impl fmt::Display for Round {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { operation, connections, system, number, errors, .. } = self;
+        write!(out, "{operation:<9} {connections:>4} conn, round {number}, {system:<6}")?;
+        for ((name, _, decimals), value) in MEASURES.iter().zip(self.measures) {
+            write!(out, "  {value:.decimals$} {name}")?;
+        }
+        if *errors > 0 { write!(out, "  {errors} errors") } else { Ok(()) }
+    }
+}
+
+/// Waits for background work from the previous round to finish. On timeout, prints a warning and continues.
+async fn wait_idle(all: &[TargetCluster]) -> Result<()> {
+    let cpu_time = || all.iter().map(TargetCluster::cpu_time).sum::<Result<Duration>>();
+    let deadline = Instant::now() + IDLE_TIMEOUT;
+    loop {
+        let (start, before) = (Instant::now(), cpu_time()?);
+        sleep(IDLE_POLL_INTERVAL).await;
+        let cores = cpu_time()?.saturating_sub(before).div_duration_f64(start.elapsed());
+        if cores <= IDLE_CORES_MAX {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            eprintln!("warning: the servers still use {cores:.2} cores without load");
+            return Ok(());
+        }
+    }
+}

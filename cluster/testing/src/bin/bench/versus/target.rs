@@ -1,0 +1,208 @@
+//! One interface to the clusters being compared.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use hearth_cli::load::request::Prepared;
+use hearth_cli::load::{Requester, http1};
+use hearth_testing::address::own_loopback;
+use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::etcd::EtcdCluster;
+use hearth_testing::process::{Process, log_tail};
+use hearth_testing::{Cluster, credentials, wait};
+use tokio_rustls::TlsConnector;
+
+use super::grpc;
+use super::options::System;
+use crate::requests::{self, Operation};
+use crate::setup::{self, ServerArguments};
+
+const NODES: usize = EtcdCluster::NAMES.len();
+const VALUE_BYTES: usize = 256;
+/// etcd keeps every revision, so a long run would exceed its default quota of 2 GiB.
+const ETCD_QUOTA_BYTES: u64 = 8 << 30;
+
+/// A running three-node cluster of one system.
+pub struct TargetCluster {
+    pub system: System,
+    /// First line of the server's `--version` output.
+    pub version: String,
+    backend: Backend,
+}
+
+enum Backend {
+    /// The connector is present if clients use TLS.
+    Hearth(Cluster, Option<TlsConnector>),
+    Etcd(EtcdCluster),
+}
+
+impl TargetCluster {
+    /// Starts `program` as `system` and waits until it is ready. Credentials and etcd's data go into `directory`.
+    pub async fn start(
+        system: System,
+        program: &Path,
+        directory: &Path,
+        servers: &ServerArguments,
+    ) -> Result<Self> {
+        let version = version(program)?;
+        let (mut options, mut tls) = (servers.options(NODES, &[]), None);
+        match system {
+            System::Etcd => {
+                let flags = [format!("--quota-backend-bytes={ETCD_QUOTA_BYTES}")];
+                let backend = Backend::Etcd(EtcdCluster::start(program, directory, &flags).await?);
+                return Ok(Self { system, version, backend });
+            }
+            System::Hearth | System::Before => {}
+            System::PeerTls => options.flags.push(setup::peer_secret_flag(directory)?),
+            System::Https => {
+                let identity = rcgen::generate_simple_self_signed([own_loopback().to_string()])?;
+                for (name, pem) in
+                    [("cert", identity.cert.pem()), ("key", identity.signing_key.serialize_pem())]
+                {
+                    let path = directory.join(name);
+                    std::fs::write(&path, pem).with_context(|| format!("write {}", path.display()))?;
+                    options.flags.push(format!("--security-tls-{name}={}", path.display()));
+                }
+                tls = Some(credentials::client_tls(&directory.join("cert"))?);
+            }
+        }
+        let mut cluster = Cluster::prepare(options)?;
+        for i in 0..NODES {
+            cluster.set_program(i, Some(program));
+            cluster.spawn(i)?;
+        }
+        let ready = wait_ready(&mut cluster, tls.as_ref()).await;
+        let target = Self { system, version, backend: Backend::Hearth(cluster, tls) };
+        ready.with_context(|| target.log_tails())?;
+        Ok(target)
+    }
+
+    /// Total CPU time of the servers since they started.
+    pub fn cpu_time(&self) -> Result<Duration> {
+        match &self.backend {
+            Backend::Hearth(cluster, _) => setup::cpu_time(cluster),
+            Backend::Etcd(etcd) => {
+                etcd.members.iter().flat_map(|member| &member.process).map(Process::cpu_time).sum()
+            }
+        }
+    }
+
+    /// Waits for a leader and returns its index.
+    pub async fn leader(&self) -> Result<usize> {
+        wait::until(READY_BOUND, "a leader", async || {
+            for i in 0..NODES {
+                let is_leader = match &self.backend {
+                    Backend::Hearth(cluster, tls) => {
+                        probe(cluster.node(i).http, tls.as_ref(), "/leader").await
+                    }
+                    Backend::Etcd(etcd) => etcd.members[i].is_leader().await,
+                };
+                if is_leader.map_err(|error| format!("{error:#}"))? {
+                    return Ok(i);
+                }
+            }
+            Err(format!("{} has no leader", self.system))
+        })
+        .await
+    }
+
+    /// Opens `count` connections round-robin. The first goes to the leader, so all systems get the same distribution.
+    pub async fn connect(&self, operation: Operation, count: u32) -> Result<Vec<TargetClient>> {
+        let mut clients = Vec::new();
+        for (number, i) in (0..count).zip((0..NODES).cycle().skip(self.leader().await?)) {
+            let value = requests::random_value(number.into(), VALUE_BYTES);
+            clients.push(match &self.backend {
+                Backend::Hearth(cluster, tls) => {
+                    let address = cluster.node(i).http;
+                    let connection = open(address, tls.as_ref()).await?;
+                    TargetClient::Hearth(requests::prepare(connection, address, operation, &value).await?)
+                }
+                Backend::Etcd(etcd) if operation == Operation::KeepAlive => {
+                    TargetClient::EtcdLease(grpc::Lease::open(etcd.members[i].address).await?)
+                }
+                Backend::Etcd(etcd) => TargetClient::Etcd(
+                    grpc::Connection::open(etcd.members[i].address, operation, &value).await?,
+                ),
+            });
+        }
+        Ok(clients)
+    }
+
+    /// The end of each server's log, for error messages.
+    pub fn log_tails(&self) -> String {
+        let logs: Vec<_> = match &self.backend {
+            Backend::Hearth(cluster, _) => cluster.nodes().iter().map(|node| &node.log).collect(),
+            Backend::Etcd(etcd) => etcd.members.iter().map(|member| &member.log).collect(),
+        };
+        let tails = logs.iter().map(|log| format!("--- {}\n{}", log.display(), log_tail(log)));
+        format!("{}\n{}", self.version, tails.collect::<String>())
+    }
+}
+
+/// A connection that sends one kind of request.
+pub enum TargetClient {
+    Hearth(Prepared),
+    Etcd(grpc::Connection),
+    EtcdLease(grpc::Lease),
+}
+
+impl Requester for TargetClient {
+    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
+        match self {
+            Self::Hearth(connection) => connection.ask(operation, key).await,
+            Self::Etcd(connection) => connection.ask(key).await,
+            Self::EtcdLease(lease) => lease.renew().await,
+        }
+    }
+}
+
+/// Unlike [`Cluster::wait_ready`], this also works over TLS.
+async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result<()> {
+    let ready = wait::until(READY_BOUND, "all nodes ready", async || {
+        for i in 0..NODES {
+            if let Some(status) = cluster.ended(i) {
+                return Ok(Err(anyhow!("{} exited with {status}", cluster.node(i).name)));
+            }
+            if !probe(cluster.node(i).http, tls, "/readyz").await.map_err(|error| format!("{error:#}"))? {
+                return Err(format!("{} is not ready", cluster.node(i).name));
+            }
+        }
+        Ok(Ok(()))
+    });
+    ready.await.flatten()
+}
+
+async fn probe(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
+    let mut connection = open(address, tls).await?;
+    Ok(tokio::time::timeout(READY_BOUND, connection.ask(&http1::get(path))).await??.status == 200)
+}
+
+async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::Connection> {
+    Ok(match tls {
+        Some(tls) => http1::Connection::new(format!("https://{address}").parse()?, Some(tls.clone())),
+        None => http1::Connection::open(address).await?,
+    })
+}
+
+/// The first line that `--version` prints.
+fn version(program: &Path) -> Result<String> {
+    let output = Command::new(program).arg("--version").output();
+    let output = output.with_context(|| format!("run {}", program.display()))?;
+    ensure!(output.status.success(), "{} --version: {}", program.display(), output.status);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    Ok(text.lines().next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_one_line() {
+        assert!(version(Path::new("make")).unwrap().starts_with("GNU Make "));
+        assert!(version(Path::new("/nonexistent")).is_err());
+    }
+}

@@ -1,0 +1,51 @@
+//! Long-running fault tests, one per subcommand. `docs/testing.md` describes them.
+//!
+//! ```text
+//! cargo run --release -p hearth-testing --bin chaos -- --help
+//! ```
+
+mod churn;
+mod nemesis;
+mod peer_fuzz;
+mod power_loss;
+mod upgrade;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+use hearth_testing::program::{self, GlobalArguments};
+use tokio::runtime::Builder;
+
+/// Inject faults into local Hearth clusters and check their guarantees. Exits with 1 on failure.
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    global: GlobalArguments,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Nemesis(nemesis::Arguments),
+    Churn(churn::Arguments),
+    PeerFuzz(peer_fuzz::Arguments),
+    PowerLoss(power_loss::Arguments),
+    Upgrade(upgrade::Arguments),
+}
+
+fn main() -> ExitCode {
+    let Cli { command, global } = Cli::parse();
+    program::run(&global, &mut Builder::new_multi_thread(), run(command))
+}
+
+async fn run(command: Command) -> Result<()> {
+    match command {
+        Command::Nemesis(arguments) => nemesis::run(arguments).await,
+        Command::Churn(arguments) => churn::run(arguments).await,
+        Command::PeerFuzz(arguments) => peer_fuzz::run(arguments).await,
+        Command::PowerLoss(arguments) => power_loss::run(arguments).await,
+        Command::Upgrade(arguments) => upgrade::run(arguments).await,
+    }
+}

@@ -1,0 +1,31 @@
+//! `chaos peer-fuzz`: mutated and made up frames of peers against a live cluster, see [`hearth_testing::peer_fuzz`].
+
+use anyhow::Result;
+use hearth_testing::{peer_fuzz, seed};
+
+/// Send malformed frames to the peer ports, and check that the cluster stays healthy.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of frames to send.
+    #[arg(long, default_value_t = 1_000_000)]
+    frames: u64,
+    /// Seed for generating frames [default: HEARTH_TEST_SEED, or random].
+    #[arg(long)]
+    seed: Option<u64>,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let seed = arguments.seed.unwrap_or_else(seed::seed);
+    println!("seed {seed}");
+    let report = peer_fuzz::run(arguments.frames, seed).await?;
+    println!(
+        "{} frames on {} connections, {:.0} a second; {} answers; a node took {} MiB at most",
+        report.frames,
+        report.connections,
+        report.frames as f64 / report.elapsed.as_secs_f64(),
+        report.answers,
+        report.resident_peak_bytes >> 20,
+    );
+    println!("passed: all nodes run, take writes, and hold the same");
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! `upgrade`: a rolling upgrade from the release before, a way back, and the step after which there is none, under load.
+//!
+//! ```text
+//! .ci/checks/upgrade
+//! ```
+//!
+//! Clients write and read through whatever node `/readyz` says is ready, as behind a load balancer. One node after the
+//! other is stopped and started as the other release. No request may fail. Then all are upgraded again. If this build
+//! has a newer feature level, the cluster is raised to it, and the previous release must refuse to start.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_testing::load::balanced::Balanced;
+use hearth_testing::{Cluster, Options};
+use hyper::Method;
+
+/// How long a node that stops still takes requests: several looks of the clients.
+const STOP_DELAY: &str = "2s";
+/// Requests between one restart and the next, at least.
+const REQUESTS_BETWEEN: u64 = 200;
+
+/// Perform a rolling upgrade and a rollback under load, and check that no request fails.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Server executable to upgrade from.
+    #[arg(long)]
+    before: PathBuf,
+    /// Number of concurrent clients.
+    #[arg(long, default_value_t = 8)]
+    clients: usize,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let before = arguments.before.canonicalize().context("--before")?;
+    let flags = ["--stop-delay", STOP_DELAY].map(ToOwned::to_owned).to_vec();
+    let mut cluster = Cluster::prepare(Options { flags, ..Options::default() })?;
+    for i in 0..3 {
+        cluster.set_program(i, Some(&before));
+    }
+    cluster.restart_all().await?;
+    let (level_before, _) = levels(&cluster).await?;
+    let load = Balanced::start(&cluster, arguments.clients);
+
+    for (release, program) in
+        [("this release", None), ("the release before", Some(before.as_path())), ("this release", None)]
+    {
+        for i in 0..3 {
+            load.wait_answered(REQUESTS_BETWEEN).await?;
+            let status = cluster.terminate(i).await?;
+            ensure!(status.success(), "n{} ended with {status}", i + 1);
+            cluster.set_program(i, program);
+            cluster.restart(i).await?;
+            println!("n{} runs {release}; {} requests so far", i + 1, load.answered());
+            verify_replicas(&cluster).await?;
+        }
+    }
+    let (level, level_max) = levels(&cluster).await?;
+    ensure!(level == level_before, "the level changed from {level_before} to {level} without a commit");
+    let client = &cluster.node(0).client;
+    let raised = client.request(Method::POST, "v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
+    let has_new_level = level_max > level;
+    let is_expected =
+        if has_new_level { raised.status == 200 } else { raised.text().contains("pointless_change") };
+    ensure!(is_expected, "upgrade from level {level} to {level_max}: {} {}", raised.status, raised.text());
+    // Also waits until every member has applied the change.
+    verify_replicas(&cluster).await?;
+    ensure!(levels(&cluster).await?.0 == level_max, "the cluster is not at level {level_max}");
+    load.wait_answered(REQUESTS_BETWEEN).await?;
+    let answered = load.stop().await?;
+
+    if has_new_level {
+        println!("the previous release refuses to start: {}", start_refused(&mut cluster, &before).await?);
+    } else {
+        println!("both builds are at level {level}, and the commit was refused as expected");
+    }
+    println!("{answered} requests, none failed");
+    Ok(())
+}
+
+/// Returns the cluster's feature level and the newest level that the first node supports.
+async fn levels(cluster: &Cluster) -> Result<(u64, u64)> {
+    let status = cluster.node(0).client.get_json("v1/cluster").await?;
+    let levels = status["level"].as_u64().zip(status["members"][0]["level_max"].as_u64());
+    levels.with_context(|| format!("no levels in {status}"))
+}
+
+/// Checks that all members compute the same state hash, whichever build they run.
+async fn verify_replicas(cluster: &Cluster) -> Result<()> {
+    let response = cluster.node(0).client.request(Method::POST, "v1/cluster/verify", &[], "").await?;
+    let report: serde_json::Value = serde_json::from_str(&response.text())?;
+    ensure!(report["equal"] == true && report["complete"] == true, "replica verification failed: {report}");
+    Ok(())
+}
+
+/// Starts the previous release on data of a newer level, and returns its error message.
+async fn start_refused(cluster: &mut Cluster, before: &Path) -> Result<String> {
+    cluster.terminate(2).await?;
+    cluster.set_program(2, Some(before));
+    cluster.spawn(2)?;
+    let status = cluster.wait_stopped(2).await?;
+    ensure!(!status.success(), "the release before ended with {status}");
+    let log = std::fs::read_to_string(&cluster.node(2).log)?;
+    let line = log.lines().rfind(|line| line.contains("a newer Hearth wrote it"));
+    line.map(ToOwned::to_owned).context("it does not say that a newer Hearth wrote the data")
+}

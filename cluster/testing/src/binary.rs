@@ -1,0 +1,103 @@
+//! The server under test: built once per process, with the profile that this program was built with.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+
+static HEARTHD: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+
+/// Has [`hearthd`] answer `program` instead of building one. To be called before any node is started.
+///
+/// # Errors
+/// When there is no such file, or when another server was chosen already.
+pub fn use_hearthd(program: &Path) -> Result<()> {
+    let program = program.canonicalize().with_context(|| format!("no server {}", program.display()))?;
+    let chosen = HEARTHD.get_or_init(|| Ok(program.clone()));
+    ensure!(chosen.as_ref() == Ok(&program), "another server was chosen before: {chosen:?}");
+    Ok(())
+}
+
+/// Returns the path of the server under test: the variable `HEARTHD` if it is set, or else a build of
+/// the current sources. Cargo runs at most once per process.
+///
+/// # Errors
+/// When this program does not run from a cargo target directory, or when the build fails; the
+/// compiler's messages go to stderr.
+pub fn hearthd() -> Result<&'static Path> {
+    let built = HEARTHD.get_or_init(|| build().map_err(|error| format!("{error:#}")));
+    built.as_deref().map_err(|message| anyhow!("build hearthd: {message}"))
+}
+
+/// Path of the command line that was built with [`hearthd`], beside it.
+///
+/// # Errors
+/// As [`hearthd`].
+pub fn hearth() -> Result<PathBuf> {
+    Ok(hearthd()?.with_file_name("hearth"))
+}
+
+fn build() -> Result<PathBuf> {
+    if let Some(program) = std::env::var_os("HEARTHD") {
+        return std::fs::canonicalize(&program).with_context(|| format!("HEARTHD={}", program.display()));
+    }
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let program = std::env::current_exe().context("locate this program")?;
+    let output =
+        profile_directory(&program).with_context(|| format!("{} is not cargo's", program.display()))?;
+    let target = output.parent().context("the profile's directory has a parent")?;
+    let profile = match output.file_name().and_then(|name| name.to_str()) {
+        Some("debug") => "test",
+        Some(profile) => profile,
+        None => bail!("{} has no profile name", output.display()),
+    };
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = Command::new(cargo);
+    command.args(["build", "--quiet", "--locked", "--profile", profile]);
+    // Cargo tells a test which package it belongs to. Build scripts that watch these variables
+    // (ring 0.17) would take that for a change, here and again in the next build from a shell.
+    for (name, _) in std::env::vars_os() {
+        let bytes = name.as_encoded_bytes();
+        if bytes.starts_with(b"CARGO_PKG_") || bytes.starts_with(b"CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
+    if profile == "test" {
+        // `--examples` makes Cargo resolve features with dev-dependencies, as `cargo test --workspace`
+        // does, so that its artifacts are reused. A release build has exactly the features that ship.
+        command.args(["--workspace", "--examples"]);
+    }
+    let status = command
+        .args(["--bin", "hearthd", "--bin", "hearth", "--bin", "very_important_value"])
+        .arg("--target-dir")
+        .arg(target)
+        .current_dir(workspace)
+        .status()
+        .context("run cargo")?;
+    ensure!(status.success(), "cargo build ended with {status}");
+    let binary = output.join("hearthd");
+    ensure!(binary.is_file(), "{} was not built", binary.display());
+    Ok(binary)
+}
+
+/// The directory that holds a profile's programs: tests and examples lie one level deeper.
+fn profile_directory(program: &Path) -> Option<&Path> {
+    let directory = program.parent()?;
+    match directory.file_name()?.to_str()? {
+        "deps" | "examples" => directory.parent(),
+        _ => Some(directory),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profile_directory_of_tests_and_programs() {
+        for program in ["/t/debug/deps/durability-1f", "/t/debug/idle", "/t/debug/examples/x"] {
+            assert_eq!(profile_directory(Path::new(program)), Some(Path::new("/t/debug")), "{program}");
+        }
+    }
+}

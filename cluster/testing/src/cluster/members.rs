@@ -1,0 +1,156 @@
+//! Who belongs to a cluster: its founders, and those that come, move and go.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+
+use super::Cluster;
+use super::node::{INITIAL_CLUSTER, Node, arguments, node_arguments};
+use super::options::{Links, Options};
+use crate::http::Client;
+use crate::network::{Network, Relay};
+use crate::power_loss::Disk;
+use crate::volume::Volume;
+use crate::{address, binary, credentials, seed};
+
+impl Cluster {
+    /// Makes everything ready for the first start of the nodes, and starts none. Each will be told the initial
+    /// members in another order: the order must not matter.
+    ///
+    /// # Errors
+    /// When the server cannot be built, or there is no room for its data.
+    pub fn prepare(options: Options) -> Result<Self> {
+        binary::hearthd()?;
+        seed::seed();
+        let directory =
+            tempfile::Builder::new().prefix("hearth-cluster-").tempdir().context("temporary directory")?;
+        let network = (options.links == Links::Cuttable).then(Network::new);
+        let mut members = Vec::with_capacity(options.nodes);
+        for number in 1..=options.nodes {
+            let (name, peer) = (format!("n{number}"), address::free_address()?);
+            let relay = network.as_ref().map(|network| network.relay(&name, peer)).transpose()?;
+            members.push((name, address::free_address()?, peer, relay));
+        }
+        let told = |(name, _, peer, relay): &(String, _, SocketAddr, Option<Relay>)| {
+            format!("{name}={}", relay.as_ref().map_or(*peer, |relay| relay.address))
+        };
+        let mut list: Vec<String> = members.iter().map(told).collect();
+        let absent: Vec<String> = (options.nodes + 1..)
+            .zip(&options.absent)
+            .map(|(number, peer)| format!("n{number}={peer}"))
+            .collect();
+        let mut cluster = Self { nodes: Vec::new(), network, flags: options.flags, token: None, directory };
+        if options.authentication {
+            let path = cluster.directory().join("tokens.toml");
+            credentials::write_token_file(&path)?;
+            cluster.flags.push(format!("--security-tokens={}", path.display()));
+            cluster.token = Some(credentials::ADMIN_TOKEN);
+        }
+        for (name, http, peer, relay) in members {
+            let room = cluster.directory().join(format!("{name}-volume"));
+            let volume = match (options.volume_bytes, options.disk_bytes) {
+                (Some(bytes), _) => Some(Volume::mount(&room, bytes)?),
+                (None, Some(bytes)) => Some(Volume::mount_disk(&room, bytes)?),
+                (None, None) => None,
+            };
+            let disk = options.power_loss.map(|names| Disk::mount(&room, names)).transpose()?;
+            let room = volume.as_ref().map(Volume::path).or(disk.as_ref().map(Disk::path));
+            let data_dir = room.unwrap_or(cluster.directory()).join(&name);
+            let initial = [&list[..], &absent].concat().join(",");
+            let arguments = node_arguments(&name, &data_dir, http, peer, &initial);
+            let node =
+                Node { volume, disk, relay, ..cluster.new_node(name, data_dir, http, peer, arguments)? };
+            cluster.nodes.push(node);
+            list.rotate_left(1);
+        }
+        Ok(cluster)
+    }
+
+    fn new_node(
+        &self,
+        name: String,
+        data_dir: PathBuf,
+        http: SocketAddr,
+        peer: SocketAddr,
+        mut arguments: Vec<String>,
+    ) -> Result<Node> {
+        arguments.extend(self.flags.iter().cloned());
+        let log = self.directory().join(format!("{name}.log"));
+        Ok(Node {
+            name,
+            http,
+            peer,
+            relay: None,
+            is_retired: false,
+            data_dir,
+            log,
+            client: Client::new(http)?.with_token(self.token),
+            arguments,
+            environment: Vec::new(),
+            program: None,
+            process: None,
+            volume: None,
+            disk: None,
+        })
+    }
+
+    /// Makes everything ready for a further node, which joins through those that run, and gives its index. It is not
+    /// started. `flags` are for it alone; `name` may be that of a node that it replaces.
+    ///
+    /// # Errors
+    /// When there is no address for it.
+    pub fn add_node(&mut self, name: &str, flags: &[&str]) -> Result<usize> {
+        let (http, peer) = (address::free_address()?, address::free_address()?);
+        let relay = self.network.as_ref().map(|network| network.relay(name, peer)).transpose()?;
+        let present = self.nodes.iter().filter(|node| node.is_started());
+        let join: Vec<String> = present.map(|node| node.peer_told().to_string()).collect();
+        let data_dir = self.directory().join(format!("{name}-{}", self.nodes.len() + 1));
+        let mut arguments = arguments(name, &data_dir, http, peer);
+        arguments.extend(["--join".to_owned(), join.join(",")]);
+        arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        let mut node = self.new_node(name.to_owned(), data_dir, http, peer, arguments)?;
+        node.relay = relay;
+        // One that it replaces may have its name.
+        node.log = self.directory().join(format!("{name}-{}.log", self.nodes.len() + 1));
+        node.set_flag("--peer-advertise", node.peer_told().to_string());
+        self.nodes.push(node);
+        Ok(self.nodes.len() - 1)
+    }
+
+    /// Gives `nodes`, which do not run, other addresses for all later starts. They are told where all founders are then.
+    ///
+    /// # Errors
+    /// When one runs, or there are no addresses.
+    pub fn move_nodes(&mut self, nodes: &[usize]) -> Result<()> {
+        for i in nodes {
+            let (http, peer) = (address::free_address()?, address::free_address()?);
+            let node = &mut self.nodes[*i];
+            ensure!(!node.is_started(), "{} is running", node.name);
+            (node.http, node.peer, node.client) = (http, peer, Client::new(http)?.with_token(self.token));
+            node.relay = self.network.as_ref().map(|network| network.relay(&node.name, peer)).transpose()?;
+            node.set_flag("--http-listen", http.to_string());
+            node.set_flag("--peer-listen", peer.to_string());
+            node.set_flag("--peer-advertise", node.peer_told().to_string());
+        }
+        let has_list = |node: &&Node| node.arguments.iter().any(|argument| argument == INITIAL_CLUSTER);
+        let founders = self.nodes.iter().filter(has_list);
+        let list: Vec<String> = founders.map(|node| format!("{}={}", node.name, node.peer_told())).collect();
+        for i in nodes {
+            let node = &mut self.nodes[*i];
+            if has_list(&&*node) {
+                node.set_flag(INITIAL_CLUSTER, list.join(","));
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills node `i` if it runs. From now on no method that is about all nodes counts it.
+    ///
+    /// # Errors
+    /// When it cannot be reaped.
+    pub fn retire(&mut self, i: usize) -> Result<()> {
+        self.nodes[i].is_retired = true;
+        self.nodes[i].kill()
+    }
+}

@@ -1,0 +1,119 @@
+//! A three-member etcd cluster, the reference for `bench versus` and `chaos power-loss --etcd`.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::address::free_address;
+use crate::cluster::READY_BOUND;
+use crate::http::Client;
+use crate::process::{Process, log_tail};
+use crate::wait;
+
+/// Real `etcd` processes, killed on drop.
+#[derive(Debug)]
+pub struct EtcdCluster {
+    /// The members n1, n2 and n3.
+    pub members: Vec<EtcdMember>,
+    program: PathBuf,
+}
+
+/// One member of an [`EtcdCluster`].
+#[derive(Debug)]
+pub struct EtcdMember {
+    /// Client address, for gRPC and the JSON gateway.
+    pub address: SocketAddr,
+    /// HTTP client for [`call`].
+    pub client: Client,
+    /// File that receives stdout and stderr.
+    pub log: PathBuf,
+    /// The running process. Set it to `None` to kill the member.
+    pub process: Option<Process>,
+    arguments: Vec<String>,
+}
+
+impl EtcdCluster {
+    /// Names of the members.
+    pub const NAMES: [&str; 3] = ["n1", "n2", "n3"];
+
+    /// Starts `program` with `flags` and waits until all members are ready. Each member keeps its data in
+    /// `directory/NAME/data` and logs to `directory/NAME.log`.
+    ///
+    /// # Errors
+    /// As [`EtcdCluster::restart_all`].
+    pub async fn start(program: &Path, directory: &Path, flags: &[String]) -> Result<Self> {
+        let peers = Self::NAMES.iter().map(|name| Ok((name, free_address()?))).collect::<Result<Vec<_>>>()?;
+        let initial: Vec<_> = peers.iter().map(|(name, peer)| format!("{name}=http://{peer}")).collect();
+        let mut members = Vec::new();
+        for (name, peer) in peers {
+            let address = free_address()?;
+            let mut arguments = vec![
+                format!("--name={name}"),
+                format!("--data-dir={}/{name}/data", directory.display()),
+                format!("--listen-client-urls=http://{address}"),
+                format!("--advertise-client-urls=http://{address}"),
+                format!("--listen-peer-urls=http://{peer}"),
+                format!("--initial-advertise-peer-urls=http://{peer}"),
+                format!("--initial-cluster={}", initial.join(",")),
+            ];
+            arguments.extend_from_slice(flags);
+            let log = directory.join(format!("{name}.log"));
+            members.push(EtcdMember {
+                address,
+                client: Client::new(address)?,
+                log,
+                process: None,
+                arguments,
+            });
+        }
+        let mut cluster = Self { members, program: program.to_owned() };
+        cluster.restart_all().await?;
+        Ok(cluster)
+    }
+
+    /// Starts the members that are not running, and waits until all serve linearizable reads.
+    ///
+    /// # Errors
+    /// If a member cannot be started, exits, or is not ready within [`READY_BOUND`].
+    pub async fn restart_all(&mut self) -> Result<()> {
+        for member in self.members.iter_mut().filter(|member| member.process.is_none()) {
+            member.process =
+                Some(Process::start_program(&self.program, &member.arguments, &[], &member.log)?);
+        }
+        let ready = wait::until(READY_BOUND, "etcd ready", async || {
+            for member in &mut self.members {
+                if let Some(Ok(Some(status))) = member.process.as_mut().map(Process::exit_status) {
+                    return Ok(Err(anyhow!("etcd exited with {status}: {}", log_tail(&member.log))));
+                }
+                let read = call(&member.client, "kv/range", &json!({ "key": "AA==" })).await;
+                read.map_err(|error| format!("{error:#}"))?;
+            }
+            Ok(Ok(()))
+        });
+        ready.await.flatten()
+    }
+}
+
+impl EtcdMember {
+    /// Returns whether this member considers itself the leader.
+    ///
+    /// # Errors
+    /// If the status request fails.
+    pub async fn is_leader(&self) -> Result<bool> {
+        let status = call(&self.client, "maintenance/status", &json!({})).await?;
+        Ok(status["leader"] == *status["header"].get("member_id").context("etcd status has no member ID")?)
+    }
+}
+
+/// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in base64.
+///
+/// # Errors
+/// If the response is not 200 with a JSON body.
+pub async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
+    let reply = client.request(Method::POST, &format!("v3/{method}"), &[], body.to_string()).await?;
+    ensure!(reply.status == 200, "etcd {method}: {} {}", reply.status, reply.text());
+    reply.json()
+}

@@ -1,0 +1,431 @@
+//! Plain HTTP to one node. No retries, no failover, no redirects: a fault test must know which node
+//! answered what, and a write sent twice would look like the server's mistake.
+
+pub mod raw;
+
+use std::net::SocketAddr;
+use std::ops::Add;
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::http::uri::Authority;
+use hyper::{HeaderMap, Method, Request, Response};
+use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::events::Events;
+
+/// Above a node's own request timeout (5 s by default), so that it is the node that gives up first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const JSON: (&str, &str) = ("content-type", "application/json");
+const TEXT: (&str, &str) = ("content-type", "text/plain");
+/// Maximum wait for the headers of a watch stream, which may be opened on a paused node.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// What is known about a write after its answer, or after the lack of one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Answered 2xx: it is on disk on a majority.
+    Acknowledged,
+    /// Refused before it was proposed, or never sent: it must not show up.
+    NotApplied,
+    /// Perhaps applied, at most once: a time-out, a broken connection, or the node said so.
+    Unknown,
+}
+
+/// An answer, read completely.
+#[derive(Clone, Debug)]
+pub struct Reply {
+    /// The HTTP status.
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The whole body.
+    pub body: Vec<u8>,
+}
+
+impl Reply {
+    /// The body as JSON.
+    ///
+    /// # Errors
+    /// When it is not JSON; status and body are in the message.
+    pub fn json(&self) -> Result<Value> {
+        serde_json::from_slice(&self.body)
+            .with_context(|| format!("no JSON in {} {}", self.status, self.text()))
+    }
+
+    /// The body as text, with what is not UTF-8 replaced.
+    #[must_use]
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Returns whether this is an error response with the given `code`.
+    #[must_use]
+    pub fn has_code(&self, code: &str) -> bool {
+        self.json().is_ok_and(|problem| problem["code"] == code)
+    }
+
+    /// A header's value, or `""`.
+    #[must_use]
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+}
+
+/// Talks to one node.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pool: legacy::Client<HttpConnector, Full<Bytes>>,
+    authority: Authority,
+    timeout: Duration,
+    token: Option<String>,
+}
+
+impl Client {
+    /// A client of the node that listens on `address`.
+    ///
+    /// # Errors
+    /// `address` is not valid in a URL.
+    pub fn new(address: SocketAddr) -> Result<Self> {
+        Self::with_timeout(address, REQUEST_TIMEOUT)
+    }
+
+    /// The same for a node with another request timeout: `timeout` is how long its answers may take.
+    ///
+    /// # Errors
+    /// As [`Client::new`].
+    pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        // The pool repeats a request only if an idle connection closed before any of it was written.
+        let pool = legacy::Client::builder(TokioExecutor::new()).build(connector);
+        let authority = address.to_string().parse().with_context(|| format!("use {address} in a URL"))?;
+        Ok(Self { pool, authority, timeout, token: None })
+    }
+
+    /// Returns a client of the same node that sends `token` as its bearer token.
+    #[must_use]
+    pub fn with_token(&self, token: Option<&str>) -> Self {
+        Self { token: token.map(str::to_owned), ..self.clone() }
+    }
+
+    /// Returns the bearer token that this client sends.
+    #[must_use]
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
+    }
+
+    /// Returns a URL relative to this node. Each of `segments` is percent-encoded into one path segment.
+    #[must_use]
+    pub fn url(&self, segments: &[&str]) -> String {
+        segments
+            .iter()
+            .map(|segment| format!("/{}", utf8_percent_encode(segment, NON_ALPHANUMERIC)))
+            .collect()
+    }
+
+    /// Sends a request without a body.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn send(&self, method: Method, url: String) -> Result<Reply> {
+        self.request(method, &url, &[], "").await
+    }
+
+    /// `{method} /{path}` with `path`, headers and body as they stand.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: impl Into<Bytes>,
+    ) -> Result<Reply> {
+        let body = body.into();
+        let exchange = async {
+            let (head, body) = self.open(method.clone(), path, headers, body).await?.into_parts();
+            let body = body.collect().await?.to_bytes().into();
+            Ok(Reply { status: head.status.as_u16(), headers: head.headers, body })
+        };
+        let reply = timeout(self.timeout, exchange)
+            .await
+            .with_context(|| format!("no response within {:?}", self.timeout));
+        reply.flatten().with_context(|| format!("{method} {path} on {}", self.authority))
+    }
+
+    fn head(&self, method: Method, path: &str) -> http::request::Builder {
+        let url = format!("http://{}/{}", self.authority, path.strip_prefix('/').unwrap_or(path));
+        let mut request = Request::builder().method(method).uri(url);
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        request
+    }
+
+    /// Sends a request and waits for the response headers.
+    ///
+    /// # Errors
+    /// If the connection fails. There is no timeout.
+    pub async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Response<Incoming>> {
+        let request = self.head(method, path);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        Ok(self.pool.request(request.body(Full::new(body))?).await?)
+    }
+
+    /// Sends a request without a body, and disconnects when `until` completes, ignoring any response.
+    ///
+    /// Uses HTTP/2. With HTTP/1, a disconnect cancels only lock waits.
+    ///
+    /// # Errors
+    /// The connection fails first.
+    pub async fn abandon(&self, method: Method, path: &str, until: impl Future<Output = ()>) -> Result<()> {
+        let socket = tokio::net::TcpStream::connect(self.authority.as_str()).await?;
+        let (mut sender, connection) = h2::client::handshake(socket).await?;
+        let _stream = sender.send_request(self.head(method, path).body(())?, true)?;
+        tokio::select! {
+            closed = connection => Ok(closed?),
+            () = until => Ok(()),
+        }
+    }
+
+    /// `GET /{path}` with `path` as it stands, query and all.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn get(&self, path: &str) -> Result<Reply> {
+        self.request(Method::GET, path, &[], "").await
+    }
+
+    /// `GET /{path}` that must answer 200 with JSON.
+    ///
+    /// # Errors
+    /// On any other answer.
+    pub async fn get_json(&self, path: &str) -> Result<Value> {
+        let reply = self.get(path).await?;
+        ensure!(reply.status == 200, "GET {path}: {} {}", reply.status, reply.text());
+        reply.json()
+    }
+
+    /// Watches the keys that begin with `prefix`, behind `last_id`; from now on when that is empty.
+    ///
+    /// # Errors
+    /// When the node cannot be reached or does not answer 200.
+    pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<Events> {
+        let path = format!("v1/watch?prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC));
+        let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
+        self.stream(&path, resume.as_slice()).await
+    }
+
+    /// Opens the event stream at `path`.
+    ///
+    /// # Errors
+    /// The node is unreachable, or the status is not 200.
+    pub async fn stream(&self, path: &str, headers: &[(&str, &str)]) -> Result<Events> {
+        let response = timeout(STREAM_TIMEOUT, self.open(Method::GET, path, headers, Bytes::new()));
+        Events::new(response.await?.with_context(|| format!("GET {path}"))?)
+    }
+
+    /// `PUT /age` with `body` as it stands, JSON or not.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn put_age_body(&self, body: Vec<u8>) -> Result<Reply> {
+        self.request(Method::PUT, "age", &[JSON], body).await
+    }
+
+    /// Appends an age to a name.
+    pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
+        outcome(self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes()).await)
+    }
+
+    /// Appends an age to a name, however often it is sent with this idempotency key.
+    pub async fn put_age_once(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
+        let body = json!({ "name": name, "age": age }).to_string();
+        outcome(self.request(Method::PUT, "age", &[JSON, (IDEMPOTENCY_KEY, idempotency_key)], body).await)
+    }
+
+    /// A name's ages in the order of their insertion, linearizable.
+    ///
+    /// # Errors
+    /// When the answer is not 200 with a list of `[name, age]` pairs of this very name.
+    pub async fn ages(&self, name: &str) -> Result<Vec<u8>> {
+        let reply = self.send(Method::GET, self.url(&["age", name])).await?;
+        ensure!(reply.status == 200, "GET /age/{name}: {} {}", reply.status, reply.text());
+        let pairs: Vec<(String, u8)> = serde_json::from_slice(&reply.body).context("a list of pairs")?;
+        ensure!(pairs.iter().all(|(of, _)| of == name), "ages of another name in {pairs:?}");
+        Ok(pairs.into_iter().map(|(_, age)| age).collect())
+    }
+
+    /// Puts a value under a key. The key's slashes stay slashes.
+    pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
+        outcome(self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned()).await)
+    }
+
+    /// Puts a value under a key, however often it is sent with this idempotency key.
+    pub async fn put_key_once(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
+        let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
+        outcome(self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned()).await)
+    }
+
+    /// Deletes a key, and says what became of that.
+    pub async fn remove_key(&self, key: &str) -> Outcome {
+        outcome(self.send(Method::DELETE, self.key_url(key)).await)
+    }
+
+    /// Puts a value under a key, and gives the whole answer.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn put_key_reply(&self, key: &str, value: &str) -> Result<Reply> {
+        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned()).await
+    }
+
+    /// Deletes a key, and gives the status of the answer.
+    ///
+    /// # Errors
+    /// When no complete answer came.
+    pub async fn delete_key(&self, key: &str) -> Result<u16> {
+        Ok(self.send(Method::DELETE, self.key_url(key)).await?.status)
+    }
+
+    /// A key's value, linearizable; `None` when there is none.
+    ///
+    /// # Errors
+    /// When the answer is neither 200 nor 404.
+    pub async fn key(&self, key: &str) -> Result<Option<String>> {
+        self.key_at(self.key_url(key)).await
+    }
+
+    /// A key's value as this node itself holds it (`consistency=local`); `None` when there is none.
+    ///
+    /// # Errors
+    /// When the answer is neither 200 nor 404.
+    pub async fn key_local(&self, key: &str) -> Result<Option<String>> {
+        self.key_at(self.key_url(key) + "?consistency=local").await
+    }
+
+    async fn key_at(&self, url: String) -> Result<Option<String>> {
+        let reply = self.get(&url).await?;
+        match reply.status {
+            200 => Ok(Some(reply.text())),
+            404 => Ok(None),
+            status => anyhow::bail!("GET {url}: {status} {}", reply.text()),
+        }
+    }
+
+    /// What the node says of its own state: the log index that it has applied, and the state's hash there.
+    ///
+    /// # Errors
+    /// When it does not answer, or does not know the membership yet.
+    pub async fn state(&self) -> Result<(u64, String)> {
+        let status = self.get_json("v1/cluster").await?;
+        let name = status["node"].as_str().context("node")?;
+        let members = status["members"].as_array().context("members")?;
+        let own = members.iter().find(|member| member["name"] == name).context("not among the members")?;
+        let index = own["applied_index"].as_u64().context("applied_index")?;
+        Ok((index, own["state_hash"].as_str().context("state_hash")?.to_owned()))
+    }
+
+    /// The value of a metric that counts in whole numbers, summed over its label sets.
+    ///
+    /// # Errors
+    /// When `/metrics` does not answer 200 or has no such metric.
+    pub async fn metric(&self, name: &str) -> Result<u64> {
+        metric_sum(&self.metrics().await?, name).with_context(|| format!("no metric {name}"))
+    }
+
+    /// All metrics, in Prometheus' text format.
+    ///
+    /// # Errors
+    /// When `/metrics` does not answer 200.
+    pub async fn metrics(&self) -> Result<String> {
+        let reply = self.get("metrics").await?;
+        ensure!(reply.status == 200, "GET /metrics: {}", reply.status);
+        Ok(reply.text())
+    }
+
+    fn key_url(&self, key: &str) -> String {
+        let segments: Vec<&str> = ["v1", "kv"].into_iter().chain(key.split('/')).collect();
+        self.url(&segments)
+    }
+}
+
+/// What an answer says about a write. Whatever is not clearly the one or the other is unknown.
+fn outcome(answer: Result<Reply>) -> Outcome {
+    match answer {
+        Ok(reply) if (200..300).contains(&reply.status) => Outcome::Acknowledged,
+        Ok(reply) => match reply.json() {
+            Ok(problem) if problem["outcome"] == "not_applied" => Outcome::NotApplied,
+            _ => Outcome::Unknown,
+        },
+        Err(error) if error.downcast_ref().is_some_and(legacy::Error::is_connect) => Outcome::NotApplied,
+        Err(_) => Outcome::Unknown,
+    }
+}
+
+/// The sum of a metric over its label sets in what [`Client::metrics`] gives, or nothing when there is
+/// none that reads as a `T`.
+#[must_use]
+pub fn metric_sum<T: FromStr + Add<Output = T>>(text: &str, name: &str) -> Option<T> {
+    let values = text.lines().filter_map(|line| {
+        let rest = line.strip_prefix(name)?;
+        let value = match rest.strip_prefix('{') {
+            Some(labels) => labels.rsplit_once('}')?.1,
+            None => rest.strip_prefix(' ')?,
+        };
+        value.split_whitespace().next()?.parse::<T>().ok()
+    });
+    values.reduce(T::add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metric_sum_over_labels() {
+        let text = "# HELP a_total x\na_total{x=\"1\"} 2\na_total{x=\"}\"} 3\na_total_more 7\nb 15\n";
+        assert_eq!(metric_sum(text, "a_total"), Some(5));
+        assert_eq!(metric_sum(text, "b"), Some(15.0));
+        assert_eq!(metric_sum::<u64>(text, "a"), None);
+    }
+
+    #[tokio::test]
+    async fn a_write_without_a_response_is_unknown_unless_the_connection_was_refused() {
+        let refused = Client::new(SocketAddr::from(([127, 0, 0, 1], 1))).unwrap();
+        assert_eq!(refused.put_key("k", "v").await, Outcome::NotApplied);
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let close = async { listener.accept().await.unwrap().0.readable().await.unwrap() };
+        let closed = Client::new(address).unwrap();
+        assert_eq!(tokio::join!(closed.put_key("k", "v"), close).0, Outcome::Unknown);
+
+        let silent = Client::with_timeout(address, Duration::from_millis(20)).unwrap();
+        assert_eq!(silent.put_key("k", "v").await, Outcome::Unknown);
+    }
+
+    #[test]
+    fn url_encodes_each_segment_once() {
+        let client = Client::new(SocketAddr::from(([127, 0, 0, 1], 80))).unwrap();
+        assert_eq!(client.url(&["age", "a/b %'\t"]), "/age/a%2Fb%20%25%27%09");
+        assert_eq!(client.key_url("a/b c"), "/v1/kv/a/b%20c");
+    }
+}

@@ -1,0 +1,53 @@
+//! The audit log of a real node.
+
+use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::wait;
+use serde_json::{Value, json};
+
+use crate::fixture::one_node;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn administration_and_denials_are_logged_without_secrets_or_values() {
+    let (cluster, admin) = one_node(&["--log-format=json", "--log-level=error"]).await;
+    let app = admin.token(json!({ "name": "app", "role": "write" })).await;
+    let secret = app.client.token().unwrap();
+    app.ok("PUT /v1/kv/a/1", "confidential").await;
+    app.ok("DELETE /v1/kv?prefix=a/", "").await;
+    assert_eq!(app.send("GET /v1/backup", &[], "").await.status, 403);
+    assert_eq!(admin.send("GET /v1/backup", &[], "").await.status, 200);
+    assert_eq!(admin.send(&format!("DELETE /v1/tokens/{secret}"), &[], "").await.status, 404);
+    admin.ok("DELETE /v1/tokens/app", "").await;
+    assert_eq!(app.send("PUT /v1/kv/confidential", &[], "confidential").await.status, 401);
+
+    let expected = [
+        "admin POST /v1/tokens: token app, role write: success",
+        "app DELETE /v1/kv: /v1/kv?prefix=a/: success",
+        "app GET /v1/backup: : denied",
+        "admin GET /v1/backup: /v1/backup: success",
+        &format!("admin DELETE /v1/tokens/{{token}}: /v1/tokens/{}REDACTED: failure", &secret[..24]),
+        "admin DELETE /v1/tokens/{token}: /v1/tokens/app: success",
+        "(anonymous) PUT /v1/kv/{*key}: : denied",
+    ];
+    let log = wait::until(READY_BOUND, "the audit lines", async || {
+        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let found: Vec<String> = lines
+            .filter(|line| {
+                line["target"] == "audit" && line["address"].as_str().is_some_and(|ip| ip.starts_with("127."))
+            })
+            .map(|line| {
+                let field = |name| line[name].as_str().unwrap_or_default();
+                format!(
+                    "{} {}: {}: {}",
+                    field("principal"),
+                    field("action"),
+                    field("object"),
+                    field("result")
+                )
+            })
+            .collect();
+        if found == expected { Ok(log) } else { Err(format!("{found:#?}")) }
+    });
+    let log = log.await.unwrap();
+    assert!(!log.contains(&secret[24..]) && !log.contains("confidential"), "{log}");
+}

@@ -1,0 +1,199 @@
+//! Clusters with authentication and long timeouts, and a terse client that panics on transport errors.
+
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use hearth_testing::cluster::options::{Links, STEADY};
+use hearth_testing::events::{Event, Events};
+use hearth_testing::http::{Client, Reply, raw};
+use hearth_testing::membership::wait_members;
+use hearth_testing::{Cluster, Node, Options, wait};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+
+/// Maximum wait for a response or a condition.
+pub const BOUND: Duration = Duration::from_secs(60);
+
+async fn start(nodes: usize, flags: &[&str]) -> Cluster {
+    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    let options =
+        Options { nodes, flags, links: Links::Cuttable, authentication: true, ..Options::default() };
+    Cluster::start(options).await.unwrap()
+}
+
+/// Starts one node, and returns it with an admin client.
+pub async fn one_node(flags: &[&str]) -> (Cluster, Api) {
+    let cluster = start(1, &[flags, &STEADY, &["--request-timeout=50s"]].concat()).await;
+    let admin = Api::admin(cluster.node(0));
+    (cluster, admin)
+}
+
+/// Three voters, with admin clients of the leader and of one follower.
+pub struct ThreeNodes {
+    pub cluster: Cluster,
+    pub leader: Api,
+    pub follower: Api,
+    pub follower_index: usize,
+}
+
+impl ThreeNodes {
+    pub async fn start(flags: &[&str]) -> Self {
+        let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
+        wait_members(&cluster, &["n1", "n2", "n3"], &[], BOUND).await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        let follower_index = (leader + 1) % 3;
+        let [leader, follower] = [leader, follower_index].map(|i| Api::admin(cluster.node(i)));
+        Self { cluster, leader, follower, follower_index }
+    }
+}
+
+/// One principal's client of one node. A `line` is a method and a target, such as `GET /v1/kv/a`.
+#[derive(Clone)]
+pub struct Api {
+    pub client: Client,
+    address: SocketAddr,
+}
+
+impl Api {
+    fn admin(node: &Node) -> Self {
+        let client = Client::with_timeout(node.http, BOUND).unwrap().with_token(node.client.token());
+        Self { client, address: node.http }
+    }
+
+    /// Creates a token, and returns a client that uses it.
+    pub async fn token(&self, token: Value) -> Self {
+        let created = self.ok("POST /v1/tokens", token).await;
+        Self { client: self.client.with_token(created["token"].as_str()), address: self.address }
+    }
+
+    /// Creates a token that may write below `name/`, and returns a client that uses it.
+    pub async fn tenant(&self, name: &str) -> Self {
+        self.token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] })).await
+    }
+
+    pub async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl ToString) -> Reply {
+        let (method, path) = line.split_once(' ').unwrap();
+        self.client.request(method.parse().unwrap(), path, headers, body.to_string()).await.unwrap()
+    }
+
+    /// Sends a request that must succeed, and returns its JSON body or null.
+    pub async fn ok(&self, line: &str, body: impl ToString) -> Value {
+        let reply = self.send(line, &[], body).await;
+        assert!(reply.status < 300, "{line}: {} {}", reply.status, reply.text());
+        if reply.body.is_empty() { Value::Null } else { reply.json().unwrap() }
+    }
+
+    /// Sends a request in the background.
+    pub fn spawn(&self, line: &str, body: &str) -> JoinHandle<Reply> {
+        let (api, line, body) = (self.clone(), line.to_owned(), body.to_owned());
+        tokio::spawn(async move { api.send(&line, &[], body).await })
+    }
+
+    /// Sends a request and leaves the response unread.
+    pub fn send_unread(&self, line: &str) -> TcpStream {
+        raw::send(self.address, raw::request(line, &[&self.authorization()], "")).unwrap()
+    }
+
+    /// Sends the headers and waits until the handler requests the body. The returned function sends the body.
+    pub fn withhold_body(&self, line: &str, body: String) -> impl FnOnce() -> TcpStream + use<> {
+        let request = raw::request(line, &[&self.authorization(), "expect: 100-continue"], &body);
+        let mut stream = raw::send(self.address, request.strip_suffix(&body).unwrap()).unwrap();
+        let response = raw::read_until(&mut stream, "\r\n\r\n").unwrap();
+        assert_eq!(raw::status(&response).unwrap(), 100, "{response}");
+        move || {
+            stream.write_all(body.as_bytes()).unwrap();
+            stream
+        }
+    }
+
+    fn authorization(&self) -> String {
+        format!("authorization: Bearer {}", self.client.token().unwrap())
+    }
+
+    /// Writes `count` values of one million bytes each.
+    pub async fn put_megabytes(&self, prefix: &str, count: usize) {
+        for i in 0..count {
+            self.ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000)).await;
+        }
+    }
+
+    /// Returns the current revision, from a linearizable read.
+    pub async fn revision(&self) -> u64 {
+        self.ok("GET /v1/kv?limit=1", "").await["revision"].as_u64().unwrap()
+    }
+
+    /// Opens a session that outlives the test.
+    pub async fn session(&self) -> u64 {
+        self.ok("POST /v1/sessions?ttl=1h", "").await["session"].as_u64().unwrap()
+    }
+
+    /// Acquires `lock` with a new session, and returns that session.
+    pub async fn acquire(&self, lock: &str) -> u64 {
+        let session = self.session().await;
+        self.ok(&format!("PUT /v1/locks/{lock}?session={session}"), "").await;
+        session
+    }
+
+    /// Starts a wait with a new session. Returns both once the session is queued or the wait has ended.
+    pub async fn enqueue(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
+        let session = self.session().await;
+        let request =
+            self.spawn(&format!("PUT /v1/locks/{lock}?session={session}&wait={}s", wait.as_secs()), "");
+        until("the session is queued", async || {
+            let lock = self.ok(&format!("GET /v1/locks/{lock}"), "").await;
+            request.is_finished()
+                || lock["waiting"].as_array().unwrap().iter().any(|entry| entry["session"] == session)
+        })
+        .await;
+        (session, request)
+    }
+
+    /// Returns the session that holds `lock`.
+    pub async fn holder(&self, lock: &str) -> Option<u64> {
+        self.ok(&format!("GET /v1/locks/{lock}"), "").await["holders"][0]["session"].as_u64()
+    }
+
+    /// Opens the stream of an election that has a leader, and consumes the initial event.
+    pub async fn observe(&self, election: &str) -> Events {
+        let mut events =
+            self.client.stream(&format!("v1/elections/{election}?watch=true"), &[]).await.unwrap();
+        assert_eq!(next_event(&mut events).await.kind, "leader");
+        events
+    }
+
+    pub async fn metric(&self, name: &str) -> u64 {
+        self.client.metric(name).await.unwrap()
+    }
+}
+
+/// A lock wait that does not time out during a test.
+pub const FOREVER: Duration = Duration::from_secs(3600);
+
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let poll = async || condition().await.then_some(()).ok_or_else(|| "still false".to_owned());
+    wait::until(BOUND, what, poll).await.unwrap();
+}
+
+pub async fn next_event(events: &mut Events) -> Event {
+    tokio::time::timeout(BOUND, events.next())
+        .await
+        .expect("only heartbeats")
+        .unwrap()
+        .expect("the stream ended")
+}
+
+/// Reads a response and returns its status.
+pub fn read_status(mut stream: TcpStream) -> u16 {
+    raw::status(&raw::read_to_end(&mut stream).unwrap()).unwrap()
+}
+
+#[track_caller]
+pub fn assert_error(reply: &Reply, status: u16, code: &str) {
+    assert!(
+        reply.status == status && reply.has_code(code),
+        "expected {status} {code}, got {} {}",
+        reply.status,
+        reply.text()
+    );
+}

@@ -1,0 +1,69 @@
+//! Cancelling a lock wait on a node that has not seen the grant.
+//!
+//! The sleeps give a faulty server time to misbehave. A correct server passes with any timing.
+
+use std::future::pending;
+use std::time::Duration;
+
+use hearth_testing::cluster::options::STEADY;
+use hyper::Method;
+use tokio::time::sleep;
+
+use crate::fixture::{FOREVER, ThreeNodes, assert_error, until};
+
+const WAIT: Duration = Duration::from_secs(2);
+const MARGIN: Duration = Duration::from_secs(1);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_reported_as_cancelled_is_never_granted() {
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+    let first = leader.acquire("job").await;
+    let (waiter, wait) = follower.enqueue("job", WAIT).await;
+    cluster.partition(&[follower_index]).unwrap();
+    sleep(WAIT + MARGIN).await;
+    leader.ok(&format!("DELETE /v1/locks/job?session={first}"), "").await;
+    let holder = leader.holder("job").await;
+    cluster.partition(&[]).unwrap();
+
+    let reply = wait.await.unwrap();
+    match reply.status {
+        200 => assert_eq!(holder, Some(waiter)),
+        409 => assert_eq!(holder, None, "{}", reply.text()),
+        _ => assert_error(&reply, 503, "wait_interrupted"),
+    }
+    assert_eq!(leader.holder("job").await, holder);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_duplicate_wait_that_times_out_does_not_release_the_lock() {
+    cancel_duplicate_after_grant(WAIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_duplicate_wait_that_disconnects_does_not_release_the_lock() {
+    cancel_duplicate_after_grant(FOREVER).await;
+}
+
+async fn cancel_duplicate_after_grant(wait: Duration) {
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+    let first = leader.acquire("job").await;
+    let (waiter, original) = leader.enqueue("job", FOREVER).await;
+    let before = leader.revision().await;
+    let client = follower.client.clone();
+    let path = format!("v1/locks/job?session={waiter}&wait={}s", wait.as_secs());
+    let duplicate = tokio::spawn(async move { client.abandon(Method::PUT, &path, pending()).await.unwrap() });
+    until("the duplicate is applied", async || follower.revision().await > before).await;
+    cluster.starve(&[follower_index]).unwrap();
+    leader.ok(&format!("DELETE /v1/locks/job?session={first}"), "").await;
+
+    let reply = original.await.unwrap();
+    // On a slow machine the duplicate can time out before the release, which cancels both requests.
+    if reply.status != 200 {
+        assert_error(&reply, 412, "lock_lost");
+    }
+    sleep(WAIT).await;
+    duplicate.abort();
+    sleep(MARGIN).await;
+    cluster.starve(&[]).unwrap();
+    assert_eq!(follower.holder("job").await, (reply.status == 200).then_some(waiter));
+}

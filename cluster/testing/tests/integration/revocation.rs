@@ -1,0 +1,122 @@
+//! Token validity and session ownership are decided by the replicated state when a request takes effect.
+
+use std::time::Duration;
+
+use hearth_testing::cluster::options::STEADY;
+use hearth_testing::http::raw;
+use serde_json::json;
+
+use crate::fixture::{FOREVER, ThreeNodes, assert_error, next_event, one_node, read_status};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expired_token_is_reported_as_expired() {
+    let (_cluster, admin) = one_node(&[]).await;
+    let app = admin.token(json!({ "name": "app", "role": "read", "ttl": "1s" })).await;
+    // Once a younger key has expired, the node has also processed the token's expiry.
+    let mut events = admin.client.watch("clock", "").await.unwrap();
+    admin.ok("PUT /v1/kv/clock?ttl=1s", "").await;
+    while next_event(&mut events).await.kind != "expire" {}
+
+    let reply = app.send("GET /v1/kv", &[], "").await;
+    assert_error(&reply, 401, "unauthenticated");
+    assert!(reply.text().contains("has expired"), "{}", reply.text());
+    let tokens = admin.ok("GET /v1/tokens", "").await;
+    let token = tokens["items"].as_array().unwrap().iter().find(|token| token["name"] == "app").unwrap();
+    assert!(token["expired"] == true && token["expires_in_ms"] == 0, "{token}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_predicted_session_id_does_not_bypass_ownership() {
+    let (_cluster, admin) = one_node(&[]).await;
+    let (intruder, owner) = (admin.tenant("intruder").await, admin.tenant("owner").await);
+    // A session's ID is its revision. Several guesses allow for background log entries.
+    let next = admin.revision().await + 1;
+    let put = |id| intruder.withhold_body(&format!("PUT /v1/kv/intruder/k?session={id}"), "x".to_owned());
+    let puts: Vec<_> = (next..next + 10).map(|id| (id, put(id))).collect();
+    let session = owner.session().await;
+
+    let (_, send_body) = puts.into_iter().find(|(id, _)| *id == session).unwrap();
+    assert_eq!(read_status(send_body()), 403);
+    assert_eq!(owner.ok(&format!("GET /v1/sessions/{session}"), "").await["keys"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_node_rejects_a_revoked_token() {
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+    let app = follower.token(json!({ "name": "app", "role": "admin" })).await;
+    let keepalive = format!("POST /v1/sessions/{}/keepalive", app.session().await);
+    app.revision().await;
+    cluster.starve(&[follower_index]).unwrap();
+    leader.ok("DELETE /v1/tokens/app", "").await;
+    leader.ok("PUT /v1/kv/secret", "x").await;
+
+    let requests = [
+        ("PUT /v1/kv/forbidden", "x"),
+        ("POST /v1/txn", r#"{"then":[{"op":"get","key":"secret"}]}"#),
+        ("GET /v1/kv/secret", ""),
+        ("GET /v1/kv", ""),
+        (&keepalive, ""),
+        ("POST /v1/tokens", r#"{"name":"successor","role":"admin"}"#),
+        ("POST /v1/cluster/members", r#"{"name":"n4","peer":"127.0.0.1:1","role":"learner"}"#),
+    ];
+    let requests = requests.map(|(line, body)| (line, app.spawn(line, body)));
+    // Lets the requests authenticate against the stale state. A late request is rejected anyway.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.starve(&[]).unwrap();
+    let mut statuses = Vec::new();
+    for (line, request) in requests {
+        statuses.push((line, request.await.unwrap().status));
+    }
+    assert!(statuses.iter().all(|(_, status)| *status == 401), "{statuses:?}");
+    assert_eq!(leader.client.key("forbidden").await.unwrap(), None);
+    assert_eq!(leader.ok("GET /v1/cluster", "").await["members"].as_array().unwrap().len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_reader_gets_no_event_written_after_revocation() {
+    let (_cluster, admin) = one_node(&[]).await;
+    let (app, start) = (admin.tenant("app").await, admin.revision().await);
+    // The backlog exceeds the socket buffers, so the stream never has to wait for an event.
+    admin.put_megabytes("app/", 8).await;
+    let mut stream = app.send_unread(&format!("GET /v1/watch?prefix=app/&after={start}"));
+    raw::read_until(&mut stream, ": watching").unwrap();
+    admin.ok("DELETE /v1/tokens/app", "").await;
+    admin.ok("PUT /v1/kv/app/secret", "x").await;
+    assert!(!raw::read_to_end(&mut stream).unwrap().contains("app/secret"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revocation_ends_idle_waits_and_streams() {
+    let (_cluster, admin) = one_node(&["--watch-heartbeat-interval=10m"]).await;
+    let app = admin.tenant("app").await;
+    let holder = admin.acquire("app/job").await;
+    let (_, wait) = app.enqueue("app/job", FOREVER).await;
+    let mut streams = ["GET /v1/watch?prefix=app/", "GET /v1/elections/app/job?watch=true"]
+        .map(|line| app.send_unread(line));
+    for stream in &mut streams {
+        raw::read_until(stream, ": watching").unwrap();
+    }
+    admin.ok("DELETE /v1/tokens/app", "").await;
+
+    assert_error(&wait.await.unwrap(), 401, "unauthenticated");
+    for stream in &mut streams {
+        raw::read_to_end(stream).unwrap();
+    }
+    admin.ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "").await;
+    assert_eq!(admin.holder("app/job").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_skips_a_queued_session_whose_token_was_revoked() {
+    let (_cluster, admin) = one_node(&[]).await;
+    let app = admin.tenant("app").await;
+    let holder = admin.acquire("app/job").await;
+    // No request stays open, so only the state machine can remove this queue entry.
+    let line = format!("PUT /v1/locks/app/job?session={}&wait=1ms&keep=true", app.session().await);
+    assert_error(&app.send(&line, &[], "").await, 409, "lock_taken");
+    let (next, wait) = admin.enqueue("app/job", FOREVER).await;
+    admin.ok("DELETE /v1/tokens/app", "").await;
+    admin.ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "").await;
+    assert_eq!(admin.holder("app/job").await, Some(next));
+    assert_eq!(wait.await.unwrap().status, 200);
+}

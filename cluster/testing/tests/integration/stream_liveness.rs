@@ -1,0 +1,152 @@
+//! Streams and lock waits survive every accepted write, and end when their node is stale.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hearth_cli::client::Client;
+use hearth_cli::options::{Options, Token};
+use hearth_cli::watch::{Step, WatchOptions};
+use hearth_testing::cluster::options::STEADY;
+use hearth_testing::{Cluster, membership};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::fixture::{BOUND, FOREVER, ThreeNodes, assert_error, next_event, one_node, until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_expires_while_the_watch_history_overflows() {
+    let (_cluster, admin) = one_node(&["--watch-history-events=1"]).await;
+    let dead = admin.ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
+    until("the session expires", async || {
+        // Concurrent writes are applied in one batch, which the history cannot hold.
+        join_all((0..12).map(|_| admin.session())).await;
+        sleep(Duration::from_millis(200)).await;
+        admin.send(&format!("GET /v1/sessions/{dead}"), &[], "").await.status == 404
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
+    let flags = [&STEADY[..], &["--watch-history-events=4"]].concat();
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
+    let holder = leader.acquire("job").await;
+    let (waiter, wait) = follower.enqueue("job", FOREVER).await;
+    let mut watch = follower.client.watch("config", "").await.unwrap();
+    let mut election = follower.observe("job").await;
+    // The follower applies these writes together when it catches up.
+    cluster.starve(&[follower_index]).unwrap();
+    let (burst, release) = (
+        ["PUT /v1/kv/config", "PUT /v1/kv/other"].repeat(8),
+        format!("DELETE /v1/locks/job?session={holder}"),
+    );
+    for line in [&burst[..], &[&release], &burst].concat() {
+        leader.ok(line, "").await;
+    }
+    cluster.starve(&[]).unwrap();
+    for _ in 0..16 {
+        assert_eq!(next_event(&mut watch).await.kind, "put");
+    }
+    assert_eq!(wait.await.unwrap().status, 200);
+    assert_eq!(next_event(&mut election).await.data["session"], waiter);
+}
+
+/// One test covers both sides of the limit, because writing the keys is expensive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_oversized_prefix_delete_is_not_proposed_and_watches_survive_the_largest() {
+    const KEYS_MAX: usize = 100_000;
+    const ATTEMPTS: u64 = 10;
+    let (_cluster, admin) = one_node(&[]).await;
+    for batch in 0..KEYS_MAX / 1000 {
+        let put = |i| json!({ "op": "put", "key": format!("bulk/{batch}/{i}"), "text": "" });
+        let operations: Vec<_> = (0..1000).map(put).collect();
+        assert_eq!(admin.send("POST /v1/batch", &[], json!({ "operations": operations })).await.status, 200);
+    }
+    admin.ok("PUT /v1/kv/bulk/extra", "").await;
+    let before = admin.revision().await;
+    for _ in 0..ATTEMPTS {
+        assert_error(&admin.send("DELETE /v1/kv?prefix=bulk/", &[], "").await, 413, "prefix_too_large");
+    }
+    let proposed = admin.revision().await - before;
+
+    admin.ok("DELETE /v1/kv/bulk/extra", "").await;
+    let mut inside = admin.client.watch("bulk/", "").await.unwrap();
+    let mut outside = admin.client.watch("other", "").await.unwrap();
+    let delete = admin.spawn("DELETE /v1/kv?prefix=bulk/", "");
+    let mut delivered = 0;
+    while delivered < KEYS_MAX {
+        if delivered % 5000 == 0 {
+            let written = admin.ok("PUT /v1/kv/other", "").await;
+            assert_eq!(next_event(&mut outside).await.data["revision"], written["revision"]);
+        }
+        if next_event(&mut inside).await.kind != "delete" {
+            break;
+        }
+        delivered += 1;
+    }
+    assert_eq!(delete.await.unwrap().json().unwrap()["deleted"], KEYS_MAX);
+    // Background tasks may add a few log entries.
+    assert!(
+        proposed < ATTEMPTS / 2 && delivered == KEYS_MAX,
+        "{ATTEMPTS} rejected deletes added {proposed} entries; {delivered} of {KEYS_MAX} events arrived"
+    );
+    admin.ok("PUT /v1/kv/bulk/extra", "").await;
+    assert_eq!(next_event(&mut inside).await.kind, "put");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partitioned_node_ends_its_streams_and_waits() {
+    streams_end_after(async |cluster, node| cluster.partition(&[node]).unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_node_ends_its_streams_and_waits() {
+    streams_end_after(async |cluster, node| {
+        let others = [1, 2].map(|offset| cluster.node((node + offset) % 3));
+        membership::remove(&others, &cluster.node(node).name, Some("even-voters")).await.unwrap();
+        membership::wait_removed(cluster.node(node), BOUND).await.unwrap();
+    })
+    .await;
+}
+
+async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
+    let flags =
+        ["--raft-election-timeout-min=2s", "--raft-election-timeout-max=3s", "--storage-stall-timeout=9s"];
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
+    let holder = leader.acquire("job").await;
+    let (waiter, wait) = follower.enqueue("job", FOREVER).await;
+    let streams = [follower.client.watch("quiet", "").await.unwrap(), follower.observe("job").await];
+    let mut endpoints = cluster.endpoints();
+    endpoints.rotate_left(follower_index);
+    let options = Options { token: leader.client.token().map(Token::new), ..Options::default() };
+    let client = Client::new(endpoints, options).unwrap();
+    let mut resuming = client.watch(WatchOptions::default());
+    assert!(matches!(resuming.next().await.unwrap(), Step::Opened { .. }));
+
+    let revision = follower.revision().await;
+    fault(&cluster, follower_index).await;
+    leader.ok("PUT /v1/kv/missed", "").await;
+    for mut stream in streams {
+        let last = next_event(&mut stream).await;
+        assert!(
+            last.kind == "error" && last.data["code"] == "no_leader" && last.data["retryable"] == true,
+            "{last:?}"
+        );
+        assert_eq!(stream.next().await.unwrap(), None);
+    }
+    let reply = wait.await.unwrap();
+    assert_error(&reply, 503, "wait_interrupted");
+    assert_eq!(reply.json().unwrap()["outcome"], "unknown");
+
+    let resumed = async {
+        loop {
+            if let Step::Event(event) = resuming.next().await.unwrap() {
+                return event;
+            }
+        }
+    };
+    assert_eq!(timeout(BOUND, resumed).await.unwrap().key, "missed");
+    leader.ok(&format!("DELETE /v1/locks/job?session={holder}"), "").await;
+    leader.ok(&format!("PUT /v1/locks/job?session={waiter}"), "").await;
+    assert_error(&follower.send(&format!("GET /v1/watch?after={revision}"), &[], "").await, 503, "no_leader");
+}

@@ -1,0 +1,412 @@
+//! `hearth lock` and `hearth elect` with real commands, signals and terminals.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::{BorrowedFd, FromRawFd};
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Output};
+use std::ptr::null_mut;
+use std::time::Duration;
+
+use hearth_cli::batch::Operation;
+use hearth_cli::client::Client;
+use hearth_cli::locks::Wanted;
+use hearth_cli::sessions::NewSession;
+use hearth_testing::{Cluster, Options, address, binary, process, wait};
+use rustix::process::{
+    Pid, Signal, ioctl_tiocsctty, kill_process, kill_process_group, setsid, test_kill_process,
+};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+const BOUND: Duration = Duration::from_secs(60);
+/// Starts a child and a daemon that ignore SIGTERM, and records all process IDs in `pids`.
+const TREE: &str = r#"
+trap '' TERM
+sleep 300 &
+daemon=$(setsid sh -c 'sleep 300 >/dev/null & echo $!')
+echo $PPID >supervisor
+echo $$ $! $daemon >pids
+"#;
+/// Fails if a process in `pids` exists.
+const NO_OVERLAP: &str = "for pid in $(cat pids); do ! kill -0 $pid || exit 1; done";
+
+/// One node, and shell scripts that run in its directory.
+struct Fixture {
+    cluster: Cluster,
+    client: Client,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+        let options = hearth_cli::options::Options { request_timeout: BOUND, ..Default::default() };
+        Self { client: Client::new(cluster.endpoints(), options).unwrap(), cluster }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.cluster.directory().join(name)
+    }
+
+    /// Returns a shell in a new session, with the CLI in `$CLI`.
+    #[allow(unsafe_code, reason = "the test runner may ignore signals, which a shell cannot undo")]
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::from(process::command("sh".as_ref(), &[]));
+        command.args(["-c", script]).current_dir(self.cluster.directory()).kill_on_drop(true);
+        command.env("CLI", binary::hearth().unwrap()).env("HEARTH_TIMEOUT", "60s");
+        command.env("HEARTH_ENDPOINTS", self.cluster.endpoints()[0].to_string());
+        // SAFETY: the closure only makes async-signal-safe calls.
+        unsafe {
+            command.pre_exec(|| {
+                for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP] {
+                    libc::signal(signal, libc::SIG_DFL);
+                }
+                Ok(setsid().map(drop)?)
+            })
+        };
+        command
+    }
+
+    /// Starts `hearth ARGUMENTS -- sh -c JOB`, which appends its errors to the file `stderr`.
+    fn spawn(&self, arguments: &str, job: &str) -> Child {
+        let script = format!(r#"ulimit -c 0; exec "$CLI" {arguments} -- sh -c "$JOB" 2>>stderr"#);
+        self.shell(&script).env("JOB", job).spawn().unwrap()
+    }
+
+    async fn spawn_tree(&self, arguments: &str) -> Child {
+        fs::write(self.path("pids"), "").unwrap();
+        let child = self.spawn(arguments, &format!("{TREE} wait"));
+        assert_eq!(self.pids("pids").await.len(), 3);
+        child
+    }
+
+    /// Runs `script` on a new controlling terminal, and returns the terminal's keyboard.
+    #[allow(unsafe_code, reason = "pseudoterminals have no safe interface")]
+    fn spawn_on_terminal(&self, script: &str, job: &str) -> (Child, File) {
+        let (mut command, mut master, mut slave) = (self.shell(script), 0, 0);
+        // SAFETY: `openpty` returns two new descriptors. The closure makes one system call on the open stdin.
+        let [master, slave] = unsafe {
+            assert_eq!(libc::openpty(&raw mut master, &raw mut slave, null_mut(), null_mut(), null_mut()), 0);
+            command.pre_exec(|| ioctl_tiocsctty(BorrowedFd::borrow_raw(0)).map_err(io::Error::from));
+            // Unlike the originals, the clones are closed on exec.
+            [master, slave].map(|descriptor| File::from_raw_fd(descriptor).try_clone().unwrap())
+        };
+        command.stdin(slave.try_clone().unwrap()).stdout(slave.try_clone().unwrap()).stderr(slave);
+        (command.env("JOB", job).spawn().unwrap(), master)
+    }
+
+    async fn run(&self, script: &str) -> Output {
+        timeout(BOUND, self.shell(script).output()).await.unwrap().unwrap()
+    }
+
+    /// Waits until a file contains `expected`, and returns its contents.
+    async fn read(&self, name: &str, expected: &str) -> String {
+        let read = async || {
+            let text = fs::read_to_string(self.path(name)).map_err(|error| error.to_string())?;
+            if text.contains(expected) { Ok(text) } else { Err(text) }
+        };
+        wait::until(BOUND, &format!("{expected:?} in {name}"), read).await.unwrap()
+    }
+
+    async fn pids(&self, name: &str) -> Vec<Pid> {
+        let text = self.read(name, "\n").await;
+        text.split_whitespace().map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect()
+    }
+
+    async fn assert_no_process_left(&self) {
+        for pid in self.pids("pids").await {
+            assert!(test_kill_process(pid).is_err(), "{pid:?} is still running");
+        }
+    }
+
+    async fn assert_next_holder_is_alone(&self) {
+        assert!(exited(self.spawn("lock job --ttl 5m", NO_OVERLAP)).await.success());
+    }
+
+    /// Takes a permit of the lock `job`, and returns the session.
+    async fn occupy(&self, permits: u32) -> u64 {
+        let new = NewSession { ttl: BOUND * 10, name: String::new() };
+        let (session, wanted) =
+            (self.client.open_session(&new).await.unwrap(), Wanted { permits, value: None });
+        self.client.take_lock("job", session, &wanted, Duration::ZERO).await.unwrap().unwrap();
+        session
+    }
+
+    /// Returns the session of the first waiter for `job`, once there is one.
+    async fn waiter(&self) -> u64 {
+        let first = async || {
+            let lock = self.client.lock("job").await.map_err(|error| error.to_string())?;
+            lock.waiting.first().map(|party| party.session).ok_or(format!("{lock:?}"))
+        };
+        wait::until(BOUND, "a waiter", first).await.unwrap()
+    }
+}
+
+fn pid(child: &Child) -> Pid {
+    Pid::from_raw(child.id().unwrap().cast_signed()).unwrap()
+}
+
+async fn exited(mut child: Child) -> ExitStatus {
+    timeout(BOUND, child.wait()).await.unwrap().unwrap()
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
+    let fixture = Fixture::start().await;
+    for kill in [kill_process, kill_process_group] {
+        let holder = fixture.spawn_tree("lock job --ttl 8s --grace 0").await;
+        kill(pid(&holder), Signal::KILL).unwrap();
+        fixture.assert_next_holder_is_alone().await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period() {
+    let fixture = Fixture::start().await;
+    let arguments = "lock job --ttl 5m --grace 100ms";
+    assert_eq!(exited(fixture.spawn(arguments, &format!("{TREE} exit 7"))).await.code(), Some(7));
+    fixture.assert_no_process_left().await;
+
+    let holder = fixture.spawn_tree(arguments).await;
+    kill_process(fixture.pids("supervisor").await[0], Signal::KILL).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(1));
+    fixture.assert_no_process_left().await;
+
+    let holder = fixture.spawn_tree("lock other --ttl 5m --grace 100ms").await;
+    kill_process(pid(&holder), Signal::TERM).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(137));
+    fixture.assert_no_process_left().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn no_descendant_survives_a_suspended_hearth() {
+    let fixture = Fixture::start().await;
+    let holder = fixture.spawn_tree("elect job here --ttl 12s --grace 0").await;
+    kill_process(pid(&holder), Signal::STOP).unwrap();
+    fixture.assert_next_holder_is_alone().await;
+    kill_process(pid(&holder), Signal::CONT).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(75));
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn a_long_grace_period_does_not_outlast_the_session() {
+    let mut fixture = Fixture::start().await;
+    let holder = fixture.spawn_tree("lock job --ttl 10s --grace 1h").await;
+    fixture.cluster.kill(0).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(75));
+    fixture.assert_no_process_left().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn no_descendant_survives_a_release_from_outside() {
+    let fixture = Fixture::start().await;
+    for (permits, end_session) in [(1, false), (1, true), (2, false)] {
+        if permits > 1 {
+            fixture.occupy(permits).await;
+        }
+        let holder = fixture.spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}")).await;
+        let session = fixture.client.lock("job").await.unwrap().holders.last().unwrap().session;
+        let released = match end_session {
+            true => fixture.client.end_session(session).await,
+            false => fixture.client.leave_lock("job", session).await,
+        };
+        assert!(released.unwrap());
+        assert_eq!(exited(holder).await.code(), Some(75));
+        fixture.assert_no_process_left().await;
+    }
+}
+
+#[tokio::test]
+async fn signals_end_a_script_and_its_child() {
+    let fixture = Fixture::start().await;
+    for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1] {
+        fs::write(fixture.path("pids"), "").unwrap();
+        let job = "sh -c 'echo $$ $PPID >pids; exec sleep 300'; exit $?";
+        let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
+        fixture.pids("pids").await;
+        kill_process(pid(&holder), signal).unwrap();
+        let status = exited(holder).await;
+        assert_eq!(status.signal().or(status.code().map(|code| code - 128)), Some(signal.as_raw()));
+        fixture.assert_no_process_left().await;
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_handles_or_ignores_a_signal_keeps_its_lock() {
+    let fixture = Fixture::start().await;
+    let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; echo ready >log; while :; do sleep 1; done";
+    let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
+    let holder = fixture.shell(script).env("JOB", job).spawn().unwrap();
+    fixture.read("log", "ready").await;
+    kill_process(pid(&holder), Signal::HUP).unwrap();
+    kill_process(pid(&holder), Signal::USR1).unwrap();
+    fixture.read("log", "reload").await;
+    assert_eq!(fixture.client.lock("job").await.unwrap().holders.len(), 1);
+    kill_process(pid(&holder), Signal::TERM).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(9));
+    assert_eq!(fixture.client.sessions().await.unwrap(), []);
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the origin of signals")]
+async fn the_command_reads_the_terminal_and_gets_ctrl_c_once() {
+    let fixture = Fixture::start().await;
+    let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; echo $line >log; while :; do sleep 1; done";
+    let (holder, mut keyboard) =
+        fixture.spawn_on_terminal(r#"exec "$CLI" lock job --ttl 5m -- sh -c "$JOB""#, job);
+    keyboard.write_all(b"typed\n").unwrap();
+    fixture.read("log", "typed").await;
+    // A duplicate that arrived at once could coalesce with the original.
+    kill_process(pid(&holder), Signal::STOP).unwrap();
+    keyboard.write_all(b"\x03").unwrap();
+    fixture.read("log", "interrupt").await;
+    kill_process(pid(&holder), Signal::CONT).unwrap();
+    kill_process(pid(&holder), Signal::ALARM).unwrap();
+    assert_eq!(exited(holder).await.code(), Some(5));
+    assert_eq!(fixture.read("log", "").await, "typed\ninterrupt\n");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: exiting with unread terminal output")]
+async fn ctrl_z_suspends_the_command_until_its_session_expires() {
+    let fixture = Fixture::start().await;
+    for (ttl, expires) in [("5m", false), ("12s", true)] {
+        fs::write(fixture.path("pids"), "").unwrap();
+        let script = format!(
+            r#"set -m; "$CLI" lock job --ttl {ttl} -- sh -c "$JOB"; echo {ttl} >suspended; read line; fg"#
+        );
+        let (shell, mut keyboard) =
+            fixture.spawn_on_terminal(&script, "echo $$ >pids; read code; exit $code");
+        fixture.pids("pids").await;
+        keyboard.write_all(b"\x1a").unwrap();
+        fixture.read("suspended", ttl).await;
+        if expires {
+            fixture.assert_next_holder_is_alone().await;
+        }
+        keyboard.write_all(b"6\n6\n").unwrap();
+        assert_eq!(exited(shell).await.code(), Some(if expires { 75 } else { 6 }));
+    }
+}
+
+#[tokio::test]
+async fn a_slow_first_endpoint_does_not_stop_the_command() {
+    let fixture = Fixture::start().await;
+    // Each endpoint that never responds costs two seconds. Together they use up three quarters of the TTL.
+    let silent = [(); 4].map(|()| address::listener().unwrap());
+    let endpoints = silent.each_ref().map(|listener| listener.local_addr().unwrap().to_string()).join(",");
+    let holder = fixture.spawn(&format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"), "sleep 3");
+    assert!(exited(holder).await.success());
+}
+
+#[tokio::test]
+async fn a_standby_outlasts_an_outage_and_the_loss_of_its_session() {
+    let mut fixture = Fixture::start().await;
+    let holder = fixture.occupy(1).await;
+    let standby = fixture.spawn("elect job standby --ttl 8s", "true");
+    fixture.waiter().await;
+    fixture.cluster.kill(0).unwrap();
+    fixture.read("stderr", "still waiting").await;
+    fixture.cluster.restart(0).await.unwrap();
+    fixture.client.end_session(fixture.waiter().await).await.unwrap();
+    fixture.client.leave_lock("job", fixture.waiter().await).await.unwrap();
+    fixture.waiter().await;
+    fixture.client.end_session(holder).await.unwrap();
+    assert!(exited(standby).await.success());
+}
+
+#[tokio::test]
+async fn exit_codes_and_messages() {
+    let fixture = Fixture::start().await;
+    fixture.occupy(1).await;
+    for (arguments, code, message) in [
+        ("job --", 2, "is empty"),
+        ("job -- ''", 2, "is empty"),
+        ("job --wait 0 -- true", 75, "'job' is held by another session"),
+        ("job --wait 500ms --quiet -- true", 75, ""),
+        ("a --wait 0 --quiet -- true", 0, ""),
+        ("b --quiet -- sh -c 'kill -KILL $$'", 137, ""),
+        ("c --quiet -- /", 126, "cannot run"),
+        ("d --quiet -- ./missing", 127, "cannot run"),
+        ("e --wait 0 --endpoints 127.0.0.1:1 -- true", 1, "no endpoint answered"),
+    ] {
+        let output = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments}: {stderr}");
+        assert!(stderr.contains(message) && stderr.is_empty() == message.is_empty(), "{arguments}: {stderr}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_names_its_process_and_host_and_dies_of_sigint() {
+    let fixture = Fixture::start().await;
+    fixture.occupy(1).await;
+    let script = format!(r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#, "é".repeat(200));
+    let waiter = fixture.shell(&script).spawn().unwrap();
+    fixture.waiter().await;
+    let name = fixture.client.sessions().await.unwrap().pop().unwrap().name;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    assert!(name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())), "{name}");
+    kill_process(pid(&waiter), Signal::INT).unwrap();
+    assert_eq!(exited(waiter).await.signal(), Some(libc::SIGINT));
+}
+
+#[tokio::test]
+async fn every_write_honours_the_fence() {
+    let fixture = Fixture::start().await;
+    fixture.occupy(1).await;
+    let token = fixture.client.lock("job").await.unwrap().holders[0].token;
+    fs::write(fixture.path("txn"), r#"{"then":[{"op":"add","key":"k1"}]}"#).unwrap();
+    fs::write(fixture.path("lines"), r#"{"key":"k2","value":"v"}"#).unwrap();
+    for write in [
+        "kv put k v",
+        "kv delete k",
+        "kv txn txn",
+        "kv import lines --keep",
+        "kv delete --prefix k --yes",
+        "age put Ada 36",
+        "age delete Ada",
+    ] {
+        let stale = format!(r#"HEARTH_FENCE=job/{} "$CLI" {write}"#, token - 1);
+        let output = fixture.run(&stale).await;
+        let is_rejected = String::from_utf8_lossy(&output.stderr).contains("lock_lost");
+        assert!(is_rejected && output.status.code() == Some(1), "{write}: {output:?}");
+        let output = fixture.run(&format!("{stale} --fence job/{token}")).await;
+        assert!(output.status.success(), "{write}: {output:?}");
+    }
+    for (script, code) in [
+        (r#"HEARTH_FENCE=job "$CLI" kv put k v"#, 2),
+        (r#""$CLI" kv put k v --fence ''"#, 2),
+        (r#"HEARTH_FENCE= "$CLI" kv put k v"#, 0),
+        (r#"HEARTH_FENCE=gone/1 "$CLI" kv get k"#, 0),
+        (r#""$CLI" lock outer -- "$CLI" lock 'a/b c' -- "$CLI" kv put k v"#, 0),
+    ] {
+        let output = fixture.run(script).await;
+        assert_eq!(output.status.code(), Some(code), "{script}: {output:?}");
+    }
+}
+
+#[tokio::test]
+async fn transactions_and_batches_attach_keys_to_sessions() {
+    let fixture = Fixture::start().await;
+    let session = fixture.occupy(1).await;
+    let txn = serde_json::json!({"then": [{"op": "put", "key": "a", "text": "", "session": session}]});
+    let output = fixture.run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#)).await;
+    assert!(output.status.success(), "{output:?}");
+    fixture.client.batch(&[Operation::put("b", "").session(session)], None).await.unwrap();
+    assert_eq!(fixture.client.sessions().await.unwrap()[0].keys, 2);
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
+async fn descendants_may_finish_after_a_normal_exit() {
+    let fixture = Fixture::start().await;
+    let holder = fixture.spawn("lock job --ttl 10m --grace 1m", "(sleep 1; echo $$ >flushed) & exit 0");
+    assert!(exited(holder).await.success());
+    assert_eq!(fixture.pids("flushed").await.len(), 1);
+}
