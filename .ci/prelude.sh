@@ -1,0 +1,70 @@
+# shellcheck shell=bash disable=SC2034
+# Definitions shared by the CI scripts. Source this file from the repository root.
+
+tools=$PWD/target/tools
+PATH=$PATH:$tools/conda/bin:/usr/sbin:/sbin
+# A separate tag, so that an unoptimised CI build never replaces the user's hearth:local.
+export HEARTH_IMAGE=${HEARTH_IMAGE:-hearth:ci}
+
+fail() {
+  echo "$(basename "$0"): FAILED: $*" >&2
+  exit 1
+}
+
+pass() { echo "PASS  $* ($SECONDS s)"; }
+
+has() { command -v "$1" >/dev/null; }
+
+# A missing tool fails a check; it never skips one.
+require() {
+  local program
+  for program; do has "$program" || fail "$program is not installed; run .ci/setup"; done
+}
+
+# eventually DESCRIPTION COMMAND...
+# Repeats the command until it succeeds, and fails the check after two minutes.
+eventually() {
+  local deadline=$((SECONDS + 120))
+  until "${@:2}" >/dev/null 2>&1; do
+    ((SECONDS < deadline)) || fail "timed out waiting for $1"
+    sleep 0.2
+  done
+}
+
+require_image() {
+  docker image inspect "$HEARTH_IMAGE" >/dev/null || fail "image $HEARTH_IMAGE not found; run .ci/run image"
+}
+
+as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo --preserve-env "$@"; fi; }
+
+# Cargo options that run tests and programs as root. The compiler and build scripts stay unprivileged.
+run_as_root=()
+[ "$(id -u)" -eq 0 ] || run_as_root=(--config "target.'cfg(unix)'.runner = 'sudo --preserve-env'")
+
+# check_arguments SCRIPT CHOICES ARGUMENT...
+# Exits with the script's header comment for --help, or with an error for an unknown argument.
+check_arguments() {
+  local argument
+  for argument in "${@:3}"; do
+    if [ "$argument" = --help ] || [ "$argument" = -h ]; then
+      sed -n '2,/^set /s/^# \{0,1\}//p' "$1"
+      exit
+    elif [[ $argument = *' '* || " $2 " != *" $argument "* ]]; then
+      echo "$1: unknown argument '$argument'. Choose from: $2" >&2
+      exit 2
+    fi
+  done
+}
+
+# Prints the reference, with its tag, of an image in the Compose file.
+compose_image() { grep -oE "image: $1:\S+" cluster/compose.yaml | cut -d' ' -f2; }
+
+# Prints an unused port and leaves it in TIME_WAIT. The kernel then assigns it to nobody else for a minute,
+# while a server that sets SO_REUSEADDR can still bind it.
+free_port() {
+  python3 -c 'import socket
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+server.accept()[0].close()
+print(server.getsockname()[1])'
+}
