@@ -85,7 +85,7 @@ impl Served {
     pub fn leader_of(nodes: usize, flags: &[&str]) -> Self {
         let mut cluster = prepare(nodes, flags);
         block_on(cluster.restart_all()).unwrap();
-        await_addresses(&cluster);
+        block_on(cluster.wait_addresses()).unwrap();
         let index = block_on(cluster.leader()).unwrap();
         Self { http: cluster.node(index).http, cluster, index }
     }
@@ -174,20 +174,6 @@ impl Served {
     }
 }
 
-/// Waits until the first leader has recorded each member's HTTP address with a membership change.
-///
-/// Until then, the change can take a revision between two requests, or stay in progress if the peers are paused.
-pub fn await_addresses(cluster: &Cluster) {
-    block_on(wait::until(BOUND, "all member addresses are committed", async || {
-        let nodes = cluster.nodes();
-        let logs: String = nodes.iter().map(|node| std::fs::read_to_string(&node.log).unwrap()).collect();
-        let commits: String = logs.lines().filter(|line| line.contains("members: addresses of")).collect();
-        let is_complete = nodes.iter().all(|node| commits.contains(&node.peer.to_string()));
-        if is_complete { Ok(()) } else { Err(logs) }
-    }))
-    .unwrap();
-}
-
 fn prepare(nodes: usize, flags: &[&str]) -> Cluster {
     binary::use_hearthd(Path::new(env!("CARGO_BIN_EXE_hearthd"))).unwrap();
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
@@ -196,7 +182,7 @@ fn prepare(nodes: usize, flags: &[&str]) -> Cluster {
 
 /// Runs `future` on a temporary runtime. Dropping the runtime closes the kit's pooled connections, which would
 /// otherwise count towards the node's limits. An async caller needs a multi-threaded runtime.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     })

@@ -50,7 +50,7 @@ use hearth_testing::sys;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::served::{Served, await_addresses};
+use crate::served::{Served, block_on};
 
 /// Bytes of a file behind which nothing can be written any more: there is room for the node's own log.
 const FAILING_DISK_BYTES: u64 = 64 * 1024;
@@ -224,8 +224,8 @@ impl Transcript {
         self.node.get_or_insert_with(|| match (self.nodes_wanted, &self.awaited) {
             (0, Some(path)) => Served::start(&flags, path),
             (0, None) => {
-                let node = Served::ready(&flags);
-                await_addresses(&node.cluster);
+                let mut node = Served::ready(&flags);
+                block_on(node.cluster.wait_addresses()).unwrap();
                 node
             }
             (nodes, _) => Served::leader_of(nodes, &flags),

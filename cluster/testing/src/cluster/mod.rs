@@ -51,6 +51,7 @@ impl Cluster {
     pub async fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
         cluster.restart_all().await?;
+        cluster.wait_addresses().await?;
         Ok(cluster)
     }
 

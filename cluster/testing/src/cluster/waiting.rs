@@ -42,6 +42,34 @@ impl Cluster {
         self.wait_ok("readyz").await
     }
 
+    /// Waits until the first leader has committed the HTTP address of every started node.
+    ///
+    /// The leader does this with a membership change shortly after it becomes ready. Until then, the
+    /// change can take a revision between two requests, or block other changes if a test cuts the
+    /// network. Only the log shows it, so this returns immediately with `--log-level=error`.
+    ///
+    /// # Errors
+    /// The addresses are not committed within [`READY_BOUND`].
+    pub async fn wait_addresses(&mut self) -> Result<()> {
+        if self.flags.iter().any(|flag| flag == "--log-level=error") {
+            return Ok(());
+        }
+        let nodes = self.running();
+        let committed = wait::until(READY_BOUND, "all member addresses are committed", async || {
+            let mut changes = String::new();
+            for node in &nodes {
+                let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
+                changes.extend(log.lines().filter(|line| line.contains("addresses of")));
+            }
+            match nodes.iter().find(|node| !changes.contains(&format!("{} (", node.name))) {
+                Some(node) => Err(format!("no change mentions {}", node.name)),
+                None => Ok(()),
+            }
+        });
+        let committed = committed.await;
+        self.explain(committed)
+    }
+
     /// Waits until `GET path` returns 200 on every started node.
     ///
     /// # Errors

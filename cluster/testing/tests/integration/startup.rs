@@ -376,5 +376,6 @@ async fn a_founder_without_its_disk_forms_no_second_cluster_with_a_node_that_was
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     cluster.spawn(1).unwrap();
     let refused = last_words(&mut cluster, 0).await.unwrap();
-    assert!(refused.contains("n2") && refused.contains("already belongs to a cluster"), "{refused}");
+    // Either n1 queries n2 first or n2 calls n1 first. Both errors give the same remedy.
+    assert!(refused.contains("n2") && refused.contains("--rejoin"), "{refused}");
 }

@@ -25,7 +25,10 @@ impl ServerArguments {
 
     /// Starts a cluster with [`Self::options`] and waits until it is ready.
     pub async fn start(&self, nodes: usize, flags: &[&str]) -> Result<Cluster> {
-        Cluster::start(self.options(nodes, flags)).await
+        // `Cluster::start` reads the log, which the user's flags may silence.
+        let mut cluster = Cluster::prepare(self.options(nodes, flags))?;
+        cluster.restart_all().await?;
+        Ok(cluster)
     }
 }
 
