@@ -278,8 +278,11 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
     let fixture = Fixture::start().await;
     for (ttl, expires) in [("5m", false), ("12s", true)] {
         fs::write(fixture.path("pids"), "").unwrap();
+        // The shell waits for a file. If it read the terminal, it would race with a job whose
+        // SIGTSTP is still pending.
         let script = format!(
-            r#"set -m; "$CLI" lock job --ttl {ttl} -- sh -c "$JOB"; echo {ttl} >suspended; read line; fg"#
+            r#"set -m; "$CLI" lock job --ttl {ttl} -- sh -c "$JOB"; echo {ttl} >suspended
+            until [ -e resume-{ttl} ]; do sleep 0.1; done; fg"#
         );
         let (shell, mut keyboard) =
             fixture.spawn_on_terminal(&script, "echo $$ >pids; read code; exit $code");
@@ -289,7 +292,8 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
         if expires {
             fixture.assert_next_holder_is_alone().await;
         }
-        keyboard.write_all(b"6\n6\n").unwrap();
+        fs::write(fixture.path(&format!("resume-{ttl}")), "").unwrap();
+        keyboard.write_all(b"6\n").unwrap();
         assert_eq!(exited(shell).await.code(), Some(if expires { 75 } else { 6 }));
     }
 }
