@@ -1,6 +1,6 @@
-//! Ages: a list of numbers under a name, `/age`.
+//! The `/age` API, which stores a list of ages per name.
 //!
-//! A name is 1..=256 bytes of UTF-8, an age is in years, 0..=150.
+//! A name is 1..=256 bytes of UTF-8. An age is in years, 0..=150.
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -9,19 +9,19 @@ use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Consistency;
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 
-/// An age that was added.
+/// The response to appending an age.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgeWritten {
-    /// Whose.
+    /// The name of the list.
     pub name: String,
-    /// In years.
+    /// The age in years.
     pub age: u8,
     /// The revision of the write.
     pub revision: u64,
-    /// Whether the answer is one that was given before, under the same idempotency key.
+    /// Whether this is a cached response to an earlier request with the same idempotency key.
     #[serde(skip)]
     pub replayed: bool,
 }
@@ -33,7 +33,7 @@ struct AgeBody<'a> {
 }
 
 impl Client {
-    /// Adds `age` to the end of the list of `name`. An idempotency key makes it safe to send that again.
+    /// Appends `age` to the list of `name`. An idempotency key makes the request safe to retry.
     pub async fn age_put(
         &self,
         name: &str,
@@ -41,24 +41,23 @@ impl Client {
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<AgeWritten, Error> {
         let call = Call::write(Method::PUT, "/age", idempotency_key).json(&AgeBody { name, age })?;
-        let answer = self.call(self.with_fences(call)?).await?;
-        Ok(AgeWritten { replayed: answer.is_replay(), ..answer.json()? })
+        let response = self.call(self.with_fences(call)?).await?;
+        Ok(AgeWritten { replayed: response.is_replay(), ..response.json()? })
     }
 
-    /// The ages of `name` as `(name, age)`, oldest entry first; empty for an unknown name.
+    /// Returns the ages of `name` as `(name, age)` pairs in insertion order. The list is empty for an unknown name.
     pub async fn age_get(&self, name: &str, consistency: Consistency) -> Result<Vec<(String, u8)>, Error> {
-        let path = consistency.ask(Query::of(below("/age", "name", name)?)).finish();
-        self.call(Call::get(Kind::Read, path)).await?.json()
+        let path = consistency.add_to_query(Query::new(resource_path("/age", "name", name)?)).finish();
+        self.call(Call::get(RequestKind::Read, path)).await?.json()
     }
 
-    /// Forgets every age of `name`; no error when there was none. An idempotency key makes it safe to send
-    /// that again.
+    /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the request safe to retry.
     pub async fn age_delete(
         &self,
         name: &str,
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<(), Error> {
-        let path = below("/age", "name", name)?;
+        let path = resource_path("/age", "name", name)?;
         self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?).await.map(drop)
     }
 }

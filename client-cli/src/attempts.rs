@@ -1,114 +1,110 @@
-//! What became of a call so far, and what that means when it is given up.
+//! Tracks the failed attempts of a request, and determines the final error.
 
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Outcome, Problem, Tried};
+use crate::error::{Error, Outcome, Problem, EndpointFailure};
 use crate::idempotency::IdempotencyKey;
 
-/// The failed attempts of one call.
+/// The failed attempts of one request.
 ///
-/// Invariant: once an attempt may have been applied, the call does not end with an error that says it was
-/// not, whatever a later attempt says of itself.
+/// Invariant: once an attempt may have been applied, the final error never reports the request as not applied, regardless of the result of later attempts.
 #[derive(Default)]
 pub(crate) struct Attempts {
-    /// The endpoints that gave no answer, and what happened there last: one entry each.
-    silent: Vec<Tried>,
-    /// The last refusal after which another endpoint could be asked.
-    refused: Option<Box<Problem>>,
-    /// The first attempt of a write that may have been applied.
-    unknown: Option<Tried>,
-    /// Whether an endpoint took a request that it may answer another time.
-    worth_waiting: bool,
+    /// The endpoints that did not respond, each with its latest failure.
+    unresponsive: Vec<EndpointFailure>,
+    /// The latest rejection that allowed trying another endpoint.
+    last_rejection: Option<Box<Problem>>,
+    /// The first write attempt that may have been applied.
+    unknown: Option<EndpointFailure>,
+    /// Whether an endpoint received the request and might handle it on a retry.
+    is_retry_worthwhile: bool,
 }
 
 impl Attempts {
-    /// The request did not get to an endpoint.
-    pub(crate) fn not_sent(&mut self, endpoint: &Endpoint, reason: String) {
-        self.silent(endpoint, reason);
+    /// Records that the request did not reach `endpoint`.
+    pub(crate) fn record_not_sent(&mut self, endpoint: &Endpoint, reason: String) {
+        self.record_unresponsive(endpoint, reason);
     }
 
-    /// A request was sent to an endpoint and its answer is lost; when it was a write, it may have been
-    /// applied.
-    pub(crate) fn lost(&mut self, endpoint: &Endpoint, reason: String, is_write: bool) {
-        self.worth_waiting = true;
+    /// Records that the request was sent but its response was lost. A write may have been applied.
+    pub(crate) fn record_lost_response(&mut self, endpoint: &Endpoint, reason: String, is_write: bool) {
+        self.is_retry_worthwhile = true;
         if is_write {
-            self.unknown(endpoint, &reason);
+            self.record_unknown_outcome(endpoint, &reason);
         }
-        self.silent(endpoint, reason);
+        self.record_unresponsive(endpoint, reason);
     }
 
-    fn silent(&mut self, endpoint: &Endpoint, reason: String) {
-        match self.silent.iter_mut().find(|tried| tried.endpoint == *endpoint) {
+    fn record_unresponsive(&mut self, endpoint: &Endpoint, reason: String) {
+        match self.unresponsive.iter_mut().find(|tried| tried.endpoint == *endpoint) {
             Some(tried) => tried.reason = reason,
-            None => self.silent.push(Tried { endpoint: endpoint.clone(), reason }),
+            None => self.unresponsive.push(EndpointFailure { endpoint: endpoint.clone(), reason }),
         }
     }
 
-    /// An endpoint refused, and another may not. Of a write, it may have said that it cannot tell.
-    pub(crate) fn refused(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
-        self.worth_waiting |= problem.retry_after.is_some();
+    /// Records a rejection that another endpoint might not repeat. For a write, the reported outcome may be unknown.
+    pub(crate) fn record_rejection(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
+        self.is_retry_worthwhile |= problem.retry_after.is_some();
         if problem.outcome == Outcome::Unknown {
-            self.worth_waiting = true;
-            self.unknown(endpoint, &format!("it answered: {problem}"));
+            self.is_retry_worthwhile = true;
+            self.record_unknown_outcome(endpoint, &format!("the node responded: {problem}"));
         }
-        self.refused = Some(problem);
+        self.last_rejection = Some(problem);
     }
 
-    fn unknown(&mut self, endpoint: &Endpoint, reason: &str) {
-        self.unknown.get_or_insert_with(|| Tried { endpoint: endpoint.clone(), reason: reason.to_owned() });
+    fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {
+        self.unknown.get_or_insert_with(|| EndpointFailure { endpoint: endpoint.clone(), reason: reason.to_owned() });
     }
 
-    /// Whether a write may have been applied.
+    /// Returns whether a write may have been applied.
     pub(crate) fn is_unknown(&self) -> bool {
         self.unknown.is_some()
     }
 
-    /// Whether some endpoint took a request and may answer another time. Else there was not even a
-    /// connection, or a refusal that does not say when it ends.
-    pub(crate) fn worth_waiting(&self) -> bool {
-        self.worth_waiting
+    /// Returns whether an endpoint received the request and might handle it on a retry. Returns false if there were only connection failures and rejections without `Retry-After`.
+    pub(crate) fn is_retry_worthwhile(&self) -> bool {
+        self.is_retry_worthwhile
     }
 
-    /// The error of a call that ends with this refusal.
-    pub(crate) fn ended_by(self, problem: Box<Problem>, key: Option<&IdempotencyKey>) -> Error {
+    /// Returns the error for a request that ends with the rejection `problem`.
+    pub(crate) fn into_rejection_error(self, problem: Box<Problem>, key: Option<&IdempotencyKey>) -> Error {
         match self.unknown {
-            Some(unknown) if !problem.settles() => {
-                Error::outcome_unknown(unknown, Some(&problem), self.silent.last(), key)
+            Some(unknown) if !problem.is_definitive() => {
+                Error::outcome_unknown(unknown, Some(&problem), self.unresponsive.last(), key)
             }
             _ => Error::Api(problem),
         }
     }
 
-    /// The error of a call that is given up.
-    pub(crate) fn given_up(self, key: Option<&IdempotencyKey>) -> Error {
-        match (self.unknown, self.refused) {
-            (Some(unknown), refused) => {
-                Error::outcome_unknown(unknown, refused.as_deref(), self.silent.last(), key)
+    /// Returns the error for a request that is no longer retried.
+    pub(crate) fn into_error(self, key: Option<&IdempotencyKey>) -> Error {
+        match (self.unknown, self.last_rejection) {
+            (Some(unknown), rejection) => {
+                Error::outcome_unknown(unknown, rejection.as_deref(), self.unresponsive.last(), key)
             }
-            // A refusal says more than a closed port.
+            // A rejection is more informative than a connection failure.
             (None, Some(problem)) => Error::Api(problem),
-            (None, None) => Error::Unreachable { tried: self.silent },
+            (None, None) => Error::Unreachable { tried: self.unresponsive },
         }
     }
 }
 
 impl Error {
-    /// A write that was sent where `unknown` says, and nobody told what became of it. What a node refused, or
-    /// else what happened last, is told as well.
+    /// Builds the error for a write whose attempt `unknown` has an unknown outcome. The message also includes a node's rejection or, if there is none, the last connection failure.
     fn outcome_unknown(
-        unknown: Tried,
-        refused: Option<&Problem>,
-        silent: Option<&Tried>,
+        unknown: EndpointFailure,
+        rejection: Option<&Problem>,
+        last_failure: Option<&EndpointFailure>,
         key: Option<&IdempotencyKey>,
     ) -> Self {
-        let more = match (refused, silent) {
+        let suffix = match (rejection, last_failure) {
             (Some(problem), _) if problem.outcome == Outcome::NotApplied => {
-                format!("; a node said: {problem}")
+                format!("; a node responded: {problem}")
             }
-            (None, Some(last)) if last.endpoint != unknown.endpoint => format!("; at last: {last}"),
+            (None, Some(last)) if last.endpoint != unknown.endpoint => format!("; last attempt: {last}"),
             _ => String::new(),
         };
-        let Tried { endpoint, reason } = unknown;
-        Self::OutcomeUnknown { endpoint, reason: reason + &more, idempotency_key: key.cloned() }
+        let EndpointFailure { endpoint, reason } = unknown;
+        Self::OutcomeUnknown { endpoint, reason: reason + &suffix, idempotency_key: key.cloned() }
     }
 }
 
@@ -134,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_settles_the_write_goes_over_an_unknown_outcome() {
+    fn only_conclusive_rejection_overrides_unknown_outcome() {
         for (status, code, settles) in [
             (400, "invalid_body", true),
             (404, "key_not_found", true),
@@ -151,47 +147,47 @@ mod tests {
             (507, "storage_full", false),
         ] {
             let mut attempts = Attempts::default();
-            attempts.lost(&"a:1".parse().unwrap(), "the connection closed before an answer".into(), true);
+            attempts.record_lost_response(&"a:1".parse().unwrap(), "the connection closed before an answer".into(), true);
             let key = "k".parse().unwrap();
-            match attempts.ended_by(problem(status, code), Some(&key)) {
+            match attempts.into_rejection_error(problem(status, code), Some(&key)) {
                 Error::Api(found) => assert!(settles && found.code == code, "{code}"),
                 Error::OutcomeUnknown { reason, idempotency_key, .. } => {
                     assert!(!settles, "{code}");
                     assert_eq!(idempotency_key, Some(key));
-                    let expected = "the connection closed before an answer; a node said: Title (status ";
+                    let expected = "the connection closed before an answer; a node responded: Title (status ";
                     assert!(reason.starts_with(expected), "{reason}");
                 }
                 other => panic!("{other:?}"),
             }
-            let none_before = Attempts::default().ended_by(problem(status, code), None);
-            assert!(none_before.has_code(code), "{none_before:?}");
+            let first_attempt = Attempts::default().into_rejection_error(problem(status, code), None);
+            assert!(first_attempt.has_code(code), "{first_attempt:?}");
         }
     }
 
     #[test]
-    fn a_later_refusal_does_not_make_a_lost_write_not_applied() {
+    fn later_rejection_keeps_lost_write_unknown() {
         let mut attempts = Attempts::default();
         let (a, b) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
-        attempts.refused(&b, problem(503, "no_leader"));
-        attempts.lost(&a, "no answer came in time".into(), true);
-        attempts.not_sent(&b, "connection refused".into());
-        attempts.refused(&a, problem(503, "no_leader"));
-        let error = attempts.given_up(None);
+        attempts.record_rejection(&b, problem(503, "no_leader"));
+        attempts.record_lost_response(&a, "no answer came in time".into(), true);
+        attempts.record_not_sent(&b, "connection refused".into());
+        attempts.record_rejection(&a, problem(503, "no_leader"));
+        let error = attempts.into_error(None);
         assert_eq!(error.outcome(), Outcome::Unknown);
         let expected = "the outcome is unknown: the request was sent to a:1, then no answer came in time; a \
-                        node said: Title (status 503, no_leader)";
+                        node responded: Title (status 503, no_leader)";
         assert_eq!(error.to_string(), expected);
     }
 
     #[test]
-    fn what_happened_last_at_each_endpoint_is_told() {
+    fn reports_latest_failure_per_endpoint() {
         let mut attempts = Attempts::default();
         let (a, b) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
-        attempts.not_sent(&a, "no connection within 1 s".into());
-        attempts.not_sent(&b, "connection refused".into());
-        attempts.not_sent(&a, "connection refused".into());
-        assert!(!attempts.worth_waiting());
-        let error = attempts.given_up(None).to_string();
-        assert_eq!(error, "no endpoint answered: a:1 (connection refused), b:1 (connection refused)");
+        attempts.record_not_sent(&a, "no connection within 1 s".into());
+        attempts.record_not_sent(&b, "connection refused".into());
+        attempts.record_not_sent(&a, "connection refused".into());
+        assert!(!attempts.is_retry_worthwhile());
+        let error = attempts.into_error(None).to_string();
+        assert_eq!(error, "no endpoint is reachable: a:1 (connection refused), b:1 (connection refused)");
     }
 }

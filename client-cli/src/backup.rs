@@ -1,8 +1,6 @@
-//! Backups: `GET /v1/backup`, and whether one is whole.
+//! Downloads backups (`GET /v1/backup`) and verifies their integrity.
 //!
-//! A backup begins with two lines of text, its format and a [`Header`] as JSON, and ends with one that has a checksum of
-//! all before it. Both are the same in every format, so [`Check`] can tell whether a file is whole without knowing what
-//! lies in between. Only `hearthd` reads that.
+//! A backup starts with two lines of text, the format version and a JSON [`Header`]. Its last line is a checksum of everything before it. This framing is the same in every format version, so [`BackupVerifier`] can verify a file without parsing its body. Only `hearthd` reads the body.
 
 use std::time::Duration;
 
@@ -11,183 +9,183 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::attempts::Attempts;
-use crate::client::{Call, Client, Unanswered};
-use crate::connection::Streaming;
+use crate::client::{Call, Client, AttemptError};
+use crate::connection::StreamingBody;
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
-use crate::retry::{Kind, Next};
+use crate::retry::{RequestKind, RetryDecision};
 
-const TITLE: &str = "hearth-backup ";
-/// The newest format that is known here.
+const MAGIC: &str = "hearth-backup ";
+/// The newest supported backup format.
 const FORMAT: u32 = 1;
-/// Both lines at the beginning are shorter.
-const HEAD_BYTES_MAX: usize = 8192;
-/// What the last line begins with, behind a line end; 32 digits and a line end follow.
-const SUM_TITLE: &str = "\nxxh3 ";
-const SUM_BYTES: usize = SUM_TITLE.len() + 33;
-/// A backup is given up when nothing of it comes for so long: the node rests often, but briefly.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Upper bound on the combined size of the first two lines.
+const HEADER_BYTES_MAX: usize = 8192;
+/// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits and a newline.
+const CHECKSUM_PREFIX: &str = "\nxxh3 ";
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 33;
+/// A download fails if no data arrives for this long. The node throttles backups with frequent but short pauses.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a backup says of itself.
+/// The metadata at the start of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The version of Hearth that wrote it.
+    /// The version of Hearth that wrote the backup.
     pub hearth: String,
-    /// The cluster, in hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster_id: String,
-    /// The node that wrote it.
+    /// The node that wrote the backup.
     pub node: String,
-    /// Log index of the last entry in it.
+    /// Log index of the last entry included.
     pub revision: u64,
     /// The term of that entry.
     pub term: u64,
-    /// The cluster's clock when it was begun, in milliseconds since the Unix epoch.
+    /// The cluster clock when the backup started, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
-    /// Keys in it.
+    /// Number of keys.
     pub keys: u64,
-    /// Names that have ages.
+    /// Number of age lists.
     pub names: u64,
-    /// Answers under idempotency keys.
+    /// Number of cached responses in the idempotency table.
     pub answers: u64,
-    /// Bytes of keys, values, content types, names and ages.
+    /// Total size of keys, values, content types, names and ages, in bytes.
     pub data_bytes: u64,
-    /// The hash of the state, in hexadecimal: what every node had at this revision.
+    /// The state hash that every node had at this revision, in hexadecimal.
     pub state_hash: String,
 }
 
-/// Why something is no backup that can be used.
+/// The reason why a file is not a usable backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
-    /// It is something else.
+pub enum InvalidBackup {
+    /// The file is not a backup.
     #[error("is not a Hearth backup")]
-    Foreign,
-    /// Its end is missing.
-    #[error("is truncated: it ends after {bytes} bytes without its last line")]
+    NotABackup,
+    /// The end of the file is missing.
+    #[error("is truncated: it ends after {bytes} bytes without a final checksum")]
     Truncated {
-        /// How long it is.
+        /// The size of the file in bytes.
         bytes: u64,
     },
-    /// It is not what was written.
+    /// The checksum does not match the contents.
     #[error("is damaged: its checksum does not match")]
     Damaged,
-    /// It is whole, and a later version wrote it.
-    #[error("has the backup format {found}, and this version knows up to {FORMAT}: use a newer Hearth")]
-    Newer {
-        /// Its format.
+    /// The backup is intact, but was written in a newer format.
+    #[error("has backup format {found}, but this version supports up to {FORMAT}: use a newer version of Hearth")]
+    UnsupportedFormat {
+        /// The format version of the backup.
         found: u32,
     },
 }
 
-/// Looks at a backup as it passes by, in little memory.
+/// A streaming backup verifier that uses little memory.
 #[derive(Default)]
-pub struct Check {
+pub struct BackupVerifier {
     /// The first bytes.
     head: Vec<u8>,
-    /// The last bytes, which may be the last line.
+    /// The most recent bytes, which may turn out to be the checksum line.
     tail: Vec<u8>,
-    /// Of all before `tail`.
-    sum: Xxh3,
+    /// Hash of everything before `tail`.
+    hasher: Xxh3,
     bytes: u64,
 }
 
-impl Check {
-    /// Takes the next part.
-    pub fn add(&mut self, part: &[u8]) {
-        self.bytes += part.len() as u64;
-        self.head.extend(part.iter().take(HEAD_BYTES_MAX.saturating_sub(self.head.len())));
-        self.tail.extend_from_slice(part);
-        let before = self.tail.len().saturating_sub(SUM_BYTES);
-        self.sum.update(&self.tail[..before]);
+impl BackupVerifier {
+    /// Processes the next chunk.
+    pub fn update(&mut self, chunk: &[u8]) {
+        self.bytes += chunk.len() as u64;
+        self.head.extend(chunk.iter().take(HEADER_BYTES_MAX.saturating_sub(self.head.len())));
+        self.tail.extend_from_slice(chunk);
+        let before = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
+        self.hasher.update(&self.tail[..before]);
         self.tail.drain(..before);
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes processed.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What it says of itself, once that has come.
+    /// Returns the header, once it has been received completely.
     pub fn header(&self) -> Option<Header> {
-        serde_json::from_str(self.lines()?.1).ok()
+        serde_json::from_str(self.header_lines()?.1).ok()
     }
 
-    /// What it is, now that there is no more.
+    /// Verifies the backup after its last chunk, and returns its header.
     ///
     /// # Errors
-    /// Why it cannot be used.
-    pub fn finish(self) -> Result<Header, Unusable> {
-        if !self.tail.starts_with(SUM_TITLE.as_bytes()) {
-            let is_ours = self.head.starts_with(TITLE.as_bytes());
-            return Err(if is_ours { Unusable::Truncated { bytes: self.bytes } } else { Unusable::Foreign });
+    /// The data is not a backup, is truncated or damaged, or has an unsupported format.
+    pub fn finish(self) -> Result<Header, InvalidBackup> {
+        if !self.tail.starts_with(CHECKSUM_PREFIX.as_bytes()) {
+            let has_magic = self.head.starts_with(MAGIC.as_bytes());
+            return Err(if has_magic { InvalidBackup::Truncated { bytes: self.bytes } } else { InvalidBackup::NotABackup });
         }
-        if self.tail != format!("{SUM_TITLE}{:032x}\n", self.sum.digest128()).into_bytes() {
-            return Err(Unusable::Damaged);
+        if self.tail != format!("{CHECKSUM_PREFIX}{:032x}\n", self.hasher.digest128()).into_bytes() {
+            return Err(InvalidBackup::Damaged);
         }
-        match self.lines().and_then(|(title, _)| title.strip_prefix(TITLE)?.parse().ok()) {
-            Some(found) if found > FORMAT => Err(Unusable::Newer { found }),
-            _ => self.header().ok_or(Unusable::Foreign),
+        match self.header_lines().and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok()) {
+            Some(found) if found > FORMAT => Err(InvalidBackup::UnsupportedFormat { found }),
+            _ => self.header().ok_or(InvalidBackup::NotABackup),
         }
     }
 
-    /// The first two lines.
-    fn lines(&self) -> Option<(&str, &str)> {
+    /// Returns the first two lines.
+    fn header_lines(&self) -> Option<(&str, &str)> {
         let mut lines = self.head.split(|byte| *byte == b'\n').map(std::str::from_utf8);
         let both = (lines.next()?.ok()?, lines.next()?.ok()?);
-        // Else the second one is not whole yet.
+        // The second line is complete only if a newline follows it.
         lines.next().map(|_| both)
     }
 }
 
-/// A backup on its way.
-pub struct Download(Streaming);
+/// A backup download in progress.
+pub struct Download(StreamingBody);
 
 impl Download {
-    /// The next part; `None` at its end, which only [`Check`] can tell from an early one.
+    /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect a premature end.
     ///
     /// # Errors
-    /// A phrase, when the connection breaks or nothing comes.
+    /// Returns a description of the failure if the connection breaks or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
-        self.0.next(SILENCE_MAX).await
+        self.0.next(IDLE_TIMEOUT).await
     }
 }
 
 impl Client {
-    /// Begins to take a backup from one of the endpoints. The request timeout is for the beginning only.
+    /// Starts downloading a backup from one of the endpoints. The request timeout applies only until the download starts.
     ///
     /// # Errors
-    /// When no endpoint gives one.
+    /// No endpoint provides a backup.
     pub async fn backup(&self, consistency: Consistency) -> Result<Download, Error> {
-        let call = Call::get(Kind::Read, consistency.ask(Query::of("/v1/backup")).finish());
+        let call = Call::get(RequestKind::Read, consistency.add_to_query(Query::new("/v1/backup")).finish());
         let deadline = tokio::time::Instant::now() + self.options().request_timeout;
         let mut attempts = Attempts::default();
         let mut endpoints: Vec<_> = self.endpoints().collect();
         endpoints.rotate_left(self.preferred());
-        for (asked, endpoint) in endpoints.iter().enumerate() {
-            let until = call.kind.share(tokio::time::Instant::now(), deadline, endpoints.len() - asked);
+        for (attempted, endpoint) in endpoints.iter().enumerate() {
+            let until = call.kind.deadline_for_attempt(tokio::time::Instant::now(), deadline, endpoints.len() - attempted);
             let failed = match self.open(endpoint, &call, until).await {
                 Ok((_, body)) => return Ok(Download(body)),
                 Err(failed) => failed,
             };
             let next = failed.next(call.kind);
             match failed {
-                Unanswered::NotANode(error) => return Err(error),
-                Unanswered::Refused(problem) if next == Next::Stop => return Err(Error::Api(problem)),
-                Unanswered::Refused(problem) => attempts.refused(endpoint, problem),
-                Unanswered::NotSent(reason) => attempts.not_sent(endpoint, reason),
-                Unanswered::Lost(reason) => attempts.lost(endpoint, reason, false),
+                AttemptError::NotANode(error) => return Err(error),
+                AttemptError::Rejected(problem) if next == RetryDecision::Stop => return Err(Error::Api(problem)),
+                AttemptError::Rejected(problem) => attempts.record_rejection(endpoint, problem),
+                AttemptError::NotSent(reason) => attempts.record_not_sent(endpoint, reason),
+                AttemptError::Lost(reason) => attempts.record_lost_response(endpoint, reason, false),
             }
         }
-        Err(attempts.given_up(None))
+        Err(attempts.into_error(None))
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::{Check, Header, Unusable};
+    use super::{BackupVerifier, Header, InvalidBackup};
     use xxhash_rust::xxh3::xxh3_128;
 
-    /// A small backup of this format.
+    /// Returns a small backup with the given format version.
     pub(crate) fn sample(format: u32) -> Vec<u8> {
         let header = r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"term":3,"clock_ms":1700000000000,"keys":2,"names":1,"answers":0,"data_bytes":2048,"state_hash":"cd","later":1}"#;
         let mut bytes = format!("hearth-backup {format}\n{header}\nitems\n\0\n").into_bytes();
@@ -195,26 +193,26 @@ pub(crate) mod tests {
         bytes
     }
 
-    fn check(bytes: &[u8], part_bytes: usize) -> Result<Header, Unusable> {
-        let mut check = Check::default();
-        bytes.chunks(part_bytes).for_each(|part| check.add(part));
+    fn check(bytes: &[u8], chunk_bytes: usize) -> Result<Header, InvalidBackup> {
+        let mut check = BackupVerifier::default();
+        bytes.chunks(chunk_bytes).for_each(|part| check.update(part));
         assert_eq!(check.bytes(), bytes.len() as u64);
         check.finish()
     }
 
     #[test]
-    fn a_whole_backup_passes_however_it_is_cut() {
-        for part_bytes in [1, 7, 40, 1000] {
-            let header = check(&sample(1), part_bytes).unwrap();
+    fn accepts_intact_backup_with_any_chunk_size() {
+        for chunk_bytes in [1, 7, 40, 1000] {
+            let header = check(&sample(1), chunk_bytes).unwrap();
             assert_eq!((header.node.as_str(), header.revision, header.keys), ("n2", 9, 2));
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn detects_every_bit_flip_and_truncation() {
         let good = sample(1);
         for at in 0..good.len() {
-            assert!(check(&good[..at], 64).is_err(), "cut at {at}");
+            assert!(check(&good[..at], 64).is_err(), "truncated at {at}");
             for bit in 0..8 {
                 let mut damaged = good.clone();
                 damaged[at] ^= 1 << bit;
@@ -224,16 +222,16 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn errors_say_what_it_is_instead() {
+    fn classifies_invalid_backups() {
         let good = sample(1);
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
         for (bytes, expected) in [
-            (&b""[..], Unusable::Foreign),
-            (b"PK\x03\x04", Unusable::Foreign),
-            (&good[..good.len() - 3], Unusable::Truncated { bytes: good.len() as u64 - 3 }),
-            (&flipped, Unusable::Damaged),
-            (&sample(2), Unusable::Newer { found: 2 }),
+            (&b""[..], InvalidBackup::NotABackup),
+            (b"PK\x03\x04", InvalidBackup::NotABackup),
+            (&good[..good.len() - 3], InvalidBackup::Truncated { bytes: good.len() as u64 - 3 }),
+            (&flipped, InvalidBackup::Damaged),
+            (&sample(2), InvalidBackup::UnsupportedFormat { found: 2 }),
         ] {
             assert_eq!(check(bytes, 64), Err(expected));
         }

@@ -1,7 +1,6 @@
-//! Many operations in one request, each with a fate of its own: `POST /v1/batch`.
+//! Batches of independent operations in one request: `POST /v1/batch`.
 //!
-//! A request costs much more than the write in it, so this is how to write a lot. It is no transaction: for all or nothing
-//! there is [`txn`](crate::txn).
+//! A request costs much more than the write that it carries, so use batches for bulk writes. A batch is not atomic. For all-or-nothing semantics, use [`txn`](crate::txn).
 //!
 //! ```no_run
 //! # async fn example(client: hearth_cli::client::Client) -> Result<(), hearth_cli::error::Error> {
@@ -24,26 +23,26 @@ use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Call, Client, IDEMPOTENCY_KEY_AGE, REPEAT_MAX};
-use crate::connection::Answer;
+use crate::client::{Call, Client, IDEMPOTENCY_KEY_AGE, RETRY_WINDOW};
+use crate::connection::HttpResponse;
 use crate::error::{Error, Outcome};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Condition;
-use crate::retry::{self, Kind};
-use crate::wire::{Base64, ms_text};
+use crate::retry::{self, RequestKind};
+use crate::wire::{Base64, format_ms};
 
-/// As many operations as a node takes at once.
+/// Maximum number of operations in a batch.
 pub const OPERATIONS_MAX: usize = 1000;
-/// As many bytes of JSON or CBOR as it takes.
+/// Maximum size of a JSON or CBOR request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 
-/// One operation.
+/// An operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Operation(Json);
+pub struct Operation(OperationBody);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
-enum Json {
+enum OperationBody {
     Put {
         key: String,
         value: Base64,
@@ -54,18 +53,18 @@ enum Json {
         #[serde(skip_serializing_if = "Option::is_none")]
         session: Option<u64>,
         #[serde(flatten)]
-        only_if: OnlyIf,
+        only_if: WireCondition,
     },
     Delete {
         key: String,
         #[serde(flatten)]
-        only_if: OnlyIf,
+        only_if: WireCondition,
     },
     Add {
         key: String,
         by: i64,
         #[serde(flatten)]
-        only_if: OnlyIf,
+        only_if: WireCondition,
     },
     Age {
         name: String,
@@ -77,39 +76,39 @@ enum Json {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-struct OnlyIf {
+struct WireCondition {
     #[serde(skip_serializing_if = "Option::is_none")]
     exists: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
 }
 
-/// What became of an operation.
+/// The result of one operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
-pub enum Done {
-    /// It was not done, or nobody knows.
+pub enum BatchOpResult {
+    /// The operation failed, or its outcome is unknown.
     Failed {
-        /// The HTTP status that it would have been answered with alone.
+        /// The HTTP status that the operation would have returned as a separate request.
         status: u16,
-        /// The stable word for what happened.
+        /// The stable error code.
         code: String,
-        /// What exactly.
+        /// A human-readable description of the error.
         detail: String,
         /// Whether the same operation may succeed later.
         retryable: bool,
-        /// Whether it may have been applied.
+        /// Whether the operation may have been applied.
         outcome: Outcome,
     },
     /// A key was read.
     Read {
-        /// The revision that last wrote it.
+        /// The revision that last modified the key.
         revision: u64,
-        /// The revision that created it.
+        /// The revision that created the key.
         created_revision: u64,
-        /// The media type that it was written with.
+        /// The media type stored with the key.
         content_type: Option<String>,
-        /// Until it goes away by itself; `None`: it stays.
+        /// Time until the key expires, or `None` if it has no TTL.
         #[serde(rename = "expires_in_ms", with = "crate::wire::ms")]
         expires_in: Option<Duration>,
         /// The value.
@@ -118,11 +117,11 @@ pub enum Done {
     },
     /// A write was applied.
     Written {
-        /// Its revision.
+        /// The revision of the write.
         revision: u64,
-        /// The sum, of an add.
+        /// The new value, for an add.
         result: Option<i64>,
-        /// Whether it had been applied before, under the same idempotency key.
+        /// Whether the write had already been applied under the same idempotency key.
         replayed: bool,
     },
 }
@@ -133,64 +132,64 @@ struct Request<'a> {
 }
 
 #[derive(Deserialize)]
-struct Results {
-    results: Vec<Done>,
+struct BatchResponse {
+    results: Vec<BatchOpResult>,
 }
 
 impl Operation {
-    /// Sets a key, whatever it holds.
+    /// Sets a key unconditionally.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
         let (key, value) = (key.into(), Base64(value.into()));
-        Self(Json::Put {
+        Self(OperationBody::Put {
             key,
             value,
             content_type: None,
             ttl: None,
             session: None,
-            only_if: OnlyIf::default(),
+            only_if: WireCondition::default(),
         })
     }
 
     /// Deletes a key.
     pub fn delete(key: impl Into<String>) -> Self {
-        Self(Json::Delete { key: key.into(), only_if: OnlyIf::default() })
+        Self(OperationBody::Delete { key: key.into(), only_if: WireCondition::default() })
     }
 
-    /// Adds to a key that is a number.
+    /// Adds `by` to the integer value of a key.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
-        Self(Json::Add { key: key.into(), by, only_if: OnlyIf::default() })
+        Self(OperationBody::Add { key: key.into(), by, only_if: WireCondition::default() })
     }
 
     /// Appends an age to a list.
     pub fn age(name: impl Into<String>, age: u8) -> Self {
-        Self(Json::Age { name: name.into(), age })
+        Self(OperationBody::Age { name: name.into(), age })
     }
 
     /// Reads a key.
     pub fn get(key: impl Into<String>) -> Self {
-        Self(Json::Get { key: key.into() })
+        Self(OperationBody::Get { key: key.into() })
     }
 
-    /// Only if this holds of the key. Means nothing for ages and reads.
+    /// Applies the operation only if the key satisfies `condition`. Has no effect on age appends and reads.
     #[must_use]
     pub fn only_if(mut self, condition: Condition) -> Self {
-        if let Json::Put { only_if, .. } | Json::Delete { only_if, .. } | Json::Add { only_if, .. } =
+        if let OperationBody::Put { only_if, .. } | OperationBody::Delete { only_if, .. } | OperationBody::Add { only_if, .. } =
             &mut self.0
         {
             *only_if = match condition {
-                Condition::Absent => OnlyIf { exists: Some(false), revision: None },
-                Condition::Exists => OnlyIf { exists: Some(true), revision: None },
-                Condition::Revision(revision) => OnlyIf { exists: None, revision: Some(revision) },
+                Condition::Absent => WireCondition { exists: Some(false), revision: None },
+                Condition::Exists => WireCondition { exists: Some(true), revision: None },
+                Condition::Revision(revision) => WireCondition { exists: None, revision: Some(revision) },
             };
         }
         self
     }
 
-    /// Has a key that is put go away by itself after that time. Means nothing for anything else.
+    /// Sets the TTL of a put. Has no effect on other operations.
     #[must_use]
     pub fn ttl(mut self, time: Duration) -> Self {
-        if let Json::Put { ttl, .. } = &mut self.0 {
-            *ttl = Some(ms_text(time));
+        if let OperationBody::Put { ttl, .. } = &mut self.0 {
+            *ttl = Some(format_ms(time));
         }
         self
     }
@@ -199,35 +198,35 @@ impl Operation {
     /// that also has a TTL. Has no effect on other operations.
     #[must_use]
     pub fn session(mut self, id: u64) -> Self {
-        if let Json::Put { session, .. } = &mut self.0 {
+        if let OperationBody::Put { session, .. } = &mut self.0 {
             *session = Some(id);
         }
         self
     }
 
-    /// Keeps a media type with a key that is put. Means nothing for anything else.
+    /// Sets the media type of a put. Has no effect on other operations.
     #[must_use]
     pub fn content_type(mut self, media_type: impl Into<String>) -> Self {
-        if let Json::Put { content_type, .. } = &mut self.0 {
+        if let OperationBody::Put { content_type, .. } = &mut self.0 {
             *content_type = Some(media_type.into());
         }
         self
     }
 }
 
-impl Done {
-    /// What is known of an operation after it was sent once more, and came to `now`.
-    fn or(self, now: Self) -> Self {
+impl BatchOpResult {
+    /// Combines this result with the result of a retry.
+    fn merge_retry(self, retried: Self) -> Self {
         let is_unknown = matches!(&self, Self::Failed { outcome: Outcome::Unknown, .. });
-        match (self.is_open(), is_unknown) {
+        match (self.is_inconclusive(), is_unknown) {
             (false, _) => self,
-            (true, true) => now.doubted(),
-            (true, false) => now,
+            (true, true) => retried.with_unknown_outcome(),
+            (true, false) => retried,
         }
     }
 
-    /// The same when an answer before this one was lost: that nothing was applied now says nothing of then.
-    fn doubted(self) -> Self {
+    /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was lost, because that attempt may have been applied.
+    fn with_unknown_outcome(self) -> Self {
         match self {
             Self::Failed { status, code, detail, retryable: true, .. } => {
                 Self::Failed { status, code, detail, retryable: true, outcome: Outcome::Unknown }
@@ -236,53 +235,51 @@ impl Done {
         }
     }
 
-    /// Whether the same operation, under the same idempotency key, may come to something else.
-    pub fn is_open(&self) -> bool {
+    /// Returns whether a retry with the same idempotency key could produce a different result.
+    pub fn is_inconclusive(&self) -> bool {
         matches!(self, Self::Failed { retryable, outcome, .. } if *retryable || *outcome == Outcome::Unknown)
     }
 }
 
 impl Client {
-    /// Does all of `operations`, at most [`OPERATIONS_MAX`], and gives what became of each, in their order. Those on the same key
-    /// are done in that order.
+    /// Executes up to [`OPERATIONS_MAX`] operations and returns their results in order. Operations on the same key are applied in order.
     ///
-    /// With an idempotency key the request is sent again as long as an operation may still succeed and the time is not up; each
-    /// is applied once.
+    /// With an idempotency key, the request is retried until no operation can still succeed or the timeout elapses. Each operation is applied at most once.
     ///
     /// # Errors
-    /// When the whole request is refused, or nothing is known about it.
+    /// The whole request is rejected, or its outcome is unknown.
     pub async fn batch(
         &self,
         operations: &[Operation],
         idempotency_key: Option<&IdempotencyKey>,
-    ) -> Result<Vec<Done>, Error> {
-        let began = Instant::now();
-        let deadline = began + self.options().request_timeout.min(REPEAT_MAX);
-        let mut known: Option<Vec<Done>> = None;
-        // Whether an answer was lost: writes that it told of may have been applied.
+    ) -> Result<Vec<BatchOpResult>, Error> {
+        let started = Instant::now();
+        let deadline = started + self.options().request_timeout.min(RETRY_WINDOW);
+        let mut known: Option<Vec<BatchOpResult>> = None;
+        // Whether a response was lost, in which case its writes may have been applied.
         let mut is_lost = false;
         for failures in 1.. {
             let call = self.with_fences(request(operations, idempotency_key, false)?)?;
             let mut call =
-                Call { kind: if idempotency_key.is_some() { Kind::Batch } else { Kind::Write }, ..call };
+                Call { kind: if idempotency_key.is_some() { RequestKind::Batch } else { RequestKind::Write }, ..call };
             if failures > 1 {
-                // Rounded up.
-                call.headers.insert(IDEMPOTENCY_KEY_AGE, HeaderValue::from(began.elapsed().as_secs() + 1));
+                // Round up to whole seconds.
+                call.headers.insert(IDEMPOTENCY_KEY_AGE, HeaderValue::from(started.elapsed().as_secs() + 1));
             }
-            let answered =
-                self.call_until(call, deadline).await.and_then(|answer| results(&answer, operations.len()));
-            let pause = retry::pause(failures, rand::random());
+            let attempt =
+                self.call_until(call, deadline).await.and_then(|response| parse_results(&response, operations.len()));
+            let pause = retry::backoff_delay(failures, rand::random());
             let is_last = idempotency_key.is_none() || Instant::now() + pause >= deadline;
-            match answered {
+            match attempt {
                 Ok(results) => {
-                    let results = results.into_iter().map(|done| if is_lost { done.doubted() } else { done });
-                    let results: Vec<Done> = match known {
+                    let results = results.into_iter().map(|result| if is_lost { result.with_unknown_outcome() } else { result });
+                    let results: Vec<BatchOpResult> = match known {
                         Some(known) => {
-                            known.into_iter().zip(results).map(|(before, now)| before.or(now)).collect()
+                            known.into_iter().zip(results).map(|(before, retried)| before.merge_retry(retried)).collect()
                         }
                         None => results.collect(),
                     };
-                    if is_last || !results.iter().any(Done::is_open) {
+                    if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
                         return Ok(results);
                     }
                     known = Some(results);
@@ -290,7 +287,7 @@ impl Client {
                 Err(error) => {
                     let is_unknown = error.outcome() == Outcome::Unknown;
                     if is_last || !is_unknown {
-                        // What was answered before says more of each.
+                        // Prefer the per-operation results of an earlier response to this error.
                         return known.ok_or(error);
                     }
                     is_lost = true;
@@ -303,16 +300,16 @@ impl Client {
     }
 }
 
-/// The body of a request for `operations`, in `application/cbor`.
+/// Encodes `operations` as an `application/cbor` request body.
 ///
 /// # Errors
-/// [`Error::Usage`] when they cannot be written so.
+/// [`Error::Usage`] if encoding fails.
 pub fn to_cbor(operations: &[Operation]) -> Result<Vec<u8>, Error> {
     cbor4ii::serde::to_vec(Vec::new(), &Request { operations })
-        .map_err(|error| Error::Usage(format!("this cannot be sent as CBOR: {error}")))
+        .map_err(|error| Error::Usage(format!("cannot encode the batch as CBOR: {error}")))
 }
 
-/// The request for `operations`: CBOR unless `is_json`.
+/// Builds the request for `operations`, using JSON if `is_json` is set and CBOR otherwise.
 pub(crate) fn request(
     operations: &[Operation],
     idempotency_key: Option<&IdempotencyKey>,
@@ -322,21 +319,21 @@ pub(crate) fn request(
     if is_json { call.json(&Request { operations }) } else { call.cbor(to_cbor(operations)?) }
 }
 
-fn results(answer: &Answer, operations: usize) -> Result<Vec<Done>, Error> {
-    let Results { results } = answer.json()?;
+fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
+    let BatchResponse { results } = response.json()?;
     match results.len() == operations {
         true => Ok(results),
-        false => Err(answer.unexpected(format!("{} results for {operations} operations", results.len()))),
+        false => Err(response.unexpected(format!("{} results for {operations} operations", results.len()))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::responder::{Reply, Responder};
+    use crate::responder::{Reply, MockServer};
 
     #[test]
-    fn as_a_node_reads_it() {
+    fn serializes_operations_as_json() {
         let operations = [
             Operation::put("a", "x").ttl(Duration::from_secs(1)).only_if(Condition::Absent),
             Operation::delete("a").only_if(Condition::Revision(7)),
@@ -351,56 +348,56 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_is_sent_and_received_as_cbor() {
+    async fn sends_and_receives_cbor() {
         let json = serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
         let headers = vec!["content-type: application/cbor".to_owned()];
-        let responder = Responder::start(vec![Reply::Answer("200 OK", headers, cbor)]).await;
-        let client = responder.client();
+        let server = MockServer::start(vec![Reply::Response("200 OK", headers, cbor)]).await;
+        let client = server.client();
         let operations = [Operation::put("a", vec![0, 255])];
-        let written = [Done::Written { revision: 5, result: None, replayed: false }];
+        let written = [BatchOpResult::Written { revision: 5, result: None, replayed: false }];
         assert_eq!(client.batch(&operations, None).await.unwrap(), written);
-        let asked = responder.asked();
-        let binary = asked[0].body.windows(2).any(|pair| pair == [0, 255]);
-        assert!(binary && asked[0].headers.contains(&"content-type: application/cbor".to_owned()));
+        let requests = server.requests();
+        let binary = requests[0].body.windows(2).any(|pair| pair == [0, 255]);
+        assert!(binary && requests[0].headers.contains(&"content-type: application/cbor".to_owned()));
     }
 
     #[test]
-    fn what_is_known_stays_known() {
-        let failed = |retryable, outcome| Done::Failed {
+    fn retry_preserves_conclusive_results() {
+        let failed = |retryable, outcome| BatchOpResult::Failed {
             status: 503,
             code: String::new(),
             detail: String::new(),
             retryable,
             outcome,
         };
-        let written = Done::Written { revision: 5, result: None, replayed: false };
-        let (open, unknown) = (failed(true, Outcome::NotApplied), failed(true, Outcome::Unknown));
-        let refused = failed(false, Outcome::NotApplied);
+        let written = BatchOpResult::Written { revision: 5, result: None, replayed: false };
+        let (retryable_failure, unknown) = (failed(true, Outcome::NotApplied), failed(true, Outcome::Unknown));
+        let rejected = failed(false, Outcome::NotApplied);
         for (before, now, expected) in [
-            (&written, &open, &written),
-            (&refused, &written, &refused),
-            (&open, &written, &written),
-            (&open, &open, &open),
-            (&unknown, &open, &unknown),
-            (&unknown, &refused, &refused),
+            (&written, &retryable_failure, &written),
+            (&rejected, &written, &rejected),
+            (&retryable_failure, &written, &written),
+            (&retryable_failure, &retryable_failure, &retryable_failure),
+            (&unknown, &retryable_failure, &unknown),
+            (&unknown, &rejected, &rejected),
         ] {
-            assert_eq!(before.clone().or(now.clone()), *expected, "{before:?}, then {now:?}");
+            assert_eq!(before.clone().merge_retry(now.clone()), *expected, "{before:?}, then {now:?}");
         }
     }
 
     #[test]
-    fn results_are_told_apart() {
-        let answer = r#"{"results":[
+    fn deserializes_each_result_variant() {
+        let response = r#"{"results":[
             {"status":201,"revision":5,"replayed":false},
             {"status":200,"revision":6,"result":-1,"replayed":true},
             {"status":200,"revision":5,"created_revision":5,"content_type":null,"expires_in_ms":900,"value":"eA=="},
             {"status":503,"code":"no_leader","detail":"d","retryable":true,"outcome":"not_applied"}
         ]}"#;
-        let Results { results } = serde_json::from_str(answer).unwrap();
-        assert_eq!(results[0], Done::Written { revision: 5, result: None, replayed: false });
-        assert_eq!(results[1], Done::Written { revision: 6, result: Some(-1), replayed: true });
-        assert!(matches!(&results[2], Done::Read { value, .. } if value == "x"));
-        assert_eq!(results.iter().map(Done::is_open).collect::<Vec<_>>(), [false, false, false, true]);
+        let BatchResponse { results } = serde_json::from_str(response).unwrap();
+        assert_eq!(results[0], BatchOpResult::Written { revision: 5, result: None, replayed: false });
+        assert_eq!(results[1], BatchOpResult::Written { revision: 6, result: Some(-1), replayed: true });
+        assert!(matches!(&results[2], BatchOpResult::Read { value, .. } if value == "x"));
+        assert_eq!(results.iter().map(BatchOpResult::is_inconclusive).collect::<Vec<_>>(), [false, false, false, true]);
     }
 }

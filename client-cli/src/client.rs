@@ -1,4 +1,4 @@
-//! The client: which endpoint is asked, for how long, and when the next one is.
+//! The HTTP client: endpoint selection, timeouts, retries and failover.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,29 +16,26 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
 
 use crate::attempts::Attempts;
-use crate::connection::{Answer, Connections, Failed, Opened, Streaming};
+use crate::connection::{HttpResponse, ConnectionPool, TransportError, StreamResponse, StreamingBody};
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Outcome, Problem, Tried};
+use crate::error::{Error, Outcome, Problem, EndpointFailure};
 use crate::fence::Fence;
 use crate::idempotency::IdempotencyKey;
 use crate::options::{Options, Token};
-use crate::retry::{Ended, Kind, Next, Turns};
+use crate::retry::{FailureKind, RequestKind, RetryDecision, EndpointBackoff};
 
-/// RFC 8949: the same fields as in JSON, and bytes as they are.
+/// CBOR media type (RFC 8949). Carries the same fields as JSON, with binary data unencoded.
 const CBOR: &str = "application/cbor";
 const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Seconds since the write was sent with its key for the first time. A node that keeps answers for a shorter time does
-/// not apply it then.
+/// Header with the number of seconds since the write was first sent with its idempotency key. A node that caches responses for a shorter time does not apply the write.
 pub(crate) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
-/// How long after an attempt whose outcome is unknown the write may still be sent again: half of the time
-/// for which a cluster remembers idempotency keys, unless configured otherwise.
-pub(crate) const REPEAT_MAX: Duration = Duration::from_secs(5 * 60);
-/// How long a node that owes an answer may take to say that it is alive, and how long it is left alone before each time it is
-/// asked that. Any node says so at once, whatever it waits for.
-const LIFE_SIGN_MAX: Duration = Duration::from_secs(1);
+/// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half of the cluster's default retention time for idempotency keys.
+pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
+/// Timeout of a liveness probe sent while a request is in flight, and the delay before each probe. A running node responds to the probe immediately, even if the request is blocked.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks a cluster over HTTP. Cheap to clone; clones share their connections.
+/// An HTTP client for a cluster. Cheap to clone; clones share their connections.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -47,38 +44,37 @@ pub struct Client {
 }
 
 struct Shared {
-    /// One per endpoint, in the order given; at least one.
-    endpoints: Vec<Arc<Connections>>,
-    /// The index of the endpoint that answered last: the next call starts there.
+    /// One connection pool per endpoint, in the order given. Never empty.
+    endpoints: Vec<Arc<ConnectionPool>>,
+    /// Index of the endpoint that responded last. The next call starts there.
     preferred: AtomicUsize,
-    /// The `Authorization` field, marked sensitive.
+    /// The `Authorization` header value, marked sensitive.
     authorization: Option<HeaderValue>,
-    /// Made for the first `https://` endpoint; all others have the same.
+    /// TLS connector shared by all `https://` endpoints. Created for the first one.
     connector: OnceLock<TlsConnector>,
     options: Options,
 }
 
-/// One request, before it is known who gets it.
+/// A request that is not yet bound to an endpoint.
 pub(crate) struct Call {
-    pub(crate) kind: Kind,
+    pub(crate) kind: RequestKind,
     pub(crate) method: Method,
-    /// Path and query, percent-encoded, passed on untouched.
+    /// Percent-encoded path and query, sent verbatim.
     pub(crate) path: String,
-    /// What is sent beside what every request has.
+    /// Headers sent in addition to the default ones.
     pub(crate) headers: HeaderMap,
-    /// Sent with it, and kept for the error.
+    /// Idempotency key. Sent with the request and included in errors.
     pub(crate) idempotency_key: Option<IdempotencyKey>,
     pub(crate) body: Bytes,
 }
 
 impl Client {
-    /// A client for the cluster that answers at `endpoints`; connects when it is first used.
+    /// Creates a client for the cluster at `endpoints`. Connects on first use.
     ///
-    /// [`Error::Usage`] when there is no endpoint, when the token cannot be sent in a header, and when an endpoint is
-    /// `https://` and a file of [`Options::tls`] cannot be used.
+    /// Returns [`Error::Usage`] if `endpoints` is empty, if the token is not a valid header value, or if an endpoint uses `https://` and a file in [`Options::tls`] cannot be loaded.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
         if endpoints.is_empty() {
-            return Err(Error::Usage("at least one endpoint is needed".to_owned()));
+            return Err(Error::Usage("at least one endpoint is required".to_owned()));
         }
         let mut shared = Shared {
             endpoints: Vec::new(),
@@ -106,7 +102,7 @@ impl Client {
         self.fences.iter().try_fold(call, |call, fence| call.header(IF_FENCE, fence.as_str()))
     }
 
-    /// The endpoints, in the order given.
+    /// Returns the endpoints in the order given.
     pub fn endpoints(&self) -> impl ExactSizeIterator<Item = &Endpoint> + Clone {
         self.shared.endpoints.iter().map(|connections| &connections.endpoint)
     }
@@ -115,79 +111,78 @@ impl Client {
         &self.shared.options
     }
 
-    /// The index of the endpoint to begin with.
+    /// Returns the index of the endpoint to try first.
     pub(crate) fn preferred(&self) -> usize {
         self.shared.preferred.load(Ordering::Relaxed)
     }
 
-    /// Remembers that this endpoint answers.
+    /// Makes the endpoint at `index` the first to be tried.
     pub(crate) fn prefer(&self, index: usize) {
         self.shared.preferred.store(index, Ordering::Relaxed);
     }
 
-    /// Makes the call on one endpoint after the other, again and again if need be, until one answers with
-    /// success, until going on would be wrong, or until the time is up.
-    pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
+    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be incorrect, or the request timeout expires.
+    pub(crate) async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
         self.call_until(call, Instant::now() + self.options().request_timeout).await
     }
 
-    /// The same, and the time is up at `deadline`.
-    pub(crate) async fn call_until(&self, mut call: Call, deadline: Instant) -> Result<Answer, Error> {
+    /// Like `call`, but with an explicit deadline.
+    pub(crate) async fn call_until(&self, mut call: Call, deadline: Instant) -> Result<HttpResponse, Error> {
         let (shared, key) = (&*self.shared, call.idempotency_key.clone());
         let key = key.as_ref();
-        let began = Instant::now();
-        let mut last = deadline;
-        let mut turns = Turns::new(shared.endpoints.len(), self.preferred(), began);
+        let started = Instant::now();
+        let mut retry_until = deadline;
+        let mut backoff = EndpointBackoff::new(shared.endpoints.len(), self.preferred(), started);
         let mut attempts = Attempts::default();
-        while let Some((index, at)) = turns.next() {
+        while let Some((index, at)) = backoff.next() {
             let Some(connections) = shared.endpoints.get(index) else { break };
-            let hopeless = turns.all_asked() && !attempts.worth_waiting();
-            if at >= last || hopeless && at >= began + shared.options.unreachable_timeout {
+            let hopeless = backoff.all_tried() && !attempts.is_retry_worthwhile();
+            if at >= retry_until || hopeless && at >= started + shared.options.unreachable_timeout {
                 break;
             }
             sleep_until(at).await;
             if key.is_some() && attempts.is_unknown() {
                 // Rounded up.
-                call.headers.insert(IDEMPOTENCY_KEY_AGE, HeaderValue::from(began.elapsed().as_secs() + 1));
+                call.headers.insert(IDEMPOTENCY_KEY_AGE, HeaderValue::from(started.elapsed().as_secs() + 1));
             }
             let sent = Instant::now();
-            let until = call.kind.share(sent, deadline, shared.endpoints.len());
-            let failed = match self.attempt(connections, &call, until).await {
-                Ok(answer) => {
+            let until = call.kind.deadline_for_attempt(sent, deadline, shared.endpoints.len());
+            let failure = match self.attempt(connections, &call, until).await {
+                Ok(response) => {
                     self.prefer(index);
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(failed) => failed,
+                Err(failure) => failure,
             };
-            let next = failed.next(call.kind);
-            match failed {
-                Unanswered::NotANode(error) => return Err(error),
-                Unanswered::Refused(problem) if next == Next::Stop => {
-                    return Err(attempts.ended_by(problem, key));
+            let next = failure.next(call.kind);
+            match failure {
+                AttemptError::NotANode(error) => return Err(error),
+                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+                    return Err(attempts.into_rejection_error(problem, key));
                 }
-                Unanswered::Refused(problem) => attempts.refused(&connections.endpoint, problem),
-                Unanswered::NotSent(reason) => attempts.not_sent(&connections.endpoint, reason),
-                Unanswered::Lost(reason) => {
-                    attempts.lost(&connections.endpoint, reason, call.kind.is_write());
+                AttemptError::Rejected(problem) => attempts.record_rejection(&connections.endpoint, problem),
+                AttemptError::NotSent(reason) => attempts.record_not_sent(&connections.endpoint, reason),
+                AttemptError::Lost(reason) => {
+                    attempts.record_lost_response(&connections.endpoint, reason, call.kind.is_write());
                 }
             }
             let now = Instant::now();
-            last = last.min(call.kind.last(deadline, now - sent));
+            retry_until = retry_until.min(call.kind.latest_retry_time(deadline, now - sent));
             match next {
-                Next::Stop => break,
-                Next::Elsewhere => turns.never(index),
-                Next::Again(after) => turns.again(index, now, after, rand::random()),
+                RetryDecision::Stop => break,
+                RetryDecision::Failover => backoff.exclude(index),
+                RetryDecision::Retry(after) => backoff.schedule_retry(index, now, after, rand::random()),
             }
             if attempts.is_unknown() {
-                // Counted from the first: the cluster does not remember the key for ever.
-                last = last.min(now + REPEAT_MAX);
+                // Measured from the first unknown outcome, because idempotency keys expire on the cluster.
+                retry_until = retry_until.min(now + RETRY_WINDOW);
             }
         }
-        Err(attempts.given_up(key))
+        Err(attempts.into_error(key))
     }
 
-    /// Makes a write without a body, with an idempotency key that nobody else gets to know: an error does not name it.
-    pub(crate) async fn write_once(&self, method: Method, path: String) -> Result<Answer, Error> {
+    /// Sends a write without a body, using a random idempotency key that is not exposed in errors.
+    pub(crate) async fn write_once(&self, method: Method, path: String) -> Result<HttpResponse, Error> {
         let call = Call::write(method, path, Some(&IdempotencyKey::random()));
         self.call(call).await.map_err(|error| match error {
             Error::OutcomeUnknown { endpoint, reason, .. } => {
@@ -197,44 +192,42 @@ impl Client {
         })
     }
 
-    /// Asks exactly this endpoint, whether it is one of the client's or not. The answer may have any
-    /// status.
-    pub(crate) async fn ask(&self, endpoint: &Endpoint, call: &Call) -> Result<Answer, Error> {
+    /// Sends the call to `endpoint` only, which need not be one of the client's endpoints. Returns the response whatever its status.
+    pub(crate) async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<HttpResponse, Error> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.options.request_timeout;
         let connections = self.connections(endpoint)?;
         let request = self.request(endpoint, call)?;
         connections.exchange(request, deadline, &shared.options).await.map_err(|failed| {
-            let (Failed::NotSent(reason) | Failed::Sent(reason) | Failed::TooLarge(_, reason)) = failed;
-            Error::Unreachable { tried: vec![Tried { endpoint: endpoint.clone(), reason }] }
+            let (TransportError::NotSent(reason) | TransportError::Sent(reason) | TransportError::TooLarge(_, reason)) = failed;
+            Error::Unreachable { tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }] }
         })
     }
 
-    /// Asks exactly this endpoint, once, for an answer whose body is read as it comes. `until` is for its
-    /// head.
+    /// Sends the call to `endpoint` once and returns a streaming response. `until` is the deadline for the response headers.
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
         call: &Call,
         until: Instant,
-    ) -> Result<(HeaderMap, Streaming), Unanswered> {
-        let connections = self.connections(endpoint).map_err(Unanswered::NotANode)?;
-        let request = self.request(endpoint, call).map_err(Unanswered::NotANode)?;
+    ) -> Result<(HeaderMap, StreamingBody), AttemptError> {
+        let connections = self.connections(endpoint).map_err(AttemptError::NotANode)?;
+        let request = self.request(endpoint, call).map_err(AttemptError::NotANode)?;
         let opening = connections.open(request, until, &self.shared.options);
-        match self.while_alive(&connections, call.kind, opening).await? {
-            Opened::Stream(headers, body) => Ok((headers, body)),
-            Opened::Answer(answer) => Err(Unanswered::by(answer, call.kind)),
+        match self.with_liveness_probe(&connections, call.kind, opening).await? {
+            StreamResponse::Stream(headers, body) => Ok((headers, body)),
+            StreamResponse::Complete(response) => Err(AttemptError::from_response(response, call.kind)),
         }
     }
 
-    /// Those of one of the client's own endpoints, or new ones.
-    fn connections(&self, endpoint: &Endpoint) -> Result<Arc<Connections>, Error> {
-        let own = self.shared.endpoints.iter().find(|connections| connections.endpoint == *endpoint);
-        own.map_or_else(|| self.shared.new_connections(endpoint.clone()), |own| Ok(Arc::clone(own)))
+    /// Returns the connection pool for `endpoint`, or a new pool if it is not one of the client's endpoints.
+    fn connections(&self, endpoint: &Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+        let existing = self.shared.endpoints.iter().find(|connections| connections.endpoint == *endpoint);
+        existing.map_or_else(|| self.shared.new_connections(endpoint.clone()), |existing| Ok(Arc::clone(existing)))
     }
 
-    /// The bytes of a request as `endpoint` gets it, for who sends them by itself.
-    pub(crate) fn laid_out(&self, endpoint: &Endpoint, call: &Call) -> Result<Vec<u8>, Error> {
+    /// Serializes the request for `endpoint`, for callers that write to the connection themselves.
+    pub(crate) fn encode_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Vec<u8>, Error> {
         let request = self.request(endpoint, call)?;
         let mut bytes = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri()).into_bytes();
         for (name, value) in request.headers() {
@@ -245,62 +238,61 @@ impl Client {
         Ok(bytes)
     }
 
-    /// What a connection to `endpoint` begins with, if it has TLS.
+    /// Returns the TLS connector for `endpoint`, or `None` if the endpoint does not use TLS.
     pub(crate) fn connector(&self, endpoint: &Endpoint) -> Result<Option<TlsConnector>, Error> {
         endpoint.is_tls().then(|| self.shared.connector().cloned()).transpose()
     }
 
-    /// Makes the call on one endpoint, once.
+    /// Sends the call to one endpoint, without retrying.
     async fn attempt(
         &self,
-        connections: &Connections,
+        connections: &ConnectionPool,
         call: &Call,
         until: Instant,
-    ) -> Result<Answer, Unanswered> {
-        let request = self.request(&connections.endpoint, call).map_err(Unanswered::NotANode)?;
+    ) -> Result<HttpResponse, AttemptError> {
+        let request = self.request(&connections.endpoint, call).map_err(AttemptError::NotANode)?;
         let exchange = connections.exchange(request, until, &self.shared.options);
-        let answer = self.while_alive(connections, call.kind, exchange).await?;
-        if answer.status.is_success() { Ok(answer) } else { Err(Unanswered::by(answer, call.kind)) }
+        let response = self.with_liveness_probe(connections, call.kind, exchange).await?;
+        if response.status.is_success() { Ok(response) } else { Err(AttemptError::from_response(response, call.kind)) }
     }
 
-    /// What comes of a request, or that it was lost: when another endpoint may be asked instead, a node that hangs is not
-    /// waited for as long as one that works.
-    async fn while_alive<T>(
+    /// Awaits a request. If failover to another endpoint is possible, also probes the node and gives up early once it is unresponsive.
+    async fn with_liveness_probe<T>(
         &self,
-        connections: &Connections,
-        kind: Kind,
-        asked: impl Future<Output = Result<T, Failed>>,
-    ) -> Result<T, Failed> {
-        // In boxes: what waits for them is itself a part of larger and larger futures.
-        let asked = Box::pin(asked);
-        if self.shared.endpoints.len() <= 1 || !kind.may_be_given_up() {
-            return asked.await;
+        connections: &ConnectionPool,
+        kind: RequestKind,
+        request: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        // Boxed to keep the enclosing futures small.
+        let request = Box::pin(request);
+        if self.shared.endpoints.len() <= 1 || !kind.may_abandon_attempt() {
+            return request.await;
         }
         tokio::select! {
             biased;
-            result = asked => result,
-            () = Box::pin(self.hangs(connections)) => {
-                Err(Failed::Sent("it hangs: it does not even say that it is alive".to_owned()))
+            result = request => result,
+            () = Box::pin(self.wait_until_unresponsive(connections)) => {
+                Err(TransportError::Sent("the node stopped responding to liveness probes".to_owned()))
             }
         }
     }
 
-    /// Ends when a node does not say that it is alive.
-    async fn hangs(&self, connections: &Connections) {
+    /// Completes when the node fails a liveness probe.
+    async fn wait_until_unresponsive(&self, connections: &ConnectionPool) {
         let options = &self.shared.options;
         loop {
-            // Without a connection by then, the request fails by itself, and was not sent.
-            sleep(LIFE_SIGN_MAX.max(options.connect_timeout)).await;
-            let Ok(request) = self.request(&connections.endpoint, &Call::get(Kind::Read, "/livez")) else {
+            // Wait at least the connect timeout, so that a request that cannot connect fails first and is reported as not sent.
+            sleep(LIVENESS_TIMEOUT.max(options.connect_timeout)).await;
+            let Ok(request) = self.request(&connections.endpoint, &Call::get(RequestKind::Read, "/livez")) else {
                 return std::future::pending().await;
             };
-            if connections.exchange(request, Instant::now() + LIFE_SIGN_MAX, options).await.is_err() {
+            if connections.exchange(request, Instant::now() + LIVENESS_TIMEOUT, options).await.is_err() {
                 return;
             }
         }
     }
 
-    /// The request as `endpoint` gets it.
+    /// Builds the HTTP request for `endpoint`.
     fn request(&self, endpoint: &Endpoint, call: &Call) -> Result<Request<Full<Bytes>>, Error> {
         let mut builder = Request::builder()
             .method(call.method.clone())
@@ -316,7 +308,7 @@ impl Client {
         if let Some(key) = &call.idempotency_key {
             builder = builder.header(IDEMPOTENCY_KEY, key.as_str());
         }
-        // hyper leaves the length of an empty body out, and some proxies then wait for a body.
+        // hyper omits `Content-Length` for an empty body, and some proxies then wait for a body.
         if call.method == Method::PUT || call.method == Method::POST {
             builder = builder.header(CONTENT_LENGTH, call.body.len());
         }
@@ -325,83 +317,83 @@ impl Client {
         }
         builder
             .body(Full::new(call.body.clone()))
-            .map_err(|error| Error::Usage(format!("this cannot be sent as a request: {error}")))
+            .map_err(|error| Error::Usage(format!("cannot build the request: {error}")))
     }
 }
 
 impl Shared {
-    /// What leads to `endpoint`; no connection is made yet. [`Error::Usage`] when a file for TLS cannot be used.
-    fn new_connections(&self, endpoint: Endpoint) -> Result<Arc<Connections>, Error> {
+    /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Usage`] if a TLS file cannot be loaded.
+    fn new_connections(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
         let connector = if endpoint.is_tls() { Some(self.connector()?.clone()) } else { None };
-        Ok(Arc::new(Connections::new(endpoint, connector)))
+        Ok(Arc::new(ConnectionPool::new(endpoint, connector)))
     }
 
     fn connector(&self) -> Result<&TlsConnector, Error> {
         if let Some(connector) = self.connector.get() {
             return Ok(connector);
         }
-        let made = self.options.tls.connector()?;
-        Ok(self.connector.get_or_init(|| made))
+        let created = self.options.tls.connector()?;
+        Ok(self.connector.get_or_init(|| created))
     }
 }
 
-/// How an attempt on one endpoint ended without success.
-pub(crate) enum Unanswered {
-    /// Not a byte of the request left, for this reason.
+/// The failure of one attempt on one endpoint.
+pub(crate) enum AttemptError {
+    /// No part of the request was sent. Contains the reason.
     NotSent(String),
-    /// The request left, and no answer tells what became of it.
+    /// The request was sent, but its outcome is unknown.
     Lost(String),
-    /// The node refused.
-    Refused(Box<Problem>),
-    /// What answered is no node, or there is no such request.
+    /// The node rejected the request.
+    Rejected(Box<Problem>),
+    /// The response did not come from a Hearth node, or the request is invalid.
     NotANode(Error),
 }
 
-impl Unanswered {
-    /// What an answer that is no success says.
-    fn by(answer: Answer, kind: Kind) -> Self {
-        let status = answer.status.as_u16();
-        match Problem::parse(status, &answer.headers, &answer.body) {
+impl AttemptError {
+    /// Classifies an unsuccessful response.
+    fn from_response(response: HttpResponse, kind: RequestKind) -> Self {
+        let status = response.status.as_u16();
+        match Problem::parse(status, &response.headers, &response.body) {
             Some(mut problem) => {
                 if !kind.is_write() {
-                    // There was nothing to apply, whatever the server says.
+                    // A read has nothing to apply, whatever the server reports.
                     problem.outcome = Outcome::NotApplied;
                 }
-                Self::Refused(Box::new(problem))
+                Self::Rejected(Box::new(problem))
             }
-            // Not from a node: a proxy in between, which may have passed the request on before it failed.
-            None if status >= 500 => Self::Lost(format!("an answer with status {status} and no explanation")),
+            // The response came from a proxy, which may have forwarded the request before failing.
+            None if status >= 500 => Self::Lost(format!("received status {status} without error details")),
             None => {
-                let says = answer.line().map(|line| format!(": {line}")).unwrap_or_default();
-                Self::NotANode(answer.unexpected(format!("status {status}{says}")))
+                let detail = response.short_text().map(|line| format!(": {line}")).unwrap_or_default();
+                Self::NotANode(response.unexpected(format!("status {status}{detail}")))
             }
         }
     }
 
-    /// What to do after it.
-    pub(crate) fn next(&self, kind: Kind) -> Next {
+    /// Returns the retry decision for this failure.
+    pub(crate) fn next(&self, kind: RequestKind) -> RetryDecision {
         match self {
-            Self::NotSent(_) => kind.next(&Ended::NotSent),
-            Self::Lost(_) => kind.next(&Ended::Lost),
-            Self::Refused(problem) => kind.next(&Ended::Refused(problem)),
-            Self::NotANode(_) => Next::Stop,
+            Self::NotSent(_) => kind.retry_decision(&FailureKind::NotSent),
+            Self::Lost(_) => kind.retry_decision(&FailureKind::Lost),
+            Self::Rejected(problem) => kind.retry_decision(&FailureKind::Rejected(problem)),
+            Self::NotANode(_) => RetryDecision::Stop,
         }
     }
 }
 
-impl From<Failed> for Unanswered {
-    fn from(failed: Failed) -> Self {
+impl From<TransportError> for AttemptError {
+    fn from(failed: TransportError) -> Self {
         match failed {
-            Failed::NotSent(reason) => Self::NotSent(reason),
-            Failed::Sent(reason) => Self::Lost(reason),
-            Failed::TooLarge(endpoint, reason) => Self::NotANode(Error::Protocol { endpoint, reason }),
+            TransportError::NotSent(reason) => Self::NotSent(reason),
+            TransportError::Sent(reason) => Self::Lost(reason),
+            TransportError::TooLarge(endpoint, reason) => Self::NotANode(Error::Protocol { endpoint, reason }),
         }
     }
 }
 
 impl Call {
-    /// A request that changes nothing.
-    pub(crate) fn get(kind: Kind, path: impl Into<String>) -> Self {
+    /// Creates a read-only request.
+    pub(crate) fn get(kind: RequestKind, path: impl Into<String>) -> Self {
         Self {
             kind,
             method: Method::GET,
@@ -412,48 +404,48 @@ impl Call {
         }
     }
 
-    /// A write, without a body yet.
+    /// Creates a write request with an empty body.
     pub(crate) fn write(method: Method, path: impl Into<String>, key: Option<&IdempotencyKey>) -> Self {
-        let kind = if key.is_some() { Kind::WriteOnce } else { Kind::Write };
+        let kind = if key.is_some() { RequestKind::IdempotentWrite } else { RequestKind::Write };
         Self { method, idempotency_key: key.cloned(), ..Self::get(kind, path) }
     }
 
-    /// With one more header field. [`Error::Usage`] when it cannot be sent.
+    /// Adds a header. Returns [`Error::Usage`] if `value` is not a valid header value.
     pub(crate) fn header(mut self, name: HeaderName, value: &str) -> Result<Self, Error> {
-        let sent = HeaderValue::from_str(value)
-            .map_err(|_| Error::Usage(format!("{name}: {value:?} cannot be sent in a header")))?;
-        self.headers.append(name, sent);
+        let header_value = HeaderValue::from_str(value)
+            .map_err(|_| Error::Usage(format!("{name}: {value:?} is not a valid header value")))?;
+        self.headers.append(name, header_value);
         Ok(self)
     }
 
-    /// With `body` as JSON.
+    /// Sets the body to `body`, encoded as JSON.
     pub(crate) fn json(mut self, body: &impl Serialize) -> Result<Self, Error> {
         let bytes = serde_json::to_vec(body)
-            .map_err(|error| Error::Usage(format!("this cannot be sent as JSON: {error}")))?;
+            .map_err(|error| Error::Usage(format!("cannot encode the request as JSON: {error}")))?;
         self.body = bytes.into();
         self.header(CONTENT_TYPE, "application/json")
     }
 
-    /// With `body`, which is CBOR, and asking for an answer in it.
+    /// Sets a CBOR-encoded body and requests a CBOR response.
     pub(crate) fn cbor(mut self, body: Vec<u8>) -> Result<Self, Error> {
         self.body = body.into();
         self.header(CONTENT_TYPE, CBOR)?.header(ACCEPT, CBOR)
     }
 }
 
-impl Answer {
-    /// The body read as JSON, or as CBOR where it says that it is; [`Error::Protocol`] when it is not of that shape.
+impl HttpResponse {
+    /// Decodes the body as JSON, or as CBOR if the content type says so. Returns [`Error::Protocol`] if decoding fails.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let is_cbor = self.headers.get(CONTENT_TYPE).is_some_and(|given| given == CBOR);
-        let read = match is_cbor {
+        let is_cbor = self.headers.get(CONTENT_TYPE).is_some_and(|content_type| content_type == CBOR);
+        let decoded = match is_cbor {
             true => cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string()),
             false => serde_json::from_slice(&self.body).map_err(|error| error.to_string()),
         };
-        read.map_err(|error| self.unexpected(format!("the body is not as expected: {error}")))
+        decoded.map_err(|error| self.unexpected(format!("invalid response body: {error}")))
     }
 
-    /// Its text, if that is one short line: a port for something else may say where to ask.
-    fn line(&self) -> Option<&str> {
+    /// Returns the body if it is one short line of plain text. A port that serves something else may use it to point to the right one.
+    fn short_text(&self) -> Option<&str> {
         const BYTES_MAX: usize = 200;
         let text = std::str::from_utf8(&self.body).ok()?.trim_end();
         let is_text = self.content_type().starts_with("text/plain");
@@ -461,7 +453,7 @@ impl Answer {
             .then_some(text)
     }
 
-    /// An [`Error::Protocol`] about this answer.
+    /// Builds an [`Error::Protocol`] for this response.
     pub(crate) fn unexpected(&self, reason: String) -> Error {
         Error::Protocol { endpoint: self.endpoint.clone(), reason }
     }

@@ -1,4 +1,4 @@
-//! The cluster as one of its nodes sees it: `GET /v1/cluster`.
+//! Cluster status as seen by one node: `GET /v1/cluster`.
 
 use std::collections::BTreeMap;
 
@@ -7,108 +7,108 @@ use serde_json::Value;
 
 use crate::client::{Call, Client};
 use crate::error::Error;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
-/// The cluster as `node` sees it.
+/// Cluster status as seen by `node`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// The cluster's id, in hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster_id: String,
-    /// The name of the node that answered.
+    /// Name of the responding node.
     pub node: String,
-    /// The name of the leader; `None` while there is none.
+    /// Name of the leader, or `None` if there is no leader.
     pub leader: Option<String>,
     /// The Raft term.
     pub term: u64,
     /// The store's revision.
     pub revision: u64,
-    /// What every member can do; only `hearth cluster upgrade --commit` raises it.
+    /// The cluster's feature level, which every member supports. Raised only by `hearth cluster upgrade --commit`.
     pub level: u16,
-    /// Whether a change of the voters has begun and is not done.
+    /// Whether a change to the voter set is in progress.
     pub changing: bool,
-    /// Why the node that answered is no member any more; `None` while it is one.
+    /// The reason the responding node was removed from the cluster, or `None` if it is still a member.
     pub removed: Option<String>,
     /// Every member, voters and learners.
     pub members: Vec<Member>,
-    /// What else the server says. Kept, so that a program gets the whole answer.
+    /// Fields unknown to this client, preserved so that callers get the complete response.
     #[serde(flatten)]
     pub more: BTreeMap<String, Value>,
 }
 
-/// One member. What only the member itself knows is `None` while it cannot be asked.
+/// A cluster member. Fields that the member reports itself are `None` while it is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The id within the cluster.
+    /// The member ID, unique within the cluster.
     pub id: u64,
-    /// The name.
+    /// The member name.
     pub name: String,
-    /// Whether it counts for the quorum.
+    /// The current role.
     pub role: Role,
-    /// What it is to be: a new member gets its vote once it has caught up.
+    /// The target role. A new member is promoted to voter once it has caught up.
     pub wanted_role: Option<Role>,
-    /// Whether its place is made and it has never been there.
+    /// Whether the member is reserved and has never joined.
     pub awaited: bool,
-    /// The member whose place it takes once it has caught up.
+    /// The member that this one replaces once it has caught up.
     pub replaces: Option<String>,
-    /// What it does at the moment.
+    /// The current Raft state.
     pub state: State,
-    /// The address for other nodes, `host:port`.
+    /// The peer address, as `host:port`.
     pub peer: String,
-    /// The address for clients, `host:port`.
+    /// The client address, as `host:port`.
     pub http: Option<String>,
-    /// The version of the program.
+    /// The server version.
     pub version: Option<String>,
-    /// The newest level that its program can do.
+    /// The highest feature level that the member supports.
     pub level_max: Option<u16>,
-    /// Its Raft term.
+    /// The member's Raft term.
     pub term: Option<u64>,
-    /// The index of the last entry in its log.
+    /// Index of the member's last log entry.
     pub last_log_index: Option<u64>,
-    /// The index of the last entry in its state.
+    /// Index of the member's last applied entry.
     pub applied_index: Option<u64>,
-    /// How many entries it is behind the leader.
+    /// Number of entries by which the member lags the leader.
     pub lag: Option<u64>,
-    /// How long ago it was last heard of, in milliseconds.
+    /// Time since the last contact with the member, in milliseconds.
     pub last_contact_ms: Option<u64>,
-    /// Free space on the disk of its data, in bytes.
+    /// Free space on the member's data disk, in bytes.
     pub disk_free_bytes: Option<u64>,
-    /// The size of its data set, in bytes.
+    /// Size of the member's data set, in bytes.
     pub data_bytes: Option<u64>,
-    /// How many keys it has.
+    /// Number of keys on the member.
     pub keys: Option<u64>,
-    /// What is wrong with it.
+    /// The member's current error, if any.
     pub error: Option<String>,
-    /// What else the server says of it.
+    /// Fields unknown to this client.
     #[serde(flatten)]
     pub more: BTreeMap<String, Value>,
 }
 
-/// Whether a member counts for the quorum.
+/// The role of a member, which determines whether it counts toward the quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// It votes, and writes wait for a majority of its kind.
+    /// Votes in elections. A write needs a majority of the voters.
     Voter,
-    /// It only receives.
+    /// Receives the log but does not vote.
     Learner,
     /// A role that this client does not know.
     #[serde(other)]
     Unknown,
 }
 
-/// What a member does at the moment.
+/// The current Raft state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// It accepts writes.
+    /// Accepts writes.
     Leader,
-    /// It follows the leader.
+    /// Follows the leader.
     Follower,
-    /// It stands for election.
+    /// Is campaigning for leadership.
     Candidate,
-    /// It receives and does not vote.
+    /// Receives the log but does not vote.
     Learner,
-    /// The node that answered cannot reach it.
+    /// Cannot be reached by the responding node.
     Unreachable,
     /// A state that this client does not know.
     #[serde(other)]
@@ -116,26 +116,26 @@ pub enum State {
 }
 
 impl ClusterStatus {
-    /// How many voters there are.
+    /// Returns the number of voters.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.role == Role::Voter).count()
     }
 
-    /// How many voters the answering node can reach, itself included.
+    /// Returns the number of voters that the responding node can reach, including itself.
     pub fn voters_reachable(&self) -> usize {
         let reachable = |member: &&Member| member.role == Role::Voter && member.state != State::Unreachable;
         self.members.iter().filter(reachable).count()
     }
 
-    /// How many voters a write needs.
+    /// Returns the number of voters needed to commit a write.
     pub fn quorum(&self) -> usize {
         self.voters() / 2 + 1
     }
 }
 
 impl Client {
-    /// The cluster as the node that answers sees it.
+    /// Returns the cluster status as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterStatus, Error> {
-        self.call(Call::get(Kind::Read, "/v1/cluster")).await?.json()
+        self.call(Call::get(RequestKind::Read, "/v1/cluster")).await?.json()
     }
 }

@@ -1,5 +1,4 @@
-//! The connections to one endpoint: kept alive, reused one request at a time, and clear about whether a
-//! request was started.
+//! A pool of keep-alive connections to one endpoint. Each connection carries one request at a time, and errors report whether the request may have been sent.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -18,124 +17,120 @@ use tokio_rustls::TlsConnector;
 
 use crate::endpoint::Endpoint;
 use crate::options::Options;
-use crate::plain::{Plain, speaks_tls};
+use crate::plain::{PlaintextStream, is_tls_expected};
 use crate::tls;
 
-/// A request body is whole in memory: writes are small and bounded.
+/// Request bodies are held in memory, because writes are small and bounded.
 type Body = Full<Bytes>;
 
 /// The idle connections to one endpoint.
 ///
-/// Invariant: a connection is in `idle` only after the answer to its last request was read completely.
-pub(crate) struct Connections {
-    /// Where they lead.
+/// Invariant: a connection is in `idle` only after the response to its last request has been read completely.
+pub(crate) struct ConnectionPool {
     pub(crate) endpoint: Endpoint,
-    /// For TLS; `None` when the endpoint has none.
+    /// TLS connector, or `None` for a plaintext endpoint.
     connector: Option<TlsConnector>,
-    /// The most recently used one last. A std mutex: never held across an await.
+    /// Idle connections, most recently used last. The mutex is never held across an await.
     idle: Mutex<Vec<SendRequest<Body>>>,
 }
 
-/// A whole answer.
-pub(crate) struct Answer {
-    /// Who gave it.
+/// A complete HTTP response.
+pub(crate) struct HttpResponse {
+    /// The endpoint that sent the response.
     pub(crate) endpoint: Endpoint,
-    /// The HTTP status, of any class.
+    /// The HTTP status, which may be an error.
     pub(crate) status: StatusCode,
-    /// The header fields.
+    /// The response headers.
     pub(crate) headers: HeaderMap,
-    /// The body, complete.
+    /// The complete body.
     pub(crate) body: Bytes,
 }
 
-/// An answer whose body may be read as it comes.
-pub(crate) enum Opened {
-    /// Status 200: its header fields, and the body.
-    Stream(HeaderMap, Streaming),
-    /// Any other.
-    Answer(Answer),
+/// The response to a streaming request.
+pub(crate) enum StreamResponse {
+    /// Status 200: the headers and the streaming body.
+    Stream(HeaderMap, StreamingBody),
+    /// Any other status, with the complete body.
+    Complete(HttpResponse),
 }
 
-/// A body that has no end in sight. Its connection is closed when it is dropped.
-pub(crate) struct Streaming {
+/// A response body of unbounded length. Dropping it closes the connection.
+pub(crate) struct StreamingBody {
     body: Incoming,
-    /// Held, so that the connection is there as long as the body.
+    /// Keeps the connection open for as long as the body exists.
     _connection: SendRequest<Body>,
 }
 
-/// Why there is no answer, with a phrase that says it.
-pub(crate) enum Failed {
-    /// The request never started on its way: it may be sent elsewhere.
+/// A failure to get a response, with a description of the cause.
+pub(crate) enum TransportError {
+    /// No part of the request was sent, so it is safe to send elsewhere.
     NotSent(String),
-    /// At least a part of the request may have arrived.
+    /// At least part of the request may have reached the server.
     Sent(String),
-    /// This endpoint gave an answer that is larger than allowed.
+    /// The endpoint's response exceeds the size limit.
     TooLarge(Endpoint, String),
 }
 
-impl Connections {
+impl ConnectionPool {
     pub(crate) fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
         Self { endpoint, connector, idle: Mutex::new(Vec::new()) }
     }
 
-    /// Sends `request` on an idle or a new connection and reads the whole answer, until `deadline`.
+    /// Sends `request` on an idle or new connection and reads the complete response before `deadline`.
     pub(crate) async fn exchange(
         &self,
         request: Request<Body>,
         deadline: Instant,
         options: &Options,
-    ) -> Result<Answer, Failed> {
+    ) -> Result<HttpResponse, TransportError> {
         let (connection, response) = self.send(request, deadline, options).await?;
-        self.whole(connection, response, deadline, options).await
+        self.read_response(connection, response, deadline, options).await
     }
 
-    /// Sends `request`, and gives the body of the answer as it comes when its status is 200; any other
-    /// answer is read whole. `deadline` is for the head, and for that whole answer.
+    /// Sends `request` and streams the body if the status is 200. Any other response is read completely. `deadline` applies to the headers, and to the body of a non-200 response.
     pub(crate) async fn open(
         &self,
         request: Request<Body>,
         deadline: Instant,
         options: &Options,
-    ) -> Result<Opened, Failed> {
+    ) -> Result<StreamResponse, TransportError> {
         let (connection, response) = self.send(request, deadline, options).await?;
         if response.status() != StatusCode::OK {
-            return self.whole(connection, response, deadline, options).await.map(Opened::Answer);
+            return self.read_response(connection, response, deadline, options).await.map(StreamResponse::Complete);
         }
-        let (head, body) = response.into_parts();
-        Ok(Opened::Stream(head.headers, Streaming { body, _connection: connection }))
+        let (parts, body) = response.into_parts();
+        Ok(StreamResponse::Stream(parts.headers, StreamingBody { body, _connection: connection }))
     }
 
-    /// Sends `request` and waits for the head of the answer.
+    /// Sends `request` and waits for the response headers.
     async fn send(
         &self,
         mut request: Request<Body>,
         deadline: Instant,
         options: &Options,
-    ) -> Result<(SendRequest<Body>, Response<Incoming>), Failed> {
+    ) -> Result<(SendRequest<Body>, Response<Incoming>), TransportError> {
         loop {
             let reused = self.reuse(deadline).await;
             let fresh = reused.is_none();
             let mut connection = match reused {
                 Some(connection) => connection,
-                None => self.connect(deadline, options).await.map_err(Failed::NotSent)?,
+                None => self.connect(deadline, options).await.map_err(TransportError::NotSent)?,
             };
             match timeout_at(deadline, connection.try_send_request(request)).await {
-                Err(_) => return Err(Failed::Sent("no answer came in time".to_owned())),
+                Err(_) => return Err(TransportError::Sent("the request timed out".to_owned())),
                 Ok(Ok(response)) => return Ok((connection, response)),
                 Ok(Err(mut failed)) => match failed.take_message() {
-                    // hyper hands the request back only when not a byte of it was written. An idle
-                    // connection may have been closed by the server: ask again on the next. This ends,
-                    // because each round uses up one idle connection.
+                    // hyper returns the request only if none of it was written. The server may have closed an idle connection, so retry on the next one. The loop terminates because each iteration consumes one idle connection.
                     Some(unsent) if !fresh => {
                         request = unsent;
                         continue;
                     }
                     unsent => {
                         let (error, endpoint) = (failed.error(), &self.endpoint);
-                        return Err(match refused(error, endpoint).filter(|_| fresh) {
-                            Some(reason) => Failed::NotSent(reason),
-                            None if unsent.is_some() => Failed::NotSent(phrase(error)),
-                            None => Failed::Sent(phrase(error)),
+                        return Err(match tls_rejection(error, endpoint).filter(|_| fresh) {
+                            Some(reason) => TransportError::NotSent(reason),
+                            None if unsent.is_some() => TransportError::NotSent(describe_error(error)),
+                            None => TransportError::Sent(describe_error(error)),
                         });
                     }
                 },
@@ -143,30 +138,30 @@ impl Connections {
         }
     }
 
-    /// Reads the rest of an answer, and keeps its connection.
-    async fn whole(
+    /// Reads the response body and returns the connection to the pool.
+    async fn read_response(
         &self,
         connection: SendRequest<Body>,
         response: Response<Incoming>,
         deadline: Instant,
         options: &Options,
-    ) -> Result<Answer, Failed> {
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, options.answer_bytes_max);
+    ) -> Result<HttpResponse, TransportError> {
+        let (parts, body) = response.into_parts();
+        let body = Limited::new(body, options.response_bytes_max);
         let body = match timeout_at(deadline, body.collect()).await {
-            Err(_) => return Err(Failed::Sent("the answer did not end in time".to_owned())),
+            Err(_) => return Err(TransportError::Sent("reading the response body timed out".to_owned())),
             Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                let reason = format!("the answer has more than {} bytes", options.answer_bytes_max);
-                return Err(Failed::TooLarge(self.endpoint.clone(), reason));
+                let reason = format!("the response exceeds the limit of {} bytes", options.response_bytes_max);
+                return Err(TransportError::TooLarge(self.endpoint.clone(), reason));
             }
-            Ok(Err(error)) => return Err(Failed::Sent(format!("the answer could not be read: {error}"))),
+            Ok(Err(error)) => return Err(TransportError::Sent(format!("reading the response failed: {error}"))),
             Ok(Ok(body)) => body.to_bytes(),
         };
-        self.keep(connection, options.idle_connections_max);
-        Ok(Answer { endpoint: self.endpoint.clone(), status: head.status, headers: head.headers, body })
+        self.release(connection, options.idle_connections_max);
+        Ok(HttpResponse { endpoint: self.endpoint.clone(), status: parts.status, headers: parts.headers, body })
     }
 
-    /// An idle connection that is still open.
+    /// Takes an idle connection that is still open from the pool.
     async fn reuse(&self, deadline: Instant) -> Option<SendRequest<Body>> {
         loop {
             let mut connection = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
@@ -176,27 +171,27 @@ impl Connections {
         }
     }
 
-    /// A new connection; resolving the name and the TLS handshake count towards the connect timeout.
+    /// Opens a new connection. Name resolution and the TLS handshake count towards the connect timeout.
     async fn connect(&self, deadline: Instant, options: &Options) -> Result<SendRequest<Body>, String> {
-        let bound = options.connect_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let limit = options.connect_timeout.min(deadline.saturating_duration_since(Instant::now()));
         let connecting = async {
             let stream = TcpStream::connect((self.endpoint.host(), self.endpoint.port()))
                 .await
-                .map_err(|error| io_phrase(&error))?;
-            stream.set_nodelay(true).map_err(|error| io_phrase(&error))?;
+                .map_err(|error| describe_io_error(&error))?;
+            stream.set_nodelay(true).map_err(|error| describe_io_error(&error))?;
             match &self.connector {
-                Some(connector) => speak(tls::secured(connector, &self.endpoint, stream).await?).await,
-                None => speak(Plain::new(stream)).await,
+                Some(connector) => start_http(tls::connect_tls(connector, &self.endpoint, stream).await?).await,
+                None => start_http(PlaintextStream::new(stream)).await,
             }
         };
-        match timeout(bound, connecting).await {
+        match timeout(limit, connecting).await {
             Ok(connected) => connected,
-            Err(_) => Err(format!("no connection within {}", shown(bound))),
+            Err(_) => Err(format!("connect timed out after {}", format_duration(limit))),
         }
     }
 
-    /// Puts a connection back for the next request, unless there are enough.
-    fn keep(&self, connection: SendRequest<Body>, idle_max: usize) {
+    /// Returns a connection to the pool, unless the pool is full.
+    fn release(&self, connection: SendRequest<Body>, idle_max: usize) {
         if connection.is_closed() {
             return;
         }
@@ -207,26 +202,25 @@ impl Connections {
     }
 }
 
-/// Speaks HTTP on a new connection.
-async fn speak<S>(stream: S) -> Result<SendRequest<Body>, String>
+/// Starts HTTP/1.1 on a new connection.
+async fn start_http<S>(stream: S) -> Result<SendRequest<Body>, String>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| phrase(&error))?;
-    // Ends by itself: when the server closes, and when the sender is dropped.
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| describe_error(&error))?;
+    // The task ends when the server closes the connection or the sender is dropped.
     tokio::spawn(connection);
     Ok(sender)
 }
 
-impl Streaming {
-    /// The next bytes; `None` at the end. Fails with a phrase when the connection breaks, or when nothing
-    /// comes for `silence_max`. Loses nothing when it is not awaited to its end.
-    pub(crate) async fn next(&mut self, silence_max: Duration) -> Result<Option<Bytes>, String> {
+impl StreamingBody {
+    /// Returns the next chunk, or `None` at the end of the body. Fails if the connection breaks or no data arrives within `idle_timeout`. Cancel safe.
+    pub(crate) async fn next(&mut self, idle_timeout: Duration) -> Result<Option<Bytes>, String> {
         loop {
-            let frame = match timeout(silence_max, self.body.frame()).await {
-                Err(_) => return Err(format!("nothing came for {}", shown(silence_max))),
+            let frame = match timeout(idle_timeout, self.body.frame()).await {
+                Err(_) => return Err(format!("no data received for {}", format_duration(idle_timeout))),
                 Ok(None) => return Ok(None),
-                Ok(Some(Err(error))) => return Err(phrase(&error)),
+                Ok(Some(Err(error))) => return Err(describe_error(&error)),
                 Ok(Some(Ok(frame))) => frame,
             };
             // Anything else is a trailer.
@@ -237,36 +231,36 @@ impl Streaming {
     }
 }
 
-impl Answer {
-    /// A header field as text; empty when it is missing or not ASCII.
+impl HttpResponse {
+    /// Returns a header value, or an empty string if it is missing or not ASCII.
     pub(crate) fn header(&self, name: &HeaderName) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// The media type of the body, or nothing.
+    /// Returns the media type of the body, or an empty string.
     pub(crate) fn content_type(&self) -> &str {
         self.header(&CONTENT_TYPE)
     }
 }
 
-/// What broke a connection, without hyper's words when the system has its own.
-fn phrase(error: &hyper::Error) -> String {
+/// Describes a connection error, preferring the underlying I/O error to hyper's message.
+fn describe_error(error: &hyper::Error) -> String {
     if error.is_incomplete_message() {
-        return "the connection closed before an answer".to_owned();
+        return "the connection closed before a response arrived".to_owned();
     }
-    io_error(error).map_or_else(|| error.to_string(), io_phrase)
+    io_error(error).map_or_else(|| error.to_string(), describe_io_error)
 }
 
-/// Why the other end of a new connection wanted no request at all, if that is what broke it.
-fn refused(error: &hyper::Error, endpoint: &Endpoint) -> Option<String> {
+/// Describes a TLS-related rejection of a new connection, which means that no request was processed. Returns `None` for other errors.
+fn tls_rejection(error: &hyper::Error, endpoint: &Endpoint) -> Option<String> {
     let error = io_error(error)?;
-    if speaks_tls(error) {
-        return Some(format!("it speaks TLS: write https://{}", endpoint.authority()));
+    if is_tls_expected(error) {
+        return Some(format!("the endpoint requires TLS: use https://{}", endpoint.authority()));
     }
-    tls::refused(error)
+    tls::client_auth_failure(error)
 }
 
-/// The first error of the system among the causes.
+/// Returns the first I/O error in the source chain.
 fn io_error(error: &hyper::Error) -> Option<&std::io::Error> {
     let mut source = std::error::Error::source(error);
     while let Some(inner) = source {
@@ -278,8 +272,8 @@ fn io_error(error: &hyper::Error) -> Option<&std::io::Error> {
     None
 }
 
-/// `connection refused` rather than `Connection refused (os error 111)`.
-pub(crate) fn io_phrase(error: &std::io::Error) -> String {
+/// Describes an I/O error briefly: `connection refused` rather than `Connection refused (os error 111)`.
+pub(crate) fn describe_io_error(error: &std::io::Error) -> String {
     match error.raw_os_error() {
         Some(_) => error.kind().to_string(),
         None if error.kind() == std::io::ErrorKind::UnexpectedEof => "the connection closed".to_owned(),
@@ -287,8 +281,8 @@ pub(crate) fn io_phrase(error: &std::io::Error) -> String {
     }
 }
 
-/// A duration in whole units: `1 s`, `250 ms`.
-fn shown(duration: Duration) -> String {
+/// Formats a duration in whole units: `1 s`, `250 ms`.
+fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
     if ms >= 1000 && ms.is_multiple_of(1000) { format!("{} s", ms / 1000) } else { format!("{ms} ms") }
 }

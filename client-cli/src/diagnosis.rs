@@ -1,4 +1,4 @@
-//! What members say of themselves: `GET /v1/diagnose`.
+//! Member diagnostics: `GET /v1/diagnose`.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,34 @@ use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Problem};
 use crate::path::Query;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
-/// What a member says of itself, or why it says nothing.
+/// The diagnostics of one member, or the reason they are unavailable.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Diagnosis {
-    /// The member.
+    /// The member name.
     pub node: String,
-    /// Texts by file name.
+    /// File contents, by file name.
     pub files: BTreeMap<String, String>,
-    /// Why there are none.
+    /// The reason the diagnostics are unavailable, if they are.
     pub error: Option<String>,
 }
 
 impl Client {
-    /// The diagnosis of the member `node`, through any node.
+    /// Fetches the diagnostics of the member `node` through any node.
     pub async fn diagnose(&self, node: &str) -> Result<Diagnosis, Error> {
-        let path = Query::of("/v1/diagnose").with("node", node).finish();
-        self.call(Call::get(Kind::Read, path)).await?.json()
+        let path = Query::new("/v1/diagnose").with("node", node).finish();
+        self.call(Call::get(RequestKind::Read, path)).await?.json()
     }
 
-    /// That of the node that answers at `endpoint`: for a cluster whose members do not know each other.
+    /// Fetches the diagnostics of the node at `endpoint` directly, for use when the cluster has not formed.
     pub async fn diagnose_at(&self, endpoint: &Endpoint) -> Result<Diagnosis, Error> {
-        let answer = self.ask(endpoint, &Call::get(Kind::Read, "/v1/diagnose")).await?;
-        let status = answer.status.as_u16();
-        match Problem::parse(status, &answer.headers, &answer.body) {
+        let response = self.send_to(endpoint, &Call::get(RequestKind::Read, "/v1/diagnose")).await?;
+        let status = response.status.as_u16();
+        match Problem::parse(status, &response.headers, &response.body) {
             Some(problem) => Err(Error::Api(Box::new(problem))),
-            None if status == 200 => answer.json(),
-            None => Err(answer.unexpected(format!("status {status}"))),
+            None if status == 200 => response.json(),
+            None => Err(response.unexpected(format!("status {status}"))),
         }
     }
 }

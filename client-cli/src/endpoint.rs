@@ -1,4 +1,4 @@
-//! Where a node answers HTTP.
+//! The HTTP address of a node.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -6,11 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The HTTP address of one node: a host name or IP address, and a port; and whether it is reached over TLS.
+/// The HTTP address of one node: a host name or IP address, a port, and whether to use TLS.
 ///
-/// Parsed from `host:port`, `http://host:port` or `https://host:port`, an IPv6 address in brackets; shown, and written in
-/// files, as `host:port` or `https://host:port`. A host name is kept and resolved at each connect, so that a node may come
-/// back elsewhere.
+/// Parsed from `host:port`, `http://host:port` or `https://host:port`, with IPv6 addresses in brackets. Displayed and serialized as `host:port` or `https://host:port`. Host names are resolved on every connect, so a node can change its IP address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
@@ -19,61 +17,61 @@ pub struct Endpoint {
     port: u16,
 }
 
-/// Why a text is not an endpoint.
+/// An error from parsing an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
-    /// Nothing was given, or nothing before the port.
+    /// The input is empty or has nothing before the port.
     #[error("the host is missing: expected host:port")]
     HostMissing,
-    /// No `:port` at the end.
+    /// The input does not end with `:port`.
     #[error("the port is missing: expected host:port")]
     PortMissing,
     /// The port is not a number from 1 to 65535.
     #[error("the port must be a number from 1 to 65535")]
     PortInvalid,
-    /// A blank within it.
-    #[error("an endpoint has no blank in it; several are separated by commas")]
-    Blank,
-    /// Several colons and no brackets.
-    #[error("an IPv6 address goes in brackets: [::1]:8080")]
+    /// The input contains whitespace.
+    #[error("an endpoint must not contain whitespace; separate multiple endpoints with commas")]
+    Whitespace,
+    /// An IPv6 address is not enclosed in brackets.
+    #[error("an IPv6 address must be enclosed in brackets: [::1]:8080")]
     BracketsMissing,
-    /// The host holds a character that no host has, such as a space or a slash.
-    #[error("the host holds an invalid character: expected host:port and no path")]
+    /// The host contains an invalid character, such as a slash.
+    #[error("the host contains an invalid character: expected host:port without a path")]
     HostInvalid,
-    /// `ftp://` or another scheme.
+    /// The scheme is neither `http` nor `https`.
     #[error("only http:// and https:// are supported")]
     SchemeUnsupported,
 }
 
-/// Whether a host is this very machine.
+/// Returns whether `host` is `localhost` or a loopback address.
 pub(crate) fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 impl Endpoint {
-    /// The host: a name or an IP address, without brackets.
+    /// Returns the host name or IP address, without brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The TCP port.
+    /// Returns the TCP port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Whether it is reached over TLS: `https://`.
+    /// Returns whether the endpoint uses TLS (`https://`).
     pub fn is_tls(&self) -> bool {
         self.is_tls
     }
 
-    /// `host:port` without a scheme, an IPv6 address in brackets.
+    /// Returns `host:port` without a scheme, with brackets around an IPv6 address.
     pub fn authority(&self) -> String {
         let Self { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 }
 
-/// Without TLS.
+/// Creates a plaintext endpoint.
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
         Self { is_tls: false, host: address.ip().to_string(), port: address.port() }
@@ -100,7 +98,7 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let text = text.trim();
         if text.contains(char::is_whitespace) {
-            return Err(EndpointError::Blank);
+            return Err(EndpointError::Whitespace);
         }
         let (is_tls, address) = match text.split_once("://") {
             None => (false, text),
@@ -150,8 +148,8 @@ mod tests {
     use super::{Endpoint, EndpointError};
 
     #[test]
-    fn endpoints_are_host_and_port() {
-        for (text, host, port, shown) in [
+    fn parses_valid_endpoints() {
+        for (text, host, port, displayed) in [
             ("127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
             ("http://127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
             ("HTTP://node-1.example:80/", "node-1.example", 80, "node-1.example:80"),
@@ -163,14 +161,14 @@ mod tests {
         ] {
             let endpoint: Endpoint = text.parse().unwrap();
             assert_eq!((endpoint.host(), endpoint.port()), (host, port), "{text}");
-            assert_eq!(endpoint.to_string(), shown, "{text}");
-            assert_eq!(endpoint.is_tls(), shown.starts_with("https"), "{text}");
-            assert_eq!(shown.parse::<Endpoint>().unwrap(), endpoint, "{text}");
+            assert_eq!(endpoint.to_string(), displayed, "{text}");
+            assert_eq!(endpoint.is_tls(), displayed.starts_with("https"), "{text}");
+            assert_eq!(displayed.parse::<Endpoint>().unwrap(), endpoint, "{text}");
         }
     }
 
     #[test]
-    fn anything_else_says_what_is_wrong() {
+    fn rejects_invalid_endpoints() {
         for (text, expected) in [
             ("", EndpointError::HostMissing),
             (":8080", EndpointError::HostMissing),
@@ -184,8 +182,8 @@ mod tests {
             ("localhost:65536", EndpointError::PortInvalid),
             ("localhost:80/path", EndpointError::PortInvalid),
             ("user@host:80", EndpointError::HostInvalid),
-            ("ho st:80", EndpointError::Blank),
-            ("a:80 b:80", EndpointError::Blank),
+            ("ho st:80", EndpointError::Whitespace),
+            ("a:80 b:80", EndpointError::Whitespace),
             ("host/path:80", EndpointError::HostInvalid),
             ("ftp://localhost:21", EndpointError::SchemeUnsupported),
             ("https://localhost", EndpointError::PortMissing),

@@ -1,4 +1,4 @@
-//! What can go wrong, by what the caller can do about it.
+//! Client errors, grouped by how the caller can react to them.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,51 +12,50 @@ use crate::idempotency::IdempotencyKey;
 
 const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
 const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
-/// The code of a refusal that says who has the lock.
+/// Error code for a lock that is held by another session.
 pub(crate) const LOCK_TAKEN: &str = "lock_taken";
 
-/// Why a call failed.
+/// An error from a client call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server refused or failed, and said how.
+    /// The server returned an error response.
     #[error("{0}")]
     Api(Box<Problem>),
-    /// No endpoint answered; nothing was applied.
+    /// No endpoint was reachable, and nothing was applied.
     ///
-    /// For a watch, also: none answers any more.
-    #[error("no endpoint answered: {}", Tried::listed(tried))]
+    /// A watch also returns this error when it cannot reconnect to any endpoint.
+    #[error("no endpoint is reachable: {}", EndpointFailure::format_list(tried))]
     Unreachable {
-        /// Each endpoint that was tried, in order, and why it did not do.
-        tried: Vec<Tried>,
+        /// The endpoints that were tried, in order, and why each failed.
+        tried: Vec<EndpointFailure>,
     },
-    /// A write was sent and no answer came that tells whether it was applied.
+    /// A write was sent, but no response confirmed whether it was applied.
     #[error("the outcome is unknown: the request was sent to {endpoint}, then {reason}")]
     OutcomeUnknown {
-        /// Where the write was sent.
+        /// The endpoint that the write was sent to.
         endpoint: Endpoint,
-        /// What happened instead of an answer.
+        /// The reason there was no definitive response.
         reason: String,
-        /// What the write was sent with, if anything: the same write with the same key may be sent again.
+        /// The write's idempotency key, if any. Retrying with the same key is safe.
         idempotency_key: Option<IdempotencyKey>,
     },
-    /// The events to resume after are no longer kept by any node that answered: some were missed, and a
-    /// watch has to start anew.
+    /// No reachable node still has the history needed to resume a watch. Events were missed, and the watch must be restarted.
     #[error("events were missed: {}", .problem.detail)]
     Compacted {
-        /// The oldest revision that a watch could be resumed after, if a node said so.
+        /// The oldest revision after which a watch can resume, if a node reported it.
         oldest: Option<u64>,
-        /// What the last node said.
+        /// The error returned by the last node.
         problem: Box<Problem>,
     },
-    /// An answer that no Hearth node gives: something else listens there, or the versions do not match.
-    #[error("unexpected answer from {endpoint}: {reason}")]
+    /// An invalid response. The endpoint is not a Hearth node, or runs an incompatible version.
+    #[error("unexpected response from {endpoint}: {reason}")]
     Protocol {
-        /// Who answered.
+        /// The endpoint that sent the response.
         endpoint: Endpoint,
-        /// What is wrong with the answer.
+        /// The problem with the response.
         reason: String,
     },
-    /// The call itself is wrong; nothing was sent.
+    /// The call's arguments are invalid. Nothing was sent.
     #[error("{0}")]
     Usage(String),
 }
@@ -65,49 +64,49 @@ pub enum Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was certainly not applied.
+    /// The write was definitely not applied.
     NotApplied,
-    /// It may have been applied, or may still be.
+    /// The write may have been applied, or may be applied later.
     Unknown,
 }
 
-/// One endpoint that did not do.
+/// A failed attempt to reach an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tried {
-    /// Which one.
+pub struct EndpointFailure {
+    /// The endpoint.
     pub endpoint: Endpoint,
-    /// Why not, as a phrase without a full stop: `connection refused`.
+    /// The cause, as a phrase without a full stop, such as `connection refused`.
     pub reason: String,
 }
 
-/// The server's own account of a failure: an RFC 9457 problem document.
+/// An error response from the server: an RFC 9457 problem document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// What kind of failure, in a few words.
+    /// A short summary of the error type.
     pub title: String,
-    /// This very failure, with the names and limits concerned; may be empty.
+    /// Details of this occurrence, including the relevant names and limits. May be empty.
     pub detail: String,
-    /// The stable word for the kind, to be matched on: `key_not_found`, `no_leader`.
+    /// A stable error code for matching, such as `key_not_found` or `no_leader`.
     pub code: String,
-    /// Whether the same request may succeed later or elsewhere.
+    /// Whether the same request may succeed later or on another node.
     pub retryable: bool,
     /// Whether a write may have been applied.
     pub outcome: Outcome,
-    /// The id to look for in the node's log; empty when the server sent none.
+    /// The request ID to search for in the node's log. Empty if the server sent none.
     pub request_id: String,
-    /// How long the server asks to wait before the same request is made again.
+    /// The delay that the server requests before a retry.
     pub retry_after: Option<Duration>,
-    /// With `precondition_failed`, the revision that the key has; `None` when there is no such key.
+    /// For `precondition_failed`, the key's current revision, or `None` if the key does not exist.
     pub current_revision: Option<u64>,
-    /// With `compacted`, the oldest revision that a watch can be resumed after at the node that answered.
+    /// For `compacted`, the oldest revision after which a watch can resume on the responding node.
     pub oldest_revision: Option<u64>,
-    /// With `risky_change`, the name to accept the risk by.
+    /// For `risky_change`, the name with which to accept the risk.
     pub risk: Option<String>,
 }
 
-/// The document as sent. Every field may be missing: a proxy may have written it.
+/// A problem document on the wire. Every field is optional, because a proxy may have generated it.
 #[derive(Deserialize)]
 struct Document {
     status: Option<u16>,
@@ -120,8 +119,7 @@ struct Document {
 }
 
 impl Error {
-    /// Whether the write that failed with this error may have been applied. Pessimistic for an answer
-    /// that could not be understood.
+    /// Returns whether the write that failed with this error may have been applied. An invalid response counts as unknown.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Api(problem) => problem.outcome,
@@ -130,15 +128,14 @@ impl Error {
         }
     }
 
-    /// Whether the server answered with this code.
+    /// Returns whether the server responded with this error code.
     pub fn has_code(&self, code: &str) -> bool {
         matches!(self, Self::Api(problem) if problem.code == code)
     }
 }
 
 impl Problem {
-    /// Reads an `application/problem+json` body; `None` when it is not one. What is missing is filled in:
-    /// the status from the answer's, no retry, and an unknown outcome for a 5xx.
+    /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
     pub(crate) fn parse(status: u16, headers: &HeaderMap, body: &[u8]) -> Option<Self> {
         let header =
             |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -159,7 +156,7 @@ impl Problem {
                 Outcome::Unknown
             }),
             request_id: document.request_id.unwrap_or_default(),
-            // A date, which HTTP allows here as well, is not what a node sends.
+            // HTTP also allows a date here, but nodes never send one.
             retry_after: header(RETRY_AFTER).parse().ok().map(Duration::from_secs),
             current_revision: header(ETAG).trim_matches('"').parse().ok(),
             oldest_revision: header(HEARTH_OLDEST_REVISION).parse().ok(),
@@ -167,14 +164,12 @@ impl Problem {
         })
     }
 
-    /// Whether this refusal tells what became of every earlier attempt of the same write with the same
-    /// idempotency key: it depends on nothing but the request, or is the answer that the cluster keeps
-    /// under the key. What a node says of itself, or of who is asking, does not.
-    pub(crate) fn settles(&self) -> bool {
+    /// Returns whether this rejection also determines the outcome of all earlier attempts with the same idempotency key. That is the case if it depends only on the request, or if it is the response cached under the key. Rejections that depend on the node's state or on the principal do not.
+    pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
             404 => ["key_not_found", "session_not_found"].contains(&self.code.as_str()),
-            // The others are about the members of the cluster as they are at the moment.
+            // Other conflicts depend on the current cluster membership.
             409 => ["not_an_integer", "integer_overflow", "session_full", LOCK_TAKEN]
                 .contains(&self.code.as_str()),
             _ => false,
@@ -199,15 +194,15 @@ impl fmt::Display for Problem {
     }
 }
 
-impl Tried {
-    /// All of them on one line.
-    fn listed(tried: &[Self]) -> String {
-        let each: Vec<String> = tried.iter().map(Self::to_string).collect();
-        each.join(", ")
+impl EndpointFailure {
+    /// Formats all failures on one line.
+    fn format_list(tried: &[Self]) -> String {
+        let items: Vec<String> = tried.iter().map(Self::to_string).collect();
+        items.join(", ")
     }
 }
 
-impl fmt::Display for Tried {
+impl fmt::Display for EndpointFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.endpoint, self.reason)
     }
@@ -229,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_read_with_what_is_missing_filled_in() {
+    fn parses_problems_with_defaults_for_missing_fields() {
         let full =
             br#"{"type":"about:blank","title":"No leader","status":503,"detail":"no leader within 5 s",
             "code":"no_leader","retryable":true,"outcome":"not_applied","request_id":"r1","extra":1}"#;
@@ -272,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bodies_are_no_problems() {
+    fn ignores_bodies_that_are_not_problem_documents() {
         for (content_type, body) in [
             ("text/html", "<h1>502</h1>"),
             ("application/json", r#"{"title":"x"}"#),

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-/// A percent-encoded lock name and a fencing token, as returned by [`Held::fence`](crate::locks::Held::fence).
+/// A percent-encoded lock name and a fencing token, as returned by [`HeldLock::fence`](crate::locks::HeldLock::fence).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence(String);
 

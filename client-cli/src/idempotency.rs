@@ -1,13 +1,11 @@
-//! Idempotency keys: what makes it safe to send a write again.
+//! Idempotency keys, which make writes safe to retry.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Names one write. However often the write arrives with it, the cluster applies it once, and answers each
-/// time what it answered first.
+/// Identifies one write. However often the write is sent with this key, the cluster applies it once and returns the same response.
 ///
-/// The cluster keeps that answer for its `idempotency.window`, ten minutes unless configured otherwise. A
-/// different request with the same key is refused with 422 `idempotency_key_reused`.
+/// The cluster caches that response for `idempotency.window`, ten minutes by default. A different request with the same key is rejected with 422 `idempotency_key_reused`.
 ///
 /// Invariant: 1..=128 visible ASCII characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -15,19 +13,19 @@ pub struct IdempotencyKey(String);
 
 /// The text is not 1..=128 visible ASCII characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an idempotency key has 1 to {BYTES_MAX} visible ASCII characters, and no spaces")]
+#[error("an idempotency key must be 1 to {BYTES_MAX} visible ASCII characters, without spaces")]
 pub struct IdempotencyKeyError;
 
-/// The longest key, in bytes.
+/// Maximum key length, in bytes.
 const BYTES_MAX: usize = 128;
 
 impl IdempotencyKey {
-    /// A new one that no other write has: 128 random bits, in hexadecimal.
+    /// Generates a unique key: 128 random bits, in hexadecimal.
     pub fn random() -> Self {
         Self(format!("{:032x}", rand::random::<u128>()))
     }
 
-    /// The key as it is sent.
+    /// Returns the key as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -37,8 +35,8 @@ impl FromStr for IdempotencyKey {
     type Err = IdempotencyKeyError;
 
     fn from_str(text: &str) -> Result<Self, IdempotencyKeyError> {
-        let fits = (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-        if fits { Ok(Self(text.to_owned())) } else { Err(IdempotencyKeyError) }
+        let is_valid = (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(IdempotencyKeyError) }
     }
 }
 
@@ -70,8 +68,8 @@ mod tests {
 
     #[test]
     fn random_keys_are_valid_and_differ() {
-        let (one, other) = (IdempotencyKey::random(), IdempotencyKey::random());
-        assert_ne!(one, other);
-        assert_eq!(one.as_str().parse(), Ok(one));
+        let (first, second) = (IdempotencyKey::random(), IdempotencyKey::random());
+        assert_ne!(first, second);
+        assert_eq!(first.as_str().parse(), Ok(first));
     }
 }

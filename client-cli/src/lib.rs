@@ -1,20 +1,13 @@
-//! The typed HTTP client of Hearth and the commands of `hearth`.
+//! The typed HTTP client for Hearth, and the `hearth` command-line tool.
 //!
-//! A [`client::Client`] knows several endpoints of one cluster and asks one of them; any node answers any
-//! request. What it promises:
+//! A [`client::Client`] holds several endpoints of one cluster. Any node can serve any request. The client guarantees the following:
 //!
-//! - It goes on to the next endpoint when one is down, and starts with the one that worked last.
-//! - A write is sent a second time only when the first cannot have been applied (no connection came about,
-//!   the request was never started on it, or the server answered `outcome: not_applied` with
-//!   `retryable: true`), or when it carries an [`idempotency::IdempotencyKey`], so that it is applied once
-//!   however often it is sent. Anything else is [`error::Error::OutcomeUnknown`], for the caller to decide.
-//! - Once a write may have been applied, no later refusal makes it an error that says it was not.
-//! - Between attempts at the same endpoint it waits, longer each time and never shorter than the server's
-//!   `Retry-After`. Every call ends within its request timeout, all attempts together, and reads a bounded
-//!   answer.
-//! - With `https://` endpoints a node proves who it is before anything is sent to it: see [`tls`]. The token goes into every
-//!   request, and into no error and no log.
-//! - A [`watch::Watch`] loses no event and gives none twice, from whichever endpoint its stream comes.
+//! - It fails over to the next endpoint when one is down, and starts with the endpoint that last worked.
+//! - A write is retried only if the first attempt cannot have been applied (no connection was established, the request was never sent, or the server responded with `outcome: not_applied` and `retryable: true`), or if it has an [`idempotency::IdempotencyKey`], which makes it apply only once. Otherwise the client returns [`error::Error::OutcomeUnknown`] and the caller decides.
+//! - Once a write may have been applied, a later rejection never reports it as not applied.
+//! - Retries on the same endpoint back off, and wait at least as long as the server's `Retry-After`. Every call, including all its attempts, ends within the request timeout. Response sizes are limited.
+//! - With `https://` endpoints, the node is authenticated before anything is sent: see [`tls`]. The token is sent with every request and never appears in errors or logs.
+//! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), hearth_cli::error::Error> {
@@ -25,26 +18,21 @@
 //!
 //! let endpoints = ["127.0.0.1:8080", "127.0.0.1:8081"].iter().flat_map(|text| text.parse()).collect();
 //! let client = Client::new(endpoints, Options::default())?;
-//! let how = Put {
+//! let options = Put {
 //!     only_if: Some(Condition::Absent),
 //!     idempotency_key: Some(IdempotencyKey::random()),
 //!     ..Put::default()
 //! };
-//! let written = client.kv_put("greeting", "hello", &how).await?;
+//! let written = client.kv_put("greeting", "hello", &options).await?;
 //! let found = client.kv_get("greeting", Consistency::Linearizable).await?;
 //! assert_eq!(found.map(|value| value.revision), Some(written.revision));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! One resource, one file: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`], [`compute`], [`cluster`],
-//! [`membership`], [`verification`], [`health`], [`backup`], [`logs`], [`diagnosis`], [`tokens`], [`sessions`],
-//! [`locks`]. What is decided about attempts is
-//! in `retry.rs`, apart from what sends them. The commands, one file each, are in [`commands`].
-//! [`load`] asks as fast as a cluster answers, without the client; [`check`] judges what it answers.
+//! Each API resource has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`], [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`], [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in `retry.rs`, separate from the code that sends requests. The CLI commands are in [`commands`]. [`load`] is a load generator that bypasses the client, and [`check`] verifies consistency.
 //!
-//! Known shortcomings: HTTP/1.1 only; a `Retry-After` that is a date is not understood; a renewed client certificate needs a
-//! new client.
+//! Known limitations: only HTTP/1.1 is supported, a date in `Retry-After` is ignored, and a renewed client certificate requires a new client.
 
 pub mod age;
 mod attempts;

@@ -1,4 +1,4 @@
-//! Listing keys by prefix, page by page: `GET /v1/kv?prefix=`.
+//! Paginated listing of keys by prefix: `GET /v1/kv?prefix=`.
 
 use std::time::Duration;
 use std::vec;
@@ -10,74 +10,72 @@ use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 use crate::wire::Base64;
 
-/// The most keys that a node puts on one page.
+/// Maximum number of keys per page.
 pub const PAGE_KEYS_MAX: u16 = 1000;
 
-/// Which keys, and what of them. The default: all keys in byte order, without their values.
+/// Options for listing keys. The default lists all keys in byte order, without values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct List {
-    /// What the keys begin with; empty for all keys.
+    /// Key prefix. An empty prefix matches all keys.
     pub prefix: String,
-    /// Only keys behind this one, in the order of the list.
+    /// The key after which to start, in listing order.
     pub after: Option<String>,
-    /// How many keys a page has at most, 1 to [`PAGE_KEYS_MAX`]; `None`: as many as a node likes. A page also
-    /// ends at 4 MiB.
+    /// Maximum number of keys per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's default. A page is also limited to 4 MiB.
     pub page_keys: Option<u16>,
-    /// Whether to ask for the values too.
+    /// Whether to include values.
     pub values: bool,
-    /// Whether to go from the last key to the first.
+    /// Whether to list keys in descending order.
     pub reverse: bool,
-    /// How fresh the first page is; no later page is older than it.
+    /// Read consistency of the first page. Later pages are at least as recent.
     pub consistency: Consistency,
 }
 
-/// One page: a part of one state of the store.
+/// One page of keys, all read at the same revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     /// The store's revision that the page reflects.
     pub revision: u64,
     /// The keys, in order.
     pub items: Vec<Item>,
-    /// What to give as [`List::after`] for the next page; `None` behind the last key.
+    /// The value of [`List::after`] for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A key of a page.
+/// A key in a page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
     /// The key.
     pub key: String,
-    /// The revision that last wrote it.
+    /// The revision of the key's last write.
     pub revision: u64,
-    /// The revision that created it.
+    /// The revision that created the key.
     pub created_revision: u64,
     /// The size of the value in bytes.
     pub size: u64,
-    /// The media type it was written with.
+    /// The stored media type.
     pub content_type: Option<String>,
-    /// Until the key goes away by itself; `None`: it stays.
+    /// Time until the key expires, or `None` if it has no TTL.
     pub expires_in: Option<Duration>,
-    /// The value; only if it was asked for.
+    /// The value, if requested.
     pub value: Option<Bytes>,
 }
 
-/// A walk through all pages of a list.
+/// Iterates over all pages of a listing.
 ///
-/// A key that is there all the time is seen exactly once. Later pages come from the store as it is then,
-/// from whichever node answers, and are never older than those before.
-pub struct Walk {
+/// A key that exists throughout the listing is returned exactly once. Each page reflects the store at the time it is fetched, may come from any node, and is never older than the previous pages.
+pub struct Paginator {
     client: Client,
-    /// What to ask for next.
+    /// The options for the next page.
     list: List,
-    /// The revision that the next page reflects at least.
-    at: u64,
-    /// What is left of the last page.
+    /// Minimum revision of the next page.
+    min_revision: u64,
+    /// Remaining items of the current page.
     items: vec::IntoIter<Item>,
-    /// The last page was read.
-    ended: bool,
+    /// Whether the last page has been fetched.
+    is_done: bool,
 }
 
 #[derive(Deserialize)]
@@ -99,19 +97,19 @@ struct ItemBody {
 }
 
 impl Client {
-    /// The first page of a list.
+    /// Returns the first page of a listing.
     pub async fn kv_list(&self, list: &List) -> Result<Page, Error> {
         self.kv_page(list, 0).await
     }
 
-    /// The keys of a list one by one; pages are asked for as they are needed.
-    pub fn kv_walk(&self, list: List) -> Walk {
-        Walk { client: self.clone(), list, at: 0, items: Vec::new().into_iter(), ended: false }
+    /// Returns a paginator that fetches pages on demand.
+    pub fn kv_paginate(&self, list: List) -> Paginator {
+        Paginator { client: self.clone(), list, min_revision: 0, items: Vec::new().into_iter(), is_done: false }
     }
 
-    /// The page that reflects `at` at least.
-    async fn kv_page(&self, list: &List, at: u64) -> Result<Page, Error> {
-        let page: PageBody = self.call(Call::get(Kind::Read, list.path(at))).await?.json()?;
+    /// Fetches a page that reflects at least `min_revision`.
+    async fn kv_page(&self, list: &List, min_revision: u64) -> Result<Page, Error> {
+        let page: PageBody = self.call(Call::get(RequestKind::Read, list.path(min_revision))).await?.json()?;
         Ok(Page {
             revision: page.revision,
             items: page.items.into_iter().map(Item::from).collect(),
@@ -121,28 +119,28 @@ impl Client {
 }
 
 impl List {
-    fn path(&self, at: u64) -> String {
-        let mut query = self.consistency.ask(Query::of("/v1/kv").with("prefix", &self.prefix));
+    fn path(&self, min_revision: u64) -> String {
+        let mut query = self.consistency.add_to_query(Query::new("/v1/kv").with("prefix", &self.prefix));
         if let Some(after) = &self.after {
             query = query.with("after", after);
         }
         if let Some(limit) = self.page_keys {
             query = query.with("limit", &limit.to_string());
         }
-        for (name, wanted) in [("values", self.values), ("reverse", self.reverse)] {
-            if wanted {
+        for (name, enabled) in [("values", self.values), ("reverse", self.reverse)] {
+            if enabled {
                 query = query.with(name, "true");
             }
         }
-        if at > 0 {
-            query = query.with("at", &at.to_string());
+        if min_revision > 0 {
+            query = query.with("at", &min_revision.to_string());
         }
         query.finish()
     }
 }
 
-impl Walk {
-    /// The next key; `None` behind the last.
+impl Paginator {
+    /// Returns the next key, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Item>, Error> {
         loop {
             if let Some(item) = self.items.next() {
@@ -155,17 +153,17 @@ impl Walk {
         }
     }
 
-    /// The next whole page; `None` behind the last. What [`Walk::next`] has left of a page is skipped.
+    /// Returns the next page, or `None` at the end. Skips any items that [`Paginator::next`] has not yet returned.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
         self.items = Vec::new().into_iter();
-        if self.ended {
+        if self.is_done {
             return Ok(None);
         }
-        let page = self.client.kv_page(&self.list, self.at).await?;
-        self.at = self.at.max(page.revision);
+        let page = self.client.kv_page(&self.list, self.min_revision).await?;
+        self.min_revision = self.min_revision.max(page.revision);
         match &page.next {
             Some(next) => self.list.after = Some(next.clone()),
-            None => self.ended = true,
+            None => self.is_done = true,
         }
         Ok(Some(page))
     }
@@ -191,10 +189,10 @@ mod tests {
 
     use super::{Item, List, PAGE_KEYS_MAX};
     use crate::kv::Consistency;
-    use crate::responder::{Responder, json};
+    use crate::responder::{MockServer, json};
 
     #[test]
-    fn what_is_asked_for_is_in_the_query() {
+    fn encodes_options_in_query() {
         assert_eq!(List::default().path(0), "/v1/kv?prefix=");
         let list = List {
             prefix: "a/".into(),
@@ -213,23 +211,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_walk_asks_page_by_page_and_for_none_that_is_older() {
+    async fn paginator_never_requests_older_revision() {
         let item = |key: &str| {
             format!(
                 r#"{{"key":"{key}","revision":3,"created_revision":2,"size":2,"content_type":null,"expires_in_ms":null}}"#
             )
         };
         let last = r#"{"key":"c","revision":4,"created_revision":4,"size":2,"content_type":"x/y","expires_in_ms":1500,"value":"AP8="}"#;
-        let server = Responder::start(vec![
+        let server = MockServer::start(vec![
             json(&format!(r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#, item("a"), item("b"))),
             json(r#"{"revision":10,"items":[],"next":"bb"}"#),
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
         .await;
-        let mut walk = server.client().kv_walk(List::default());
+        let mut paginator = server.client().kv_paginate(List::default());
         let mut keys = Vec::new();
         let mut found = None;
-        while let Some(item) = walk.next().await.unwrap() {
+        while let Some(item) = paginator.next().await.unwrap() {
             keys.push(item.key.clone());
             found = Some(item);
         }
@@ -244,7 +242,7 @@ mod tests {
             value: Some(vec![0, 255].into()),
         };
         assert_eq!(found, Some(expected));
-        assert_eq!(walk.next().await.unwrap(), None);
+        assert_eq!(paginator.next().await.unwrap(), None);
         assert_eq!(
             server.lines(),
             ["GET /v1/kv?prefix=", "GET /v1/kv?prefix=&after=b&at=9", "GET /v1/kv?prefix=&after=bb&at=10"]

@@ -1,8 +1,6 @@
 //! Locks and elections: `/v1/locks/{name}`, `/v1/elections/{name}`.
 //!
-//! A lock belongs to a session. Each holder has a token, a number that grows from one to the next. A process that was stopped
-//! does not know that it has lost its lock: what it must not write then has to be written through [`Client::fenced`], and the store
-//! refuses it.
+//! A lock is held by a session. Each holder receives a fencing token that is greater than the previous holder's. A paused process cannot know that it has lost its lock, so writes that depend on the lock must go through [`Client::fenced`]. The store rejects them once the lock is lost.
 
 use std::time::Duration;
 
@@ -13,25 +11,25 @@ use tokio::time::Instant;
 
 use crate::client::{Call, Client};
 use crate::error::{Error, LOCK_TAKEN};
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 use crate::sessions::Session;
-use crate::wire::ms_text;
+use crate::wire::format_ms;
 
-/// One request waits so long. The place is kept, so that a node which hangs costs no more than that.
-const WAIT: Duration = Duration::from_secs(10);
+/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive node delays it by no more than this.
+const WAIT_PER_REQUEST: Duration = Duration::from_secs(10);
 
-/// How a lock is wanted.
+/// Parameters for acquiring a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
-    /// How many may hold it at once: 1 for a lock, more for a semaphore. All who want it say the same.
+pub struct LockRequest {
+    /// Maximum number of concurrent holders: 1 for a lock, more for a semaphore. All contenders must use the same value.
     pub permits: u32,
-    /// What to announce while it is held, for an election; up to 4,096 bytes.
+    /// For an election, the value to publish while holding the lock. At most 4,096 bytes.
     pub value: Option<String>,
 }
 
-impl Default for Wanted {
-    /// A lock for one.
+impl Default for LockRequest {
+    /// Returns a request for an exclusive lock.
     fn default() -> Self {
         Self { permits: 1, value: None }
     }
@@ -39,43 +37,43 @@ impl Default for Wanted {
 
 /// A lock that a session holds.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Held {
-    /// The lock.
+pub struct HeldLock {
+    /// Name of the lock.
     pub name: String,
-    /// Grows from holder to holder.
+    /// Fencing token, which increases with each new holder.
     pub token: u64,
 }
 
-impl Held {
-    /// What the header `If-Fence` takes: a write with it is refused when the lock is not held by this token any more.
+impl HeldLock {
+    /// Returns the value for the `If-Fence` header. A write with this header is rejected once this token no longer holds the lock.
     pub fn fence(&self) -> String {
         format!("{}/{}", utf8_percent_encode(&self.name, NON_ALPHANUMERIC), self.token)
     }
 }
 
-/// Who holds a lock, or waits for it.
+/// A session that holds a lock or is waiting for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Party {
-    /// Its session.
+pub struct Contender {
+    /// Session ID.
     pub session: u64,
-    /// What it holds the lock by, now or later.
+    /// Fencing token with which the session holds, or will hold, the lock.
     pub token: u64,
-    /// What it announces, if anything.
+    /// Value that the session publishes, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
 }
 
-/// A lock.
+/// The current state of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// What it is called.
+    /// Name of the lock.
     pub name: String,
-    /// How many may hold it at once; `None` when nobody wants it.
+    /// Maximum number of concurrent holders, or `None` if the lock has no contenders.
     pub permits: Option<u32>,
-    /// Who holds it.
-    pub holders: Vec<Party>,
-    /// Who waits for it, the next one first.
-    pub waiting: Vec<Party>,
+    /// Current holders.
+    pub holders: Vec<Contender>,
+    /// Waiters, in queue order.
+    pub waiting: Vec<Contender>,
 }
 
 #[derive(Deserialize)]
@@ -85,20 +83,20 @@ struct Page {
 }
 
 impl Client {
-    /// Who holds a lock, and who waits for it.
+    /// Returns the holders and waiters of a lock.
     pub async fn lock(&self, name: &str) -> Result<Lock, Error> {
-        self.call(Call::get(Kind::Read, below("/v1/locks", "lock", name)?)).await?.json()
+        self.call(Call::get(RequestKind::Read, resource_path("/v1/locks", "lock", name)?)).await?.json()
     }
 
-    /// All locks that somebody holds, and whose names begin with `prefix`.
+    /// Returns all held locks whose names start with `prefix`.
     pub async fn locks(&self, prefix: &str) -> Result<Vec<Lock>, Error> {
         let (mut all, mut after) = (Vec::new(), None::<String>);
         loop {
-            let mut path = Query::of("/v1/locks").with("prefix", prefix).with("limit", "1000");
+            let mut path = Query::new("/v1/locks").with("prefix", prefix).with("limit", "1000");
             if let Some(after) = &after {
                 path = path.with("after", after);
             }
-            let page: Page = self.call(Call::get(Kind::Read, path.finish())).await?.json()?;
+            let page: Page = self.call(Call::get(RequestKind::Read, path.finish())).await?.json()?;
             all.extend(page.items);
             after = page.next;
             if after.is_none() {
@@ -107,43 +105,44 @@ impl Client {
         }
     }
 
-    /// Takes a lock for a session, once, and waits for it at most so long. `None` when others hold it; the session keeps its
-    /// place then, if it was to wait, and has the lock when it asks again and its turn has come.
-    pub async fn take_lock(
+    /// Makes one attempt to acquire a lock for a session, waiting at most `wait`.
+    ///
+    /// Returns `None` if other sessions hold the lock. If `wait` is nonzero, the session then keeps its queue entry, and a later call succeeds once the entry has reached the front of the queue.
+    pub async fn acquire_lock(
         &self,
         name: &str,
         session: u64,
-        wanted: &Wanted,
+        request: &LockRequest,
         wait: Duration,
-    ) -> Result<Option<Held>, Error> {
-        if wanted.value.is_some() && wanted.permits != 1 {
+    ) -> Result<Option<HeldLock>, Error> {
+        if request.value.is_some() && request.permits != 1 {
             return Err(Error::Usage(format!(
-                "an election has 1 permit, not {}: omit the value",
-                wanted.permits
+                "an election requires exactly 1 permit, but {} were requested: omit the value",
+                request.permits
             )));
         }
-        let base = if wanted.value.is_some() { "/v1/elections" } else { "/v1/locks" };
-        let mut path = Query::of(below(base, "lock", name)?).with("session", &session.to_string());
-        if wanted.permits != 1 {
-            path = path.with("permits", &wanted.permits.to_string());
+        let base = if request.value.is_some() { "/v1/elections" } else { "/v1/locks" };
+        let mut path = Query::new(resource_path(base, "lock", name)?).with("session", &session.to_string());
+        if request.permits != 1 {
+            path = path.with("permits", &request.permits.to_string());
         }
         if !wait.is_zero() {
-            path = path.with("wait", &ms_text(wait)).with("keep", "true");
+            path = path.with("wait", &format_ms(wait)).with("keep", "true");
         }
-        let mut call = Call { method: Method::PUT, ..Call::get(Kind::Place, path.finish()) };
-        call.body = wanted.value.clone().unwrap_or_default().into();
+        let mut call = Call { method: Method::PUT, ..Call::get(RequestKind::AcquireLock, path.finish()) };
+        call.body = request.value.clone().unwrap_or_default().into();
         let deadline = Instant::now() + wait + self.options().request_timeout;
         match self.call_until(call, deadline).await {
-            Ok(answer) => Ok(Some(answer.json()?)),
+            Ok(response) => Ok(Some(response.json()?)),
             Err(error) if error.has_code(LOCK_TAKEN) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Gives up a lock, or the place among those who wait for it; false when the session had neither.
-    pub async fn leave_lock(&self, name: &str, session: u64) -> Result<bool, Error> {
+    /// Releases a lock or cancels the session's queue entry. Returns `false` if the session had neither.
+    pub async fn release_lock(&self, name: &str, session: u64) -> Result<bool, Error> {
         let path =
-            Query::of(below("/v1/locks", "lock", name)?).with("session", &session.to_string()).finish();
+            Query::new(resource_path("/v1/locks", "lock", name)?).with("session", &session.to_string()).finish();
         match self.write_once(Method::DELETE, path).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("lock_lost") => Ok(false),
@@ -153,25 +152,26 @@ impl Client {
 }
 
 impl Session {
-    /// Waits for a lock, behind all who came before; `None` when it was not to be had until `deadline`. Whoever gives up
-    /// otherwise, by dropping this, keeps the place: [`Client::leave_lock`] gives it up.
+    /// Waits for a lock in FIFO order. Returns `None` if it was not acquired by `deadline`.
+    ///
+    /// Dropping the future leaves the session in the queue. Call [`Client::release_lock`] to remove it.
     pub async fn lock(
         &self,
         name: &str,
-        wanted: &Wanted,
+        request: &LockRequest,
         deadline: Option<Instant>,
-    ) -> Result<Option<Held>, Error> {
+    ) -> Result<Option<HeldLock>, Error> {
         loop {
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let wait = left.map_or(WAIT, |left| left.min(WAIT));
-            match self.client().take_lock(name, self.id(), wanted, wait).await {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let wait = remaining.map_or(WAIT_PER_REQUEST, |remaining| remaining.min(WAIT_PER_REQUEST));
+            match self.client().acquire_lock(name, self.id(), request, wait).await {
                 Ok(None) => {}
-                // Another request cancelled the queue entry. If the session has ended, the next attempt says so.
+                // Another request cancelled the queue entry. If the session has expired or was closed, the next attempt reports that.
                 Err(error) if error.has_code("lock_lost") && !wait.is_zero() => continue,
                 result => return result,
             }
-            if wait < WAIT {
-                self.client().leave_lock(name, self.id()).await?;
+            if wait < WAIT_PER_REQUEST {
+                self.client().release_lock(name, self.id()).await?;
                 return Ok(None);
             }
         }
@@ -182,21 +182,21 @@ impl Session {
 mod tests {
     use super::*;
     use crate::options::Options;
-    use crate::responder::{Responder, json, problem};
+    use crate::responder::{MockServer, json, problem};
     use crate::sessions::NewSession;
 
     #[tokio::test]
-    async fn a_wait_survives_a_cancelled_queue_entry_and_an_interruption() {
+    async fn lock_wait_survives_cancelled_queue_entry_and_interruption() {
         let cancelled = problem("412 Precondition Failed", "lock_lost", false, "not_applied");
         let interrupted = problem("503 Service Unavailable", "wait_interrupted", true, "unknown");
-        let first = Responder::start(vec![json(r#"{"session":2}"#), cancelled, interrupted]).await;
-        let second = Responder::start(vec![json(r#"{"name":"job","token":5}"#)]).await;
+        let first = MockServer::start(vec![json(r#"{"session":2}"#), cancelled, interrupted]).await;
+        let second = MockServer::start(vec![json(r#"{"name":"job","token":5}"#)]).await;
         let client = Client::new(vec![first.endpoint.clone(), second.endpoint.clone()], Options::default());
         let client = client.unwrap().fenced("outer/1".parse().unwrap());
         let new = NewSession { ttl: Duration::from_secs(3600), name: String::new() };
         let session = client.keep_session(&new).await.unwrap();
-        assert_eq!(session.lock("job", &Wanted::default(), None).await.unwrap().unwrap().token, 5);
-        let mut headers = first.asked().into_iter().flat_map(|request| request.headers);
+        assert_eq!(session.lock("job", &LockRequest::default(), None).await.unwrap().unwrap().token, 5);
+        let mut headers = first.requests().into_iter().flat_map(|request| request.headers);
         assert!(!headers.any(|header| header.starts_with("if-fence")), "only store writes are fenced");
     }
 }

@@ -1,8 +1,6 @@
-//! Log lines of all members, merged by time: `GET /v1/logs`.
+//! Log lines of all members, merged by timestamp: `GET /v1/logs`.
 //!
-//! [`Logs`] goes on at another endpoint when its stream breaks: it asks for what was logged since shortly before the last
-//! line, and leaves out what it gave already. Lines can be missing all the same: nodes keep only so many, and a node that
-//! went away takes its own with it.
+//! If its stream breaks, [`Logs`] resumes at another endpoint. It requests the lines since shortly before the last one received and skips duplicates. Lines can still be lost, because each node buffers a limited number and the lines of a node that is down are unavailable.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -13,62 +11,62 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 
 use crate::client::{Call, Client};
-use crate::connection::Streaming;
+use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::opening::{self, Opening};
+use crate::opening::{self, StreamOpener};
 use crate::path::Query;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
-/// How long a stream may be silent: three heartbeats.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// More than a node ever logs in a line.
+/// Maximum time without data on a stream: three heartbeat intervals.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum line length, larger than any line that a node logs.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// How much before the last line a stream is resumed: the clocks of nodes differ.
+/// Time before the last line from which a stream resumes, to allow for clock skew between nodes.
 const OVERLAP: Duration = Duration::from_secs(10);
-/// Lines that are remembered, to leave them out when they come again; as many as a node gives at once.
-const REMEMBERED: usize = 10_000;
+/// Number of recent lines tracked for deduplication. Equal to the maximum number that a node returns at once.
+const DEDUP_WINDOW_LINES: usize = 10_000;
 
-/// Which lines, and how patiently. Names and forms are those of the API.
+/// Filters and reconnect timeout for a log stream. Names and formats match the HTTP API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogsOptions {
-    /// Whether to go on with what is logged from now on.
+    /// Whether to keep streaming new lines as they are logged.
     pub follow: bool,
-    /// Of this member only.
+    /// Restricts the output to this member.
     pub node: Option<String>,
-    /// The least severe level, as `warn`.
+    /// Minimum severity, such as `warn`.
     pub level: Option<String>,
-    /// A time as `2026-01-31T12:00:00Z`, or how long ago, as `10m`.
+    /// Start time, either absolute (`2026-01-31T12:00:00Z`) or relative to now (`10m`).
     pub since: Option<String>,
-    /// Of this request only.
+    /// Restricts the output to this request ID.
     pub request_id: Option<String>,
-    /// How many lines at most, the newest; not of those that follow.
+    /// Maximum number of past lines, keeping the most recent. Does not limit new lines when following.
     pub limit: Option<u64>,
-    /// How long to try to get a broken stream back.
+    /// Maximum time to spend reconnecting after the stream breaks.
     pub reconnect_timeout: Duration,
 }
 
-/// One line of a log.
+/// A single log line.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Line {
-    /// All fields.
+pub struct LogLine {
+    /// All fields of the line, parsed.
     pub fields: Map<String, Value>,
-    /// The line as it came, without its end.
+    /// The raw line, without the trailing newline.
     pub json: String,
 }
 
-/// What happened to a stream of lines.
+/// An event on a log stream.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
-    /// The stream is open, for the first time or again.
+pub enum LogEvent {
+    /// The stream was opened or reopened.
     Opened(Endpoint),
-    /// A line.
-    Line(Line),
-    /// The stream broke, and the next step opens another.
-    Lost {
-        /// Who sent it.
+    /// A line was received.
+    Line(LogLine),
+    /// The stream broke. The next call reconnects.
+    Disconnected {
+        /// Endpoint that served the stream.
         endpoint: Endpoint,
-        /// Why it ended, as a phrase.
+        /// Short description of the cause.
         reason: String,
     },
     /// There will be no more lines.
@@ -80,89 +78,88 @@ pub struct Logs {
     client: Client,
     options: LogsOptions,
     stream: Option<Stream>,
-    /// The attempts to get one, when there is none.
-    opening: Opening,
-    delivered: Delivered,
+    /// Reconnection state, used while there is no stream.
+    opener: StreamOpener,
+    delivered: DeliveredLines,
 }
 
 struct Stream {
     index: usize,
     endpoint: Endpoint,
-    body: Streaming,
-    /// What has come of the next line.
-    rest: BytesMut,
+    body: StreamingBody,
+    /// Received bytes that have not yet been returned as a line.
+    buffer: BytesMut,
     opened: Instant,
-    gave: bool,
-    /// Whether it may begin with lines of the stream before it.
+    has_delivered: bool,
+    /// Whether the stream may start by repeating lines from the previous stream.
     resumed: bool,
 }
 
-/// The lines that the caller got lately.
+/// Lines recently returned to the caller, tracked for deduplication.
 #[derive(Default)]
-struct Delivered {
+struct DeliveredLines {
     hashes: VecDeque<u64>,
-    /// When the oldest of all and the newest were logged.
-    times: Option<(String, String)>,
+    /// Timestamps of the oldest and newest lines ever delivered.
+    time_range: Option<(String, String)>,
 }
 
 impl Client {
-    /// Reads log lines. Nothing is sent before the first [`Logs::next`].
+    /// Creates a log stream. No request is sent until the first call to [`Logs::next`].
     pub fn logs(&self, options: LogsOptions) -> Logs {
-        let opening = Opening::first(self);
-        Logs { client: self.clone(), options, stream: None, opening, delivered: Delivered::default() }
+        let opener = StreamOpener::new(self);
+        Logs { client: self.clone(), options, stream: None, opener, delivered: DeliveredLines::default() }
     }
 }
 
 impl Logs {
-    /// The next thing that happens; waits for it. Nothing is lost when it is not awaited to its end.
+    /// Waits for the next event. This method is cancel safe.
     ///
-    /// [`Error::Unreachable`] or [`Error::Api`] when a stream could not be had in time, [`Error::Protocol`] when it makes
-    /// no sense.
-    pub async fn next(&mut self) -> Result<Step, Error> {
+    /// Fails with [`Error::Unreachable`] or [`Error::Api`] if a stream cannot be opened in time, and with [`Error::Protocol`] if the stream is malformed.
+    pub async fn next(&mut self) -> Result<LogEvent, Error> {
         let Some(stream) = &mut self.stream else { return self.open().await };
-        let ended = loop {
-            match stream.line().await {
+        let end_reason = loop {
+            match stream.read_line().await {
                 Ok(Some(line)) if line.is_empty() => {}
                 Ok(Some(json)) => {
                     if stream.resumed && self.delivered.contains(&json) {
                         continue;
                     }
                     let Ok(Value::Object(fields)) = serde_json::from_str(&json) else {
-                        let reason = format!("this is no line of a log: {json:?}");
+                        let reason = format!("invalid log line: {json:?}");
                         return Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason });
                     };
-                    stream.gave = true;
+                    stream.has_delivered = true;
                     self.delivered.add(&json, &fields);
-                    return Ok(Step::Line(Line { fields, json }));
+                    return Ok(LogEvent::Line(LogLine { fields, json }));
                 }
-                Ok(None) if !self.options.follow => return Ok(Step::End),
+                Ok(None) if !self.options.follow => return Ok(LogEvent::End),
                 Ok(None) => break "the stream ended".to_owned(),
                 Err(reason) => break reason,
             }
         };
         let endpoint = stream.endpoint.clone();
-        let was = opening::Stream::was(stream.opened, stream.gave);
-        self.opening.resume(stream.index, was, self.options.reconnect_timeout);
+        let quality = opening::StreamQuality::classify(stream.opened, stream.has_delivered);
+        self.opener.resume(stream.index, quality, self.options.reconnect_timeout);
         self.stream = None;
-        Ok(Step::Lost { endpoint, reason: ended })
+        Ok(LogEvent::Disconnected { endpoint, reason: end_reason })
     }
 
-    /// Tries one endpoint after the other until one sends the stream.
-    async fn open(&mut self) -> Result<Step, Error> {
-        let call = Call::get(Kind::Read, self.path());
+    /// Tries the endpoints in turn until one opens the stream.
+    async fn open(&mut self) -> Result<LogEvent, Error> {
+        let call = Call::get(RequestKind::Read, self.path());
         let (index, endpoint, _, body) =
-            self.opening.open(&self.client, &call, self.options.reconnect_timeout).await?;
-        let (rest, opened, resumed) = (BytesMut::new(), Instant::now(), self.delivered.times.is_some());
+            self.opener.open(&self.client, &call, self.options.reconnect_timeout).await?;
+        let (buffer, opened, resumed) = (BytesMut::new(), Instant::now(), self.delivered.time_range.is_some());
         self.stream =
-            Some(Stream { index, endpoint: endpoint.clone(), body, rest, opened, gave: false, resumed });
-        Ok(Step::Opened(endpoint))
+            Some(Stream { index, endpoint: endpoint.clone(), body, buffer, opened, has_delivered: false, resumed });
+        Ok(LogEvent::Opened(endpoint))
     }
 
     fn path(&self) -> String {
         let LogsOptions { follow, node, level, since, request_id, limit, .. } = &self.options;
         let resumed = self.delivered.resume_since();
         let limit =
-            if resumed.is_some() { Some(REMEMBERED.to_string()) } else { limit.map(|n| n.to_string()) };
+            if resumed.is_some() { Some(DEDUP_WINDOW_LINES.to_string()) } else { limit.map(|n| n.to_string()) };
         let parameters = [
             ("follow", follow.then(|| "true".to_owned())),
             ("node", node.clone()),
@@ -171,32 +168,32 @@ impl Logs {
             ("request_id", request_id.clone()),
             ("limit", limit),
         ];
-        let given = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        given.fold(Query::of("/v1/logs"), |query, (name, value)| query.with(name, &value)).finish()
+        let present = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        present.fold(Query::new("/v1/logs"), |query, (name, value)| query.with(name, &value)).finish()
     }
 }
 
 impl Stream {
-    /// The next line without its end; `None` at the end. Fails with a phrase.
-    async fn line(&mut self) -> Result<Option<String>, String> {
+    /// Reads the next line without its newline, or returns `None` at the end of the stream. The error is a short description of the failure.
+    async fn read_line(&mut self) -> Result<Option<String>, String> {
         loop {
-            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line = self.rest.split_to(end);
-                self.rest.advance(1);
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line = self.buffer.split_to(end);
+                self.buffer.advance(1);
                 return Ok(Some(String::from_utf8_lossy(&line).into_owned()));
             }
-            if self.rest.len() > LINE_BYTES_MAX {
-                return Err(format!("a line has more than {LINE_BYTES_MAX} bytes"));
+            if self.buffer.len() > LINE_BYTES_MAX {
+                return Err(format!("log line exceeds the limit of {LINE_BYTES_MAX} bytes"));
             }
-            match self.body.next(SILENCE_MAX).await? {
-                Some(bytes) => self.rest.extend_from_slice(&bytes),
+            match self.body.next(IDLE_TIMEOUT).await? {
+                Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None => return Ok(None),
             }
         }
     }
 }
 
-impl Delivered {
+impl DeliveredLines {
     fn hash(line: &str) -> u64 {
         let mut hasher = DefaultHasher::new();
         line.hash(&mut hasher);
@@ -208,49 +205,49 @@ impl Delivered {
     }
 
     fn add(&mut self, line: &str, fields: &Map<String, Value>) {
-        if self.hashes.len() == REMEMBERED {
+        if self.hashes.len() == DEDUP_WINDOW_LINES {
             self.hashes.pop_front();
         }
         self.hashes.push_back(Self::hash(line));
         let Some(time) = fields.get("timestamp").and_then(Value::as_str).map(str::to_owned) else { return };
-        self.times = Some(match self.times.take() {
+        self.time_range = Some(match self.time_range.take() {
             Some((first, last)) => (first.min(time.clone()), last.max(time)),
             None => (time.clone(), time),
         });
     }
 
-    /// From when on lines may be missing, once there was any.
+    /// Returns the timestamp to resume from, or `None` if no line has been delivered yet.
     fn resume_since(&self) -> Option<String> {
-        let (first, last) = self.times.as_ref()?;
+        let (first, last) = self.time_range.as_ref()?;
         let last = humantime::parse_rfc3339_weak(last).ok()?;
         let overlapping = humantime::format_rfc3339_micros(last.checked_sub(OVERLAP)?).to_string();
-        // What was logged before was not asked for.
+        // Lines older than the first delivered line were not requested.
         Some(overlapping.max(first.clone()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Error, LogsOptions, Step};
-    use crate::responder::{Ending, Reply, Responder};
+    use super::{Error, LogsOptions, LogEvent};
+    use crate::responder::{StreamEnd, Reply, MockServer};
 
     fn line(second: u32, message: &str) -> String {
         format!("{{\"timestamp\":\"2026-01-31T12:00:{second:02}.000000Z\",\"message\":\"{message}\"}}\n")
     }
 
-    fn stream(lines: &[String], ending: Ending) -> Reply {
+    fn stream(lines: &[String], ending: StreamEnd) -> Reply {
         Reply::Stream([vec!["\r\n".to_owned()], lines.to_vec()].concat(), ending)
     }
 
     #[tokio::test]
-    async fn a_stream_that_breaks_is_resumed_without_loss_and_without_repetition() {
+    async fn resumes_broken_stream_without_loss_or_duplicates() {
         let lines: Vec<String> = [20, 31, 32, 33, 34, 35].map(|second| line(second, "m")).to_vec();
-        // The second part ends within a line.
-        let cut = [lines[3].clone(), lines[4][..20].to_owned()];
-        let server = Responder::start(vec![
-            stream(&lines[..3], Ending::Closes),
-            stream(&[&lines[1..3], &cut[..]].concat(), Ending::Closes),
-            stream(&[&["\n".to_owned()], &lines[2..]].concat(), Ending::Silent),
+        // The second stream breaks in the middle of a line.
+        let truncated = [lines[3].clone(), lines[4][..20].to_owned()];
+        let server = MockServer::start(vec![
+            stream(&lines[..3], StreamEnd::Close),
+            stream(&[&lines[1..3], &truncated[..]].concat(), StreamEnd::Close),
+            stream(&[&["\n".to_owned()], &lines[2..]].concat(), StreamEnd::Hang),
         ])
         .await;
         let options = LogsOptions {
@@ -261,16 +258,16 @@ mod tests {
             ..LogsOptions::default()
         };
         let mut logs = server.client().logs(options);
-        let (mut seen, mut lost) = (Vec::new(), 0);
-        while seen.len() < lines.len() {
+        let (mut received, mut disconnects) = (Vec::new(), 0);
+        while received.len() < lines.len() {
             match logs.next().await.unwrap() {
-                Step::Line(line) => seen.push(line.json + "\n"),
-                Step::Lost { .. } => lost += 1,
-                Step::Opened(_) => {}
-                Step::End => panic!("it is followed"),
+                LogEvent::Line(line) => received.push(line.json + "\n"),
+                LogEvent::Disconnected { .. } => disconnects += 1,
+                LogEvent::Opened(_) => {}
+                LogEvent::End => panic!("a followed stream must not end"),
             }
         }
-        assert_eq!((seen, lost), (lines, 2));
+        assert_eq!((received, disconnects), (lines, 2));
         assert_eq!(
             server.lines(),
             [
@@ -282,10 +279,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_log_is_an_error() {
-        let server = Responder::start(vec![stream(&["<html>\n".to_owned()], Ending::Closes)]).await;
+    async fn malformed_line_is_protocol_error() {
+        let server = MockServer::start(vec![stream(&["<html>\n".to_owned()], StreamEnd::Close)]).await;
         let mut logs = server.client().logs(LogsOptions::default());
-        assert!(matches!(logs.next().await.unwrap(), Step::Opened(_)));
+        assert!(matches!(logs.next().await.unwrap(), LogEvent::Opened(_)));
         assert!(matches!(logs.next().await, Err(Error::Protocol { .. })));
     }
 }

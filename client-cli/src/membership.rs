@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, and how that changes: what is below `/v1/cluster`.
+//! Cluster membership and membership changes: the routes under `/v1/cluster`.
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -6,168 +6,166 @@ use serde::{Deserialize, Serialize};
 use crate::client::{Call, Client};
 use crate::cluster::Role;
 use crate::error::Error;
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 
 const MEMBERS: &str = "/v1/cluster/members";
 
-/// What is wanted. Members are named by their names, or by their ids.
+/// A membership change. Members are identified by name or ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// A place for a node that will join.
+pub enum MembershipChange {
+    /// Reserves a member for a node that will join later.
     Add(NewMember),
-    /// A learner that has caught up gets a vote.
+    /// Promotes a learner that has caught up to a voter.
     Promote(String),
-    /// A voter becomes a learner. A leader hands over first.
+    /// Demotes a voter to a learner. A leader transfers leadership first.
     Demote(String),
-    /// A member leaves for good. A leader hands over first.
+    /// Removes a member permanently. A leader transfers leadership first.
     Remove(String),
-    /// The others find a member elsewhere. Members say so themselves when they start.
+    /// Changes the advertised address of a member. Members also do this themselves at startup.
     UpdateAddress {
-        /// Which one.
+        /// Name or ID of the member.
         member: String,
-        /// What changes.
+        /// Addresses to change.
         address: NewAddress,
     },
-    /// A voter leads; `None`: the one that has most of the log.
+    /// Transfers leadership to the given voter or, if `None`, to the voter with the most up-to-date log.
     Transfer(Option<String>),
-    /// The cluster uses what all its members know.
+    /// Raises the cluster's feature level to the highest that all members support.
     Upgrade,
 }
 
-/// A place for a node.
+/// A member to reserve for a node that will join later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NewMember {
-    /// Unique among the members.
+    /// Member name, unique within the cluster.
     pub name: String,
     /// `host:port` of its peer listener.
     pub peer: String,
-    /// `host:port` of its HTTP listener, if it is known: refused when it is another member's.
+    /// `host:port` of its HTTP listener, if known. Rejected if another member uses this address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
-    /// What it is to be once it has caught up.
+    /// Role that the member takes once it has caught up.
     pub role: Role,
-    /// Whose place it takes then.
+    /// Existing member that this one replaces once it has caught up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
 }
 
-/// Where a member is; `None` stays as it is.
+/// New addresses for a member. A field that is `None` is left unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct NewAddress {
-    /// `host:port` of its peer listener.
+    /// `host:port` of the member's peer listener.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// `host:port` of its HTTP listener.
+    /// `host:port` of the member's HTTP listener.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
 }
 
-/// How far a change goes.
+/// Selects whether a change is applied or only validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// Everything is checked, and nothing changed.
-    Plan,
-    /// It is made.
-    Make,
+pub enum ChangeMode {
+    /// Validates the change without applying it.
+    DryRun,
+    /// Applies the change.
+    Apply,
 }
 
-/// What a change did, or would do.
+/// The result of a membership change or of its dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
-    /// The change in words: `remove n2`.
+pub struct ChangeResult {
+    /// Description of the change, such as `remove n2`.
     pub change: String,
-    /// Whether it was only planned.
+    /// Whether this was a dry run.
     pub dry_run: bool,
-    /// The revision that made it; `None` when nothing had to be written.
+    /// Revision at which the change was applied, or `None` if nothing had to be written.
     pub revision: Option<u64>,
-    /// The members before.
+    /// Membership before the change.
     pub before: Membership,
-    /// The members after it.
+    /// Membership after the change.
     pub after: Membership,
 }
 
-/// The members at one moment.
+/// The cluster membership at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// Who leads.
+    /// Current leader, if any.
     pub leader: Option<String>,
-    /// Voters that must agree to a write.
+    /// Number of voters that must acknowledge a write.
     pub quorum: usize,
-    /// Voters that may fail, beside those that do not answer already, before writes stop.
+    /// Number of voters that can fail, in addition to those already unreachable, without blocking writes.
     pub failures_left: usize,
-    /// All of them, voters and learners.
+    /// All members, both voters and learners.
     pub members: Vec<Member>,
 }
 
 /// A member as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// Member ID.
     pub id: u64,
-    /// Its name.
+    /// Member name.
     pub name: String,
-    /// Whether it counts for the quorum.
+    /// Role, which determines whether the member counts toward the quorum.
     pub role: Role,
-    /// Whether the leader has heard of it lately.
+    /// Whether the leader has heard from the member recently.
     pub reachable: bool,
 }
 
 impl Membership {
-    /// How many voters there are.
+    /// Returns the number of voters.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.role == Role::Voter).count()
     }
 }
 
 impl Client {
-    /// Changes the members, or only says what that would do. `accepted` is the risk that a refusal named
-    /// ([`crate::error::Problem::risk`]) and that is taken.
+    /// Applies a membership change or performs a dry run. `accepted_risk` acknowledges a risk named in an earlier rejection ([`crate::error::Problem::risk`]).
     ///
-    /// What the leader refuses is refused, also when it may be made later; only while nobody leads it is sent again. After
-    /// [`Error::OutcomeUnknown`] look at the members before trying again.
+    /// A rejection by the leader is final, even if the change could succeed later. The request is retried only while there is no leader. After [`Error::OutcomeUnknown`], check the membership before retrying.
     pub async fn change_members(
         &self,
-        change: &Change,
-        step: Step,
-        accepted: Option<&str>,
-    ) -> Result<Changed, Error> {
-        let (method, path) = change.line()?;
-        let mut query = Query::of(path);
-        if let Some(risk) = accepted {
+        change: &MembershipChange,
+        mode: ChangeMode,
+        accepted_risk: Option<&str>,
+    ) -> Result<ChangeResult, Error> {
+        let (method, path) = change.route()?;
+        let mut query = Query::new(path);
+        if let Some(risk) = accepted_risk {
             query = query.with("accept", risk);
         }
-        if step == Step::Plan {
+        if mode == ChangeMode::DryRun {
             query = query.with("dry_run", "true");
         }
         let call = Call::write(method, query.finish(), None);
         let call = match change {
-            Change::Add(member) => call.json(member)?,
-            Change::UpdateAddress { address, .. } => call.json(address)?,
-            Change::Transfer(to) => call.json(&Target { to: to.as_deref() })?,
-            Change::Promote(_) | Change::Demote(_) | Change::Remove(_) | Change::Upgrade => call,
+            MembershipChange::Add(member) => call.json(member)?,
+            MembershipChange::UpdateAddress { address, .. } => call.json(address)?,
+            MembershipChange::Transfer(to) => call.json(&TransferTarget { to: to.as_deref() })?,
+            MembershipChange::Promote(_) | MembershipChange::Demote(_) | MembershipChange::Remove(_) | MembershipChange::Upgrade => call,
         };
-        let kind = if step == Step::Plan { Kind::Plan } else { Kind::Change };
+        let kind = if mode == ChangeMode::DryRun { RequestKind::DryRun } else { RequestKind::MembershipChange };
         self.call(Call { kind, ..call }).await?.json()
     }
 }
 
 #[derive(Serialize)]
-struct Target<'a> {
+struct TransferTarget<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     to: Option<&'a str>,
 }
 
-impl Change {
-    /// Method and path of its request.
-    fn line(&self) -> Result<(Method, String), Error> {
-        let below = |member: &str, tail| Ok(below(MEMBERS, "member", member)? + tail);
+impl MembershipChange {
+    /// Returns the HTTP method and path for this change.
+    fn route(&self) -> Result<(Method, String), Error> {
+        let member_path = |member: &str, tail| Ok(resource_path(MEMBERS, "member", member)? + tail);
         Ok(match self {
             Self::Add(_) => (Method::POST, MEMBERS.to_owned()),
-            Self::Promote(member) => (Method::POST, below(member, "/promote")?),
-            Self::Demote(member) => (Method::POST, below(member, "/demote")?),
-            Self::Remove(member) => (Method::DELETE, below(member, "")?),
-            Self::UpdateAddress { member, .. } => (Method::PUT, below(member, "/address")?),
+            Self::Promote(member) => (Method::POST, member_path(member, "/promote")?),
+            Self::Demote(member) => (Method::POST, member_path(member, "/demote")?),
+            Self::Remove(member) => (Method::DELETE, member_path(member, "")?),
+            Self::UpdateAddress { member, .. } => (Method::PUT, member_path(member, "/address")?),
             Self::Transfer(_) => (Method::POST, "/v1/cluster/leader".to_owned()),
             Self::Upgrade => (Method::POST, "/v1/cluster/upgrade".to_owned()),
         })

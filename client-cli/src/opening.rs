@@ -1,4 +1,4 @@
-//! The attempts to get a stream: at which endpoint, when, and for how long.
+//! Endpoint selection, backoff and timeouts for opening and reopening a stream.
 
 use std::time::Duration;
 
@@ -6,151 +6,152 @@ use hyper::HeaderMap;
 use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::Attempts;
-use crate::client::{Call, Client, Unanswered};
-use crate::connection::Streaming;
+use crate::client::{Call, Client, AttemptError};
+use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Problem};
-use crate::retry::{Kind, Next, Turns};
+use crate::retry::{RequestKind, RetryDecision, EndpointBackoff};
 
-/// What a stream was, looking back.
+/// Classification of a stream that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stream {
-    /// It gave something, or lasted.
-    Good,
-    /// It ended as soon as it was open.
-    Useless,
+pub(crate) enum StreamQuality {
+    /// The stream delivered data or stayed open for a while.
+    Healthy,
+    /// The stream ended right after it was opened.
+    ShortLived,
 }
 
-impl Stream {
-    /// One that lasted this long is good, whatever it gave.
-    const GOOD_AFTER: Duration = Duration::from_secs(1);
+impl StreamQuality {
+    /// Minimum lifetime after which a stream counts as healthy even if it delivered nothing.
+    const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 
-    /// What a stream was that was opened then, and gave something or not.
-    pub(crate) fn was(opened: Instant, gave: bool) -> Self {
-        if gave || opened.elapsed() >= Self::GOOD_AFTER { Self::Good } else { Self::Useless }
+    /// Classifies a stream by the time it was opened and whether it delivered data.
+    pub(crate) fn classify(opened: Instant, has_delivered: bool) -> Self {
+        if has_delivered || opened.elapsed() >= Self::HEALTHY_AFTER { Self::Healthy } else { Self::ShortLived }
     }
 }
 
-/// The attempts so far since there was a stream, or since the beginning.
-pub(crate) struct Opening {
-    turns: Turns,
+/// Opens a stream, tracking the attempts made since the previous stream ended or since creation.
+pub(crate) struct StreamOpener {
+    backoff: EndpointBackoff,
     attempts: Attempts,
-    /// When the first one was about to be made.
-    begun: Option<Instant>,
-    /// How long after that to give up.
+    /// Start time of the first attempt.
+    started: Option<Instant>,
+    /// Time after the first attempt at which to give up.
     timeout: Duration,
-    /// The same, if not one endpoint can be connected to.
+    /// Timeout that applies instead if no endpoint is reachable.
     unreachable_timeout: Duration,
-    /// A node that no longer has the events to resume after, and the oldest revision that any such node has.
+    /// The error from a node that no longer has the events needed to resume, and the oldest revision available on any such node.
     compacted: Option<(Box<Problem>, Option<u64>)>,
 }
 
-impl Opening {
-    /// For the first stream: as patient as any call.
-    pub(crate) fn first(client: &Client) -> Self {
+impl StreamOpener {
+    /// Creates an opener for the first stream, with the same timeouts as an ordinary request.
+    pub(crate) fn new(client: &Client) -> Self {
         let options = client.options();
         Self {
-            turns: Turns::new(client.endpoints().len(), client.preferred(), Instant::now()),
+            backoff: EndpointBackoff::new(client.endpoints().len(), client.preferred(), Instant::now()),
             attempts: Attempts::default(),
-            begun: None,
+            started: None,
             timeout: options.request_timeout,
             unreachable_timeout: options.unreachable_timeout,
             compacted: None,
         }
     }
 
-    /// After the end of a stream of the endpoint at `index`: all endpoints may be asked at once, that one last. But when
-    /// the stream was no good, as one that ends as soon as it is open, its endpoint has to wait, longer each time.
-    pub(crate) fn resume(&mut self, index: usize, was: Stream, timeout: Duration) {
+    /// Prepares to reconnect after the stream from the endpoint at `index` has ended.
+    ///
+    /// After a healthy stream, all endpoints may be tried immediately, that one last. After a short-lived stream, its endpoint backs off for longer each time.
+    pub(crate) fn resume(&mut self, index: usize, quality: StreamQuality, timeout: Duration) {
         let now = Instant::now();
-        match was {
-            Stream::Good => self.turns = self.turns.anew((index + 1) % self.turns.count().max(1), now),
-            Stream::Useless => self.turns.again(index, now, None, rand::random()),
+        match quality {
+            StreamQuality::Healthy => self.backoff = self.backoff.restart((index + 1) % self.backoff.count().max(1), now),
+            StreamQuality::ShortLived => self.backoff.schedule_retry(index, now, None, rand::random()),
         }
-        self.begin(timeout);
+        self.reset(timeout);
     }
 
-    /// Tries the endpoints in turn until one sends the stream. Returns its index and address, and the response.
+    /// Tries the endpoints in turn until one opens the stream. Returns the endpoint's index and address, and the response.
     pub(crate) async fn open(
         &mut self,
         client: &Client,
         call: &Call,
         reconnect_timeout: Duration,
-    ) -> Result<(usize, Endpoint, HeaderMap, Streaming), Error> {
+    ) -> Result<(usize, Endpoint, HeaderMap, StreamingBody), Error> {
         while let Some((index, at)) = self.next() {
             let Some(endpoint) = client.endpoints().nth(index).cloned() else { break };
             sleep_until(at).await;
             let now = Instant::now();
             let deadline = now + client.options().request_timeout;
-            let until = Kind::Read.share(now, deadline, client.endpoints().len());
-            match client.open(&endpoint, call, until).await {
+            let attempt_deadline = RequestKind::Read.deadline_for_attempt(now, deadline, client.endpoints().len());
+            match client.open(&endpoint, call, attempt_deadline).await {
                 Ok((headers, body)) => {
                     client.prefer(index);
                     return Ok((index, endpoint, headers, body));
                 }
-                Err(failed) => self.failed(index, &endpoint, failed)?,
+                Err(failure) => self.record_failure(index, &endpoint, failure)?,
             }
         }
         Err(self.give_up(client, reconnect_timeout))
     }
 
-    /// Which endpoint to ask next, by index, and when; `None` when it is time to give up.
+    /// Returns the index of the next endpoint and the time at which to try it, or `None` to give up.
     pub(crate) fn next(&mut self) -> Option<(usize, Instant)> {
-        // Another node's history may be longer: each is asked once.
-        if self.compacted.is_some() && self.turns.all_asked() {
+        // Another node may retain more history, so try each node once.
+        if self.compacted.is_some() && self.backoff.all_tried() {
             return None;
         }
-        let (index, at) = self.turns.next()?;
-        let hopeless = self.turns.all_asked() && !self.attempts.worth_waiting();
-        // The time runs from the first attempt, not from when the watch was made.
-        let begun = *self.begun.get_or_insert_with(Instant::now);
-        let waits = at.saturating_duration_since(begun);
-        let patience = if hopeless { self.unreachable_timeout.min(self.timeout) } else { self.timeout };
-        (waits.is_zero() || waits < patience).then_some((index, at))
+        let (index, at) = self.backoff.next()?;
+        let all_unreachable = self.backoff.all_tried() && !self.attempts.is_retry_worthwhile();
+        // The timeout starts at the first attempt, not when the watch was created.
+        let started = *self.started.get_or_insert_with(Instant::now);
+        let delay = at.saturating_duration_since(started);
+        let time_limit = if all_unreachable { self.unreachable_timeout.min(self.timeout) } else { self.timeout };
+        (delay.is_zero() || delay < time_limit).then_some((index, at))
     }
 
-    /// An attempt failed. An error when asking on would be wrong.
-    pub(crate) fn failed(
+    /// Records a failed attempt. Returns an error if the failure must not be retried.
+    pub(crate) fn record_failure(
         &mut self,
         index: usize,
         endpoint: &Endpoint,
-        failed: Unanswered,
+        failure: AttemptError,
     ) -> Result<(), Error> {
-        let next = failed.next(Kind::Read);
-        match next {
-            Next::Again(after) => self.turns.again(index, Instant::now(), after, rand::random()),
-            Next::Elsewhere | Next::Stop => self.turns.never(index),
+        let decision = failure.next(RequestKind::Read);
+        match decision {
+            RetryDecision::Retry(after) => self.backoff.schedule_retry(index, Instant::now(), after, rand::random()),
+            RetryDecision::Failover | RetryDecision::Stop => self.backoff.exclude(index),
         }
-        match failed {
-            Unanswered::NotANode(error) => return Err(error),
-            Unanswered::Refused(problem) if problem.code == "compacted" => {
+        match failure {
+            AttemptError::NotANode(error) => return Err(error),
+            AttemptError::Rejected(problem) if problem.code == "compacted" => {
                 let before = self.compacted.take().and_then(|(_, oldest)| oldest);
                 let oldest = [before, problem.oldest_revision].into_iter().flatten().min();
                 self.compacted = Some((problem, oldest));
             }
-            Unanswered::Refused(problem) if next == Next::Stop => return Err(Error::Api(problem)),
-            Unanswered::Refused(problem) => self.attempts.refused(endpoint, problem),
-            Unanswered::NotSent(reason) => self.attempts.not_sent(endpoint, reason),
-            Unanswered::Lost(reason) => self.attempts.lost(endpoint, reason, false),
+            AttemptError::Rejected(problem) if decision == RetryDecision::Stop => return Err(Error::Api(problem)),
+            AttemptError::Rejected(problem) => self.attempts.record_rejection(endpoint, problem),
+            AttemptError::NotSent(reason) => self.attempts.record_not_sent(endpoint, reason),
+            AttemptError::Lost(reason) => self.attempts.record_lost_response(endpoint, reason, false),
         }
         Ok(())
     }
 
-    /// The error when there is no endpoint to ask any more. Begins anew, for a caller who does not give up.
+    /// Returns the error to report when no endpoint is left to try, and resets the state so that the caller can retry.
     pub(crate) fn give_up(&mut self, client: &Client, timeout: Duration) -> Error {
         let (attempts, compacted) = (std::mem::take(&mut self.attempts), self.compacted.take());
-        self.turns = self.turns.anew(client.preferred(), Instant::now());
-        self.begin(timeout);
+        self.backoff = self.backoff.restart(client.preferred(), Instant::now());
+        self.reset(timeout);
         match compacted {
             Some((problem, oldest)) => Error::Compacted { oldest, problem },
-            None => attempts.given_up(None),
+            None => attempts.into_error(None),
         }
     }
 
-    fn begin(&mut self, timeout: Duration) {
+    fn reset(&mut self, timeout: Duration) {
         self.attempts = Attempts::default();
         self.compacted = None;
-        self.begun = None;
+        self.started = None;
         self.timeout = timeout;
         self.unreachable_timeout = timeout;
     }

@@ -1,4 +1,4 @@
-//! What a client may take, and how it authenticates.
+//! Client timeouts, limits and credentials.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,54 +10,53 @@ use serde::Deserialize;
 use crate::error::Error;
 use crate::tls::Tls;
 
-/// Bounds and credentials of a [`Client`](crate::client::Client).
+/// Timeouts, limits and credentials of a [`Client`](crate::client::Client).
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How long resolving a name and connecting may take, per endpoint. Default 1 s.
+    /// Timeout for name resolution and connecting, per endpoint. Defaults to 1 s.
     pub connect_timeout: Duration,
-    /// How long a call may take, all endpoints and all attempts together. Default 10 s.
+    /// Total timeout for a call, across all endpoints and attempts. Defaults to 10 s.
     pub request_timeout: Duration,
-    /// How long to go on while not one endpoint can be connected to, or the others refuse without saying when
-    /// that ends; within the request timeout. Default 0: each is tried once.
+    /// Maximum time to keep retrying while every endpoint is unreachable or rejects the request without a retry time. Capped by the request timeout. Defaults to 0, which tries each endpoint once.
     pub unreachable_timeout: Duration,
-    /// Sent as a bearer token with every request. Default none.
+    /// Bearer token sent with every request. Defaults to none.
     pub token: Option<Token>,
-    /// The trace that all requests belong to: sent as `traceparent`, see <https://www.w3.org/TR/trace-context/>. Default none.
+    /// Trace context sent in the `traceparent` header of every request (see <https://www.w3.org/TR/trace-context/>). Defaults to none.
     pub traceparent: Option<HeaderValue>,
-    /// For `https://` endpoints: whom to trust, and what to show. Default: the CAs of this system, and nothing.
+    /// Trusted CAs and client certificate for `https://` endpoints. Defaults to the system CAs and no client certificate.
     pub tls: Tls,
-    /// How many connections are kept open per endpoint between requests. Default 64.
+    /// Maximum number of idle connections kept open per endpoint. Defaults to 64.
     pub idle_connections_max: usize,
-    /// The largest answer body that is read, in bytes. Default 64 MiB.
-    pub answer_bytes_max: usize,
+    /// Maximum size of a response body, in bytes. Defaults to 64 MiB.
+    pub response_bytes_max: usize,
 }
 
-/// A secret that is sent and never shown: `Debug` hides it, and there is no `Display`.
+/// A secret bearer token. `Debug` redacts it, and `Display` is not implemented.
 #[derive(Clone, Deserialize)]
 #[serde(transparent)]
 pub struct Token(String);
 
 impl Token {
-    /// Any text, less the white space around it. [`Client::new`](crate::client::Client::new) refuses what cannot be sent.
+    /// Creates a token from any text, trimming surrounding whitespace. [`Client::new`](crate::client::Client::new) rejects a token that is not a valid header value.
     pub fn new(text: &str) -> Self {
         Self(text.trim().to_owned())
     }
 
-    /// The `Authorization` field, marked sensitive. [`Error::Usage`] when it cannot be sent.
+    /// Returns the `Authorization` header value, marked as sensitive. Fails with [`Error::Usage`] if the token is not a valid header value.
     pub(crate) fn authorization(&self) -> Result<HeaderValue, Error> {
-        // The error must not repeat the token.
+        // The error must not include the token.
         let mut value = HeaderValue::from_str(&format!("Bearer {}", self.0))
-            .map_err(|_| Error::Usage("the token holds a character that no token has".to_owned()))?;
+            .map_err(|_| Error::Usage("the token contains an invalid character".to_owned()))?;
         value.set_sensitive(true);
         Ok(value)
     }
 
-    /// The text itself, for whoever is to keep it. It belongs in no error and in no log.
+    /// Returns the secret text so that it can be stored. Never include it in errors or logs.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is the empty text, which stands for no token.
+    /// Returns whether the token is empty, which means that no token is set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -66,7 +65,7 @@ impl Token {
 impl FromStr for Token {
     type Err = std::convert::Infallible;
 
-    /// As [`Token::new`]. A parser that failed here would show the secret in its message.
+    /// Equivalent to [`Token::new`]. Never fails, because an argument parser would print the secret in its error message.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self::new(text))
     }
@@ -88,7 +87,7 @@ impl Default for Options {
             traceparent: None,
             tls: Tls::default(),
             idle_connections_max: 64,
-            answer_bytes_max: 64 << 20,
+            response_bytes_max: 64 << 20,
         }
     }
 }

@@ -1,26 +1,27 @@
-//! Keys and names in URL paths, and parameters in queries.
+//! Encoding of keys and names in URL paths, and of query parameters.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::error::Error;
 
-/// Everything but RFC 3986's unreserved characters.
+/// All characters except the unreserved characters of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// `base` followed by `name` as one path segment: a slash becomes `%2F`, so that leading and doubled ones
-/// survive, and the parts `.` and `..` are encoded too, so that nothing on the way resolves them.
+/// Appends `name` to `base` as a single path segment.
 ///
-/// An empty name is refused with [`Error::Usage`]: it would ask for another route.
-pub(crate) fn below(base: &str, what: &str, name: &str) -> Result<String, Error> {
+/// Slashes are encoded as `%2F` so that leading and repeated slashes are preserved. The components `.` and `..` are also encoded so that no intermediary resolves them.
+///
+/// Fails with [`Error::Usage`] if `name` is empty, because the path would match a different route.
+pub(crate) fn resource_path(base: &str, resource_kind: &str, name: &str) -> Result<String, Error> {
     if name.is_empty() {
-        return Err(Error::Usage(format!("the {what} must not be empty")));
+        return Err(Error::Usage(format!("the {resource_kind} must not be empty")));
     }
-    let parts: Vec<String> = name.split('/').map(encoded_part).collect();
+    let parts: Vec<String> = name.split('/').map(encode_component).collect();
     Ok(format!("{base}/{}", parts.join("%2F")))
 }
 
-/// One part between slashes.
-fn encoded_part(part: &str) -> String {
+/// Percent-encodes one slash-separated component.
+fn encode_component(part: &str) -> String {
     match part {
         "." => "%2E".to_owned(),
         ".." => "%2E%2E".to_owned(),
@@ -28,16 +29,16 @@ fn encoded_part(part: &str) -> String {
     }
 }
 
-/// The query of a request, which grows parameter by parameter behind its path.
+/// Builder for a request path and its query string.
 pub(crate) struct Query(String);
 
 impl Query {
-    /// No parameter yet.
-    pub(crate) fn of(path: impl Into<String>) -> Self {
+    /// Creates a query for `path` with no parameters.
+    pub(crate) fn new(path: impl Into<String>) -> Self {
         Self(path.into())
     }
 
-    /// With one more parameter.
+    /// Appends a parameter.
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
@@ -46,7 +47,7 @@ impl Query {
         self
     }
 
-    /// Path and query.
+    /// Returns the path and query string.
     pub(crate) fn finish(self) -> String {
         self.0
     }
@@ -54,10 +55,10 @@ impl Query {
 
 #[cfg(test)]
 mod tests {
-    use super::{Query, below};
+    use super::{Query, resource_path};
 
     #[test]
-    fn keys_become_one_segment_that_decodes_to_the_key() {
+    fn key_round_trips_as_single_segment() {
         for (key, path) in [
             ("plain", "/v1/kv/plain"),
             ("a-b_c~d.e", "/v1/kv/a-b_c~d.e"),
@@ -71,7 +72,7 @@ mod tests {
             ("50% ?#&+=", "/v1/kv/50%25%20%3F%23%26%2B%3D"),
             ("é\n\"", "/v1/kv/%C3%A9%0A%22"),
         ] {
-            let encoded = below("/v1/kv", "key", key).unwrap();
+            let encoded = resource_path("/v1/kv", "key", key).unwrap();
             assert_eq!(encoded, path, "{key:?}");
             let segment = encoded.strip_prefix("/v1/kv/").unwrap();
             let decoded = percent_encoding::percent_decode_str(segment).decode_utf8().unwrap();
@@ -81,13 +82,13 @@ mod tests {
 
     #[test]
     fn parameters_are_encoded() {
-        assert_eq!(Query::of("/p").finish(), "/p");
-        let query = Query::of(below("/v1/kv", "key", "a?b").unwrap()).with("prefix", "a/b +&=é");
+        assert_eq!(Query::new("/p").finish(), "/p");
+        let query = Query::new(resource_path("/v1/kv", "key", "a?b").unwrap()).with("prefix", "a/b +&=é");
         assert_eq!(query.with("n", "1").finish(), "/v1/kv/a%3Fb?prefix=a%2Fb%20%2B%26%3D%C3%A9&n=1");
     }
 
     #[test]
-    fn an_empty_key_is_refused() {
-        assert_eq!(below("/v1/kv", "key", "").unwrap_err().to_string(), "the key must not be empty");
+    fn rejects_empty_key() {
+        assert_eq!(resource_path("/v1/kv", "key", "").unwrap_err().to_string(), "the key must not be empty");
     }
 }

@@ -1,7 +1,6 @@
-//! A connection without TLS that notices when the other end speaks TLS.
+//! A plaintext connection that detects when the server expects TLS.
 //!
-//! A server that awaits TLS takes a plain request for a broken handshake and answers with an alert. That is no HTTP, and
-//! without a look at it nobody could tell it from a broken proxy, which may have passed a write on.
+//! A TLS server treats a plaintext request as a malformed handshake and responds with an alert. Without this check, the invalid HTTP response would be indistinguishable from that of a faulty proxy, which may have forwarded a write.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,33 +9,33 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The first byte of a TLS alert. An HTTP answer begins with an `H`.
-const ALERT: u8 = 0x15;
+/// First byte of a TLS alert record. An HTTP response starts with `H`.
+const TLS_ALERT: u8 = 0x15;
 
-/// See the module.
-pub(crate) struct Plain {
+/// A TCP stream that fails if the first byte received starts a TLS alert.
+pub(crate) struct PlaintextStream {
     stream: TcpStream,
-    /// Whether anything has come: only the first byte is looked at.
-    has_begun: bool,
+    /// Whether any data has been received. Only the first byte is inspected.
+    has_received: bool,
 }
 
-/// The other end awaits TLS, and has taken no request.
+/// Error indicating that the server expects TLS and did not process the request.
 #[derive(Debug, thiserror::Error)]
-#[error("it speaks TLS")]
-struct SpeaksTls;
+#[error("the server expects TLS")]
+struct TlsExpectedError;
 
-impl Plain {
+impl PlaintextStream {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        Self { stream, has_begun: false }
+        Self { stream, has_received: false }
     }
 }
 
-/// Whether a connection broke because the other end speaks TLS.
-pub(crate) fn speaks_tls(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|inner| inner.is::<SpeaksTls>())
+/// Returns whether the connection failed because the server expects TLS.
+pub(crate) fn is_tls_expected(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<TlsExpectedError>())
 }
 
-impl AsyncRead for Plain {
+impl AsyncRead for PlaintextStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -44,19 +43,19 @@ impl AsyncRead for Plain {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if !self.has_begun
+        if !self.has_received
             && let Some(first) = buffer.filled().get(before)
         {
-            if *first == ALERT {
-                return Poll::Ready(Err(io::Error::other(SpeaksTls)));
+            if *first == TLS_ALERT {
+                return Poll::Ready(Err(io::Error::other(TlsExpectedError)));
             }
-            self.has_begun = true;
+            self.has_received = true;
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Plain {
+impl AsyncWrite for PlaintextStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! A server for unit tests that gives prepared answers and remembers what it was asked.
+//! A mock HTTP server for unit tests that sends scripted replies and records requests.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -12,47 +12,46 @@ use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::options::Options;
 
-/// What happens to a request.
+/// A scripted reply to one request.
 #[derive(Clone)]
 pub(crate) enum Reply {
-    /// An answer: status line, extra header lines, body.
-    Answer(&'static str, Vec<String>, Vec<u8>),
-    /// Status 200 and a body without an end that is known, in parts; the connection closes after them, or
-    /// stays open and silent.
-    Stream(Vec<String>, Ending),
-    /// The connection closes once the request was read.
+    /// A complete response: status line, extra header lines and body.
+    Response(&'static str, Vec<String>, Vec<u8>),
+    /// Status 200 with a body of unknown length, sent in chunks. The connection then closes or stays open and idle.
+    Stream(Vec<String>, StreamEnd),
+    /// Closes the connection after reading the request.
     Close,
-    /// Nothing at all comes back.
+    /// Never responds.
     Hang,
 }
 
-/// How a stream goes on behind its last part.
+/// Behaviour of a stream after its last chunk.
 #[derive(Clone, Copy)]
-pub(crate) enum Ending {
-    Closes,
-    Silent,
+pub(crate) enum StreamEnd {
+    Close,
+    Hang,
 }
 
-/// A request as it arrived.
+/// A request received by the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Request {
-    /// Which connection it came on, from 0.
+pub(crate) struct RecordedRequest {
+    /// Zero-based index of the connection on which the request arrived.
     pub(crate) connection: usize,
-    /// `GET /path`
+    /// Method and path, such as `GET /path`.
     pub(crate) line: String,
-    /// The header lines, names in lower case.
+    /// Header lines, with lowercase names.
     pub(crate) headers: Vec<String>,
     pub(crate) body: Vec<u8>,
 }
 
-/// The running server; it ends with the test's runtime.
-pub(crate) struct Responder {
+/// A running mock server. It stops when the test's runtime shuts down.
+pub(crate) struct MockServer {
     pub(crate) endpoint: Endpoint,
-    asked: Arc<Mutex<Vec<Request>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
-impl Responder {
-    /// Answers with `replies` in order, and with 500 when they are used up.
+impl MockServer {
+    /// Starts a server that sends `replies` in order and then responds with status 500.
     pub(crate) async fn start(replies: Vec<Reply>) -> Self {
         Self::start_on("127.0.0.1:0", replies).await
     }
@@ -61,7 +60,7 @@ impl Responder {
         Self::listen(address, None, replies).await
     }
 
-    /// The same over TLS.
+    /// Starts a server that accepts TLS connections.
     pub(crate) async fn start_tls(config: ServerConfig, replies: Vec<Reply>) -> Self {
         Self::listen("127.0.0.1:0", Some(Arc::new(config).into()), replies).await
     }
@@ -70,9 +69,9 @@ impl Responder {
         let listener = TcpListener::bind(address).await.unwrap();
         let scheme = if acceptor.is_some() { "https" } else { "http" };
         let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let asked = Arc::new(Mutex::new(Vec::new()));
+        let requests = Arc::new(Mutex::new(Vec::new()));
         let replies = Arc::new(Mutex::new(VecDeque::from(replies)));
-        let log = asked.clone();
+        let log = requests.clone();
         tokio::spawn(async move {
             for connection in 0.. {
                 let (stream, _) = listener.accept().await.unwrap();
@@ -80,7 +79,7 @@ impl Responder {
                 tokio::spawn(async move {
                     match acceptor {
                         None => serve(stream, connection, replies, log).await,
-                        // Who is refused has been told so.
+                        // If the handshake fails, the client has already been notified.
                         Some(acceptor) => {
                             if let Ok(stream) = acceptor.accept(stream).await {
                                 serve(stream, connection, replies, log).await;
@@ -90,25 +89,25 @@ impl Responder {
                 });
             }
         });
-        Self { endpoint, asked }
+        Self { endpoint, requests }
     }
 
-    pub(crate) fn asked(&self) -> Vec<Request> {
-        self.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<RecordedRequest> {
+        self.requests.lock().unwrap().clone()
     }
 
-    /// The request lines so far.
+    /// Returns the request lines received so far.
     pub(crate) fn lines(&self) -> Vec<String> {
-        self.asked().into_iter().map(|request| request.line).collect()
+        self.requests().into_iter().map(|request| request.line).collect()
     }
 
-    /// A client that knows only this server.
+    /// Returns a client whose only endpoint is this server.
     pub(crate) fn client(&self) -> Client {
         Client::new(vec![self.endpoint.clone()], Options::default()).unwrap()
     }
 }
 
-/// An endpoint where nothing listens.
+/// Returns an endpoint on which nothing is listening.
 pub(crate) async fn closed_endpoint() -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -120,71 +119,71 @@ pub(crate) async fn closed_endpoint() -> Endpoint {
     address.into()
 }
 
-/// `200 OK` with JSON.
+/// Returns a `200 OK` reply with a JSON body.
 pub(crate) fn json(body: &str) -> Reply {
-    answer("200 OK", "application/json", body)
+    text_reply("200 OK", "application/json", body)
 }
 
-/// A problem document.
+/// Returns a reply containing a problem document.
 pub(crate) fn problem(status: &'static str, code: &str, retryable: bool, outcome: &str) -> Reply {
     let body = format!(
         r#"{{"title":"Title","code":"{code}","detail":"why","retryable":{retryable},"outcome":"{outcome}","request_id":"r1"}}"#
     );
-    answer(status, "application/problem+json", &body)
+    text_reply(status, "application/problem+json", &body)
 }
 
-/// The same with `Retry-After` in seconds.
-pub(crate) fn problem_after(status: &'static str, code: &str, seconds: u64) -> Reply {
+/// Returns a retryable problem reply with a `Retry-After` of `seconds`.
+pub(crate) fn problem_with_retry_after(status: &'static str, code: &str, seconds: u64) -> Reply {
     match problem(status, code, true, "not_applied") {
-        Reply::Answer(status, mut headers, body) => {
+        Reply::Response(status, mut headers, body) => {
             headers.push(format!("Retry-After: {seconds}"));
-            Reply::Answer(status, headers, body)
+            Reply::Response(status, headers, body)
         }
         other => other,
     }
 }
 
-pub(crate) fn answer(status: &'static str, content_type: &str, body: &str) -> Reply {
-    Reply::Answer(status, vec![format!("Content-Type: {content_type}")], body.as_bytes().to_vec())
+pub(crate) fn text_reply(status: &'static str, content_type: &str, body: &str) -> Reply {
+    Reply::Response(status, vec![format!("Content-Type: {content_type}")], body.as_bytes().to_vec())
 }
 
 async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     connection: usize,
     replies: Arc<Mutex<VecDeque<Reply>>>,
-    log: Arc<Mutex<Vec<Request>>>,
+    log: Arc<Mutex<Vec<RecordedRequest>>>,
 ) {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream, connection).await {
         log.lock().unwrap().push(request);
         let reply = replies.lock().unwrap().pop_front();
-        match reply.unwrap_or_else(|| answer("500 Oops", "text/plain", "")) {
+        match reply.unwrap_or_else(|| text_reply("500 Oops", "text/plain", "")) {
             Reply::Close => return,
             Reply::Hang => std::future::pending().await,
-            Reply::Stream(parts, ending) => {
+            Reply::Stream(parts, stream_end) => {
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n").await.unwrap();
                 for part in parts {
-                    // The reader may have gone.
+                    // The client may have disconnected.
                     let _ = stream.write_all(part.as_bytes()).await;
                 }
-                match ending {
-                    Ending::Closes => return,
-                    Ending::Silent => std::future::pending().await,
+                match stream_end {
+                    StreamEnd::Close => return,
+                    StreamEnd::Hang => std::future::pending().await,
                 }
             }
-            Reply::Answer(status, headers, body) => {
+            Reply::Response(status, headers, body) => {
                 let mut head = format!("HTTP/1.1 {status}\r\n");
                 if !status.starts_with("204") {
                     head.push_str(&format!("Content-Length: {}\r\n", body.len()));
                 }
-                let last = headers.iter().any(|header| header == "Connection: close");
+                let should_close = headers.iter().any(|header| header == "Connection: close");
                 for header in headers {
                     head.push_str(&format!("{header}\r\n"));
                 }
                 head.push_str("\r\n");
                 stream.write_all(&[head.into_bytes(), body].concat()).await.unwrap();
                 stream.flush().await.unwrap();
-                if last {
+                if should_close {
                     return;
                 }
             }
@@ -192,7 +191,7 @@ async fn serve(
     }
 }
 
-async fn read_request(stream: &mut BufReader<impl AsyncRead + Unpin>, connection: usize) -> Option<Request> {
+async fn read_request(stream: &mut BufReader<impl AsyncRead + Unpin>, connection: usize) -> Option<RecordedRequest> {
     let line = read_line(stream).await?;
     let line = line.strip_suffix(" HTTP/1.1").unwrap().to_owned();
     let mut headers = Vec::new();
@@ -202,7 +201,7 @@ async fn read_request(stream: &mut BufReader<impl AsyncRead + Unpin>, connection
     let length = headers.iter().find_map(|header| header.strip_prefix("content-length: "));
     let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
     stream.read_exact(&mut body).await.ok()?;
-    Some(Request { connection, line, headers, body })
+    Some(RecordedRequest { connection, line, headers, body })
 }
 
 async fn read_line(stream: &mut BufReader<impl AsyncRead + Unpin>) -> Option<String> {

@@ -1,8 +1,6 @@
-//! Whether and when a request is sent again. Decisions only: nothing here sends or waits.
+//! Retry policy. This module only makes decisions and never sends or waits.
 //!
-//! A write, as anything that may have an effect, is sent again only when the first one cannot have been
-//! applied (it never left, or the server said `not_applied` and `retryable`), or when it carries an
-//! idempotency key, so that the server applies it once however often it arrives.
+//! A request with side effects is retried only if the earlier attempt cannot have been applied (it was never sent, or the server responded with `not_applied` and `retryable`), or if it carries an idempotency key, so that the server applies it at most once.
 
 use std::time::Duration;
 
@@ -10,212 +8,201 @@ use tokio::time::Instant;
 
 use crate::error::{LOCK_TAKEN, Outcome, Problem};
 
-/// The pause before an endpoint is asked for the second time; it doubles each time.
-const PAUSE: Duration = Duration::from_millis(50);
-/// The longest pause that is not asked for by the server.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// What an endpoint gets of the time that is left, when others may be asked after it, in percent. More than
-/// half: of the usual 10 s a node gets longer than the 5 s after which it gives up itself, and says why.
-const SHARE_PERCENT: u32 = 55;
-/// What it gets at most, however much time is left.
-const SHARE_MAX: Duration = Duration::from_secs(6);
-/// The same for the plan of a change: a node looks for a leader for 10 s before it says that there is none.
-const PLAN_SHARE_MAX: Duration = Duration::from_secs(12);
-/// What it gets at least.
-const SHARE_MIN: Duration = Duration::from_millis(100);
+/// Backoff before the second attempt at an endpoint. It doubles after each failure.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+/// Maximum backoff, unless the server requests a longer one.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Percentage of the remaining time given to one attempt if other endpoints can be tried afterwards. It is more than half so that, with the default of 10 s, the attempt outlasts the node's own 5 s timeout and receives the node's error.
+const ATTEMPT_TIMEOUT_PERCENT: u32 = 55;
+/// Maximum timeout of one attempt, regardless of the remaining time.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(6);
+/// Maximum timeout of one dry run of a membership change. A node waits 10 s for a leader before reporting that there is none.
+const DRY_RUN_TIMEOUT_MAX: Duration = Duration::from_secs(12);
+/// Minimum timeout of one attempt.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
-/// Codes that say how something stands: every other node would say the same.
-const STANDING: [&str; 2] = [LOCK_TAKEN, "not_elected"];
-/// The code of a refusal that comes from no leader.
+/// Error codes that describe replicated state. Every other node would return the same error.
+const DEFINITIVE_CODES: [&str; 2] = [LOCK_TAKEN, "not_elected"];
+/// Error code of a rejection that did not come from a leader.
 const NO_LEADER: &str = "no_leader";
 
-/// What may be done when a node fails to answer.
+/// The kind of a request, which determines its retry policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// May be asked again. A node gets its share of the time, so that one which hangs is given up for
-    /// another.
+pub(crate) enum RequestKind {
+    /// A read, which is safe to retry. Each attempt gets a fraction of the remaining time, so that the client fails over from an unresponsive node.
     Read,
-    /// May be asked again, but takes its time: a node gets all that is left.
+    /// A computation, which is safe to retry but may be slow. Each attempt gets all of the remaining time.
     Compute,
-    /// A write without an idempotency key, or a run of the local program: sent again only when it was certainly not
-    /// applied.
+    /// A write without an idempotency key, or a run of the local program. Retried only if it was definitely not applied.
     Write,
-    /// A write with an idempotency key: may be sent again, as it is applied once. A node gets its share of
-    /// the time.
-    WriteOnce,
-    /// A place at a lock. A session has but one, so it may be asked for again whatever became of the request; that takes its
-    /// time.
-    Place,
-    /// Many writes, each with an idempotency key. They take their time, so that a node gets its share of that, however long. A
-    /// lost answer is told to who asked: what the next one says of each write is not all there is to know.
+    /// A write with an idempotency key, which is safe to retry because it is applied at most once. Each attempt gets a fraction of the remaining time.
+    IdempotentWrite,
+    /// A lock acquisition, which may be slow. It is always safe to retry because a session has at most one queue entry per lock.
+    AcquireLock,
+    /// A batch of writes, each with an idempotency key. Batches may be slow, so each attempt gets an uncapped fraction of the remaining time. A lost response is reported to the caller, because the per-write results of a retry would not reflect the earlier attempt.
     Batch,
-    /// A change of the members. What the leader refuses is refused: any other node would ask the same leader. It is sent
-    /// again only when nobody leads.
-    Change,
-    /// What such a change would do. May be asked again, and is refused in the same way.
-    Plan,
+    /// A membership change. A rejection by the leader is final, because every other node would forward to the same leader. Retried only if there is no leader.
+    MembershipChange,
+    /// A dry run of a membership change. It is safe to retry, but a rejection by the leader is final.
+    DryRun,
 }
 
-/// How an attempt ended without success.
+/// The way in which an attempt failed.
 #[derive(Debug)]
-pub(crate) enum Ended<'a> {
-    /// Not a byte of the request left.
+pub(crate) enum FailureKind<'a> {
+    /// No part of the request was sent.
     NotSent,
-    /// At least a part of it may have arrived, and no answer tells what became of it.
+    /// The request may have arrived, at least in part, but no response reported its outcome.
     Lost,
-    /// The server refused.
-    Refused(&'a Problem),
+    /// The server rejected the request.
+    Rejected(&'a Problem),
 }
 
-/// What to do after an attempt.
+/// The action to take after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// Ask the next endpoint, and this one again later, not before the server's `Retry-After`.
-    Again(Option<Duration>),
-    /// Ask the next endpoint, and this one no more: it did not say that it expects to recover.
-    Elsewhere,
-    /// Give up: asking again would not help, or might do harm.
+pub(crate) enum RetryDecision {
+    /// Try the next endpoint and retry this one later, no earlier than the server's `Retry-After`.
+    Retry(Option<Duration>),
+    /// Try the next endpoint and exclude this one, because it did not indicate that it expects to recover.
+    Failover,
+    /// Give up, because a retry would not help or could be harmful.
     Stop,
 }
 
-impl Kind {
-    /// What to do after an attempt that ended like this.
-    pub(crate) fn next(self, ended: &Ended<'_>) -> Next {
-        match ended {
-            Ended::NotSent => Next::Again(None),
-            Ended::Lost if matches!(self, Self::Write | Self::Batch | Self::Change) => Next::Stop,
-            Ended::Lost => Next::Again(None),
-            Ended::Refused(problem) if !self.may_ask_again(problem) => Next::Stop,
-            Ended::Refused(problem) if problem.outcome == Outcome::Unknown => {
-                Next::Again(problem.retry_after)
+impl RequestKind {
+    /// Decides how to proceed after a failed attempt.
+    pub(crate) fn retry_decision(self, failure: &FailureKind<'_>) -> RetryDecision {
+        match failure {
+            FailureKind::NotSent => RetryDecision::Retry(None),
+            FailureKind::Lost if matches!(self, Self::Write | Self::Batch | Self::MembershipChange) => RetryDecision::Stop,
+            FailureKind::Lost => RetryDecision::Retry(None),
+            FailureKind::Rejected(problem) if !self.may_retry(problem) => RetryDecision::Stop,
+            FailureKind::Rejected(problem) if problem.outcome == Outcome::Unknown => {
+                RetryDecision::Retry(problem.retry_after)
             }
-            Ended::Refused(Problem { retry_after: Some(after), .. }) => Next::Again(Some(*after)),
-            Ended::Refused(_) => Next::Elsewhere,
+            FailureKind::Rejected(Problem { retry_after: Some(after), .. }) => RetryDecision::Retry(Some(*after)),
+            FailureKind::Rejected(_) => RetryDecision::Failover,
         }
     }
 
-    /// Whether it may change something.
+    /// Returns whether the request may have side effects.
     pub(crate) fn is_write(self) -> bool {
-        matches!(self, Self::Write | Self::WriteOnce | Self::Place | Self::Batch | Self::Change)
+        matches!(self, Self::Write | Self::IdempotentWrite | Self::AcquireLock | Self::Batch | Self::MembershipChange)
     }
 
-    fn may_ask_again(self, problem: &Problem) -> bool {
+    fn may_retry(self, problem: &Problem) -> bool {
         match self {
-            _ if STANDING.contains(&problem.code.as_str()) => false,
+            _ if DEFINITIVE_CODES.contains(&problem.code.as_str()) => false,
             Self::Read | Self::Compute => problem.retryable,
             Self::Write | Self::Batch => problem.retryable && problem.outcome == Outcome::NotApplied,
-            Self::WriteOnce | Self::Place => problem.retryable || problem.outcome == Outcome::Unknown,
-            Self::Change => problem.code == NO_LEADER && problem.outcome == Outcome::NotApplied,
-            Self::Plan => problem.code == NO_LEADER,
+            Self::IdempotentWrite | Self::AcquireLock => problem.retryable || problem.outcome == Outcome::Unknown,
+            Self::MembershipChange => problem.code == NO_LEADER && problem.outcome == Outcome::NotApplied,
+            Self::DryRun => problem.code == NO_LEADER,
         }
     }
 
-    /// Whether another endpoint may be asked while one still owes the answer.
-    pub(crate) fn may_be_given_up(self) -> bool {
+    /// Returns whether a pending attempt may be abandoned in favour of another endpoint.
+    pub(crate) fn may_abandon_attempt(self) -> bool {
         match self {
-            Self::Read | Self::Compute | Self::WriteOnce | Self::Place | Self::Plan | Self::Batch => true,
-            Self::Write | Self::Change => false,
+            Self::Read | Self::Compute | Self::IdempotentWrite | Self::AcquireLock | Self::DryRun | Self::Batch => true,
+            Self::Write | Self::MembershipChange => false,
         }
     }
 
-    /// Until when one of `endpoints` may take, of a call that ends at `deadline`.
-    pub(crate) fn share(self, now: Instant, deadline: Instant, endpoints: usize) -> Instant {
-        let share_max = match self {
-            Self::Read | Self::WriteOnce => SHARE_MAX,
-            Self::Plan => PLAN_SHARE_MAX,
+    /// Returns the deadline for one attempt, given the call's `deadline` and the number of `endpoints`.
+    pub(crate) fn deadline_for_attempt(self, now: Instant, deadline: Instant, endpoints: usize) -> Instant {
+        let timeout_max = match self {
+            Self::Read | Self::IdempotentWrite => ATTEMPT_TIMEOUT_MAX,
+            Self::DryRun => DRY_RUN_TIMEOUT_MAX,
             Self::Batch => Duration::MAX,
-            Self::Compute | Self::Write | Self::Place | Self::Change => return deadline,
+            Self::Compute | Self::Write | Self::AcquireLock | Self::MembershipChange => return deadline,
         };
         if endpoints <= 1 {
             return deadline;
         }
-        let share = deadline.saturating_duration_since(now) * SHARE_PERCENT / 100;
-        deadline.min(now + share.clamp(SHARE_MIN, share_max))
+        let timeout = deadline.saturating_duration_since(now) * ATTEMPT_TIMEOUT_PERCENT / 100;
+        deadline.min(now + timeout.clamp(ATTEMPT_TIMEOUT_MIN, timeout_max))
     }
 
-    /// When the next attempt may begin at the latest, of a call that ends at `deadline`, after one that took `took`.
+    /// Returns the latest time at which another attempt may start, given the call's `deadline` and the duration of the previous attempt.
     ///
-    /// A node takes its time to say that nobody leads. A change that is given up before it has said so may still be made,
-    /// and a clear refusal would become an unknown outcome.
-    pub(crate) fn last(self, deadline: Instant, took: Duration) -> Instant {
+    /// A node takes a while to report that there is no leader. A membership change that is abandoned before then may still be applied, which would turn a definite rejection into an unknown outcome.
+    pub(crate) fn latest_retry_time(self, deadline: Instant, previous_duration: Duration) -> Instant {
         match self {
-            Self::Change => deadline.checked_sub(took * 3 / 2).unwrap_or(deadline),
+            Self::MembershipChange => deadline.checked_sub(previous_duration * 3 / 2).unwrap_or(deadline),
             _ => deadline,
         }
     }
 }
 
-/// When each endpoint may be asked.
+/// Per-endpoint backoff state.
 ///
-/// Every endpoint is asked once at once, in their order and beginning with the preferred one; after that,
-/// whichever has waited out its pause.
+/// Each endpoint is first tried once without delay, in order, starting with the preferred one. After that, the endpoint whose backoff expires first is tried next.
 #[derive(Debug)]
-pub(crate) struct Turns {
-    turns: Vec<Turn>,
-    /// The index that comes first among equals.
+pub(crate) struct EndpointBackoff {
+    endpoints: Vec<BackoffState>,
+    /// Index of the endpoint that wins ties.
     first: usize,
 }
 
 #[derive(Debug, Clone)]
-struct Turn {
-    /// Not before that; `None`: no more.
-    at: Option<Instant>,
-    /// How often it was asked in vain.
+struct BackoffState {
+    /// Earliest time of the next attempt, or `None` if the endpoint is excluded.
+    ready_at: Option<Instant>,
+    /// Number of failed attempts.
     failures: u32,
 }
 
-impl Turns {
-    /// For `count` endpoints, all of which may be asked from `now` on, the one at `first` before others.
+impl EndpointBackoff {
+    /// Creates the state for `count` endpoints that are all available from `now`, preferring the one at index `first`.
     pub(crate) fn new(count: usize, first: usize, now: Instant) -> Self {
-        Self { turns: vec![Turn { at: Some(now), failures: 0 }; count], first }
+        Self { endpoints: vec![BackoffState { ready_at: Some(now), failures: 0 }; count], first }
     }
 
-    /// The same endpoints from the beginning, the one at `first` before others.
-    pub(crate) fn anew(&self, first: usize, now: Instant) -> Self {
-        Self::new(self.turns.len(), first, now)
+    /// Returns a fresh state for the same endpoints, preferring the one at index `first`.
+    pub(crate) fn restart(&self, first: usize, now: Instant) -> Self {
+        Self::new(self.endpoints.len(), first, now)
     }
 
-    /// How many endpoints there are.
+    /// Returns the number of endpoints.
     pub(crate) fn count(&self) -> usize {
-        self.turns.len()
+        self.endpoints.len()
     }
 
-    /// Which endpoint is next, by index, and from when on; `None` when there is no more to ask.
+    /// Returns the index of the next endpoint and the earliest time to try it, or `None` if all are excluded.
     pub(crate) fn next(&self) -> Option<(usize, Instant)> {
-        let count = self.turns.len();
+        let count = self.endpoints.len();
         let ring = (0..count).map(|step| (self.first + step) % count);
-        let open = ring.filter_map(|index| Some((index, self.turns.get(index)?.at?)));
-        // The first of the earliest.
-        open.min_by_key(|(_, at)| *at)
+        let candidates = ring.filter_map(|index| Some((index, self.endpoints.get(index)?.ready_at?)));
+        // `min_by_key` returns the first of equal elements.
+        candidates.min_by_key(|(_, at)| *at)
     }
 
-    /// The endpoint failed: it may be asked again after a pause, and not before `retry_after`. `random` is
-    /// in 0..1.
-    pub(crate) fn again(&mut self, index: usize, now: Instant, retry_after: Option<Duration>, random: f64) {
-        let Some(turn) = self.turns.get_mut(index) else { return };
-        turn.failures += 1;
-        turn.at = now.checked_add(pause(turn.failures, random).max(retry_after.unwrap_or_default()));
+    /// Records a failure and schedules a retry after the backoff, but no earlier than `retry_after`. `jitter` is in `0..1`.
+    pub(crate) fn schedule_retry(&mut self, index: usize, now: Instant, retry_after: Option<Duration>, jitter: f64) {
+        let Some(state) = self.endpoints.get_mut(index) else { return };
+        state.failures += 1;
+        state.ready_at = now.checked_add(backoff_delay(state.failures, jitter).max(retry_after.unwrap_or_default()));
     }
 
-    /// The endpoint is not asked any more.
-    pub(crate) fn never(&mut self, index: usize) {
-        if let Some(turn) = self.turns.get_mut(index) {
-            turn.failures += 1;
-            turn.at = None;
+    /// Records a failure and excludes the endpoint from further attempts.
+    pub(crate) fn exclude(&mut self, index: usize) {
+        if let Some(state) = self.endpoints.get_mut(index) {
+            state.failures += 1;
+            state.ready_at = None;
         }
     }
 
-    /// Whether each was asked.
-    pub(crate) fn all_asked(&self) -> bool {
-        self.turns.iter().all(|turn| turn.failures > 0)
+    /// Returns whether every endpoint has been tried.
+    pub(crate) fn all_tried(&self) -> bool {
+        self.endpoints.iter().all(|state| state.failures > 0)
     }
 }
 
-/// How long to wait after so many failures: half of it certain, half of it random, so that clients which
-/// failed together do not come back together.
-pub(crate) fn pause(failures: u32, random: f64) -> Duration {
-    let doubled = PAUSE.saturating_mul(1 << failures.saturating_sub(1).min(16));
-    doubled.min(PAUSE_MAX).mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
+/// Returns the backoff after `failures` failed attempts. Half of it is jitter, so that clients that failed together do not retry together.
+pub(crate) fn backoff_delay(failures: u32, jitter: f64) -> Duration {
+    let doubled = BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(16));
+    doubled.min(BACKOFF_MAX).mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
-//! Sessions: `/v1/sessions`. One lives as long as it is renewed; keys and locks that belong to it go away with it.
+//! Sessions: `/v1/sessions`. A session stays alive as long as it is renewed. When it expires or is closed, its keys are deleted and its locks are released.
 //!
-//! [`Client::keep_session`] renews one in the background. What that can promise is counted from the moment at which a renewal
-//! was *sent*: the cluster lets the session live for its whole time to live from then on, whoever leads. The clock is that of
-//! this machine, and stands still while the machine sleeps: what must not happen even then has to name the lock's token, see
-//! [`locks`](crate::locks).
+//! [`Client::keep_session`] renews a session in the background. The guaranteed lifetime is measured from the time a renewal was *sent*: the cluster keeps the session alive for a full TTL from that point, even across leader changes. The client uses the local monotonic clock, which stops while the machine is suspended. Writes that must be safe in that case too need the lock's fencing token (see [`locks`](crate::locks)).
 
 use std::time::Duration;
 
@@ -15,45 +12,45 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
 use crate::error::Error;
-use crate::path::{Query, below};
-use crate::retry::Kind;
-use crate::wire::ms_text;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
+use crate::wire::format_ms;
 
 const SESSIONS: &str = "/v1/sessions";
 /// Maximum number of initial renewals spent on finding a node that responds promptly.
 const INITIAL_RENEWALS_MAX: usize = 3;
-/// Pause before it is tried again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a failed renewal is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A session that is to be opened.
+/// Parameters for opening a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewSession {
-    /// How long its client may be silent: 1 s to a day.
+    /// Time without a renewal after which the session expires, from 1 s to 1 day.
     pub ttl: Duration,
-    /// Who it is, for people; up to 256 bytes.
+    /// Human-readable name of the client, at most 256 bytes.
     pub name: String,
 }
 
 #[derive(Deserialize)]
-struct Opened {
+struct OpenSessionResponse {
     session: u64,
 }
 
-/// What is known of a session.
+/// Information about a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionInfo {
-    /// What other requests call it.
+    /// Session ID, used to refer to the session in other requests.
     #[serde(rename = "session")]
     pub id: u64,
-    /// How long its client may be silent, in milliseconds.
+    /// TTL in milliseconds.
     pub ttl_ms: u64,
-    /// Who it is, as it says itself.
+    /// Name supplied by the client.
     pub name: String,
-    /// The name of the token that it was opened with; empty where nobody is asked for one.
+    /// Name of the token that opened the session. Empty if authentication is disabled.
     pub owner: String,
-    /// How many keys go away with it.
+    /// Number of keys attached to the session.
     pub keys: u64,
-    /// The locks that it holds, or waits for.
+    /// Names of the locks that the session holds or is waiting for.
     pub locks: Vec<String>,
 }
 
@@ -64,18 +61,17 @@ struct Page {
 }
 
 impl Client {
-    /// Opens a session and gives its id. It ends by itself when nobody renews it.
+    /// Opens a session and returns its ID. The session expires unless it is renewed.
     pub async fn open_session(&self, new: &NewSession) -> Result<u64, Error> {
-        let path = Query::of(SESSIONS).with("ttl", &ms_text(new.ttl)).with("name", &new.name).finish();
-        Ok(self.write_once(Method::POST, path).await?.json::<Opened>()?.session)
+        let path = Query::new(SESSIONS).with("ttl", &format_ms(new.ttl)).with("name", &new.name).finish();
+        Ok(self.write_once(Method::POST, path).await?.json::<OpenSessionResponse>()?.session)
     }
 
-    /// Renews a session: it lives for its whole time to live from the moment at which this is sent. False when it has ended.
-    /// Gives up at `deadline`.
+    /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false` if the session no longer exists. Gives up at `deadline`.
     pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
         let path = format!("{SESSIONS}/{id}/keepalive");
-        // May be sent again, as a read may.
-        let call = Call { method: Method::POST, ..Call::get(Kind::Read, path) };
+        // A renewal is as safe to retry as a read.
+        let call = Call { method: Method::POST, ..Call::get(RequestKind::Read, path) };
         match self.call_until(call, deadline).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("session_not_found") => Ok(false),
@@ -83,9 +79,9 @@ impl Client {
         }
     }
 
-    /// Ends a session, and with it all that belongs to it; false when it had ended.
-    pub async fn end_session(&self, id: u64) -> Result<bool, Error> {
-        let path = below(SESSIONS, "session", &id.to_string())?;
+    /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session no longer exists.
+    pub async fn close_session(&self, id: u64) -> Result<bool, Error> {
+        let path = resource_path(SESSIONS, "session", &id.to_string())?;
         match self.write_once(Method::DELETE, path).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("session_not_found") => Ok(false),
@@ -93,12 +89,12 @@ impl Client {
         }
     }
 
-    /// All sessions, the oldest first.
+    /// Returns all sessions, oldest first.
     pub async fn sessions(&self) -> Result<Vec<SessionInfo>, Error> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
-            let path = Query::of(SESSIONS).with("after", &after.to_string()).with("limit", "1000").finish();
-            let page: Page = self.call(Call::get(Kind::Read, path)).await?.json()?;
+            let path = Query::new(SESSIONS).with("after", &after.to_string()).with("limit", "1000").finish();
+            let page: Page = self.call(Call::get(RequestKind::Read, path)).await?.json()?;
             all.extend(page.items);
             match page.next {
                 Some(next) => after = next,
@@ -107,27 +103,26 @@ impl Client {
         }
     }
 
-    /// Opens a session and renews it as long as what is returned is there.
+    /// Opens a session and renews it in the background until the returned handle is dropped.
     pub async fn keep_session(&self, new: &NewSession) -> Result<Session, Error> {
         let sent = Instant::now();
         let id = self.open_session(new).await?;
-        let notice = default_notice(new.ttl);
-        // A slow endpoint may have used up the time for which the session is known to live.
-        if sent.elapsed() >= renewal_interval(new.ttl, notice)
-            && let Some(session) = self.resume_session(id, new.ttl, notice).await?
+        let grace_period = default_grace_period(new.ttl);
+        // A slow endpoint may have used up much of the session's guaranteed lifetime.
+        if sent.elapsed() >= renewal_interval(new.ttl, grace_period)
+            && let Some(session) = self.resume_session(id, new.ttl, grace_period).await?
         {
             return Ok(session);
         }
-        Ok(Session::start(self, id, sent, new.ttl, notice))
+        Ok(Session::start(self, id, sent, new.ttl, grace_period))
     }
 
-    /// Renews an existing session now and then in the background. Returns `None` if it has ended. The session counts
-    /// as lost `notice` before it can expire.
+    /// Renews an existing session immediately and keeps renewing it in the background. Returns `None` if it no longer exists. The session is considered lost `grace_period` before its earliest possible expiry.
     pub(crate) async fn resume_session(
         &self,
         id: u64,
         ttl: Duration,
-        notice: Duration,
+        grace_period: Duration,
     ) -> Result<Option<Session>, Error> {
         let mut sent = Instant::now();
         for _ in 0..INITIAL_RENEWALS_MAX {
@@ -135,95 +130,95 @@ impl Client {
             if !self.renew_session(id, sent + self.options().request_timeout).await? {
                 return Ok(None);
             }
-            if sent.elapsed() < renewal_interval(ttl, notice) {
+            if sent.elapsed() < renewal_interval(ttl, grace_period) {
                 break;
             }
         }
-        Ok(Some(Session::start(self, id, sent, ttl, notice)))
+        Ok(Some(Session::start(self, id, sent, ttl, grace_period)))
     }
 }
 
-/// Returns how long before its earliest expiry an unrenewed session counts as lost.
-pub(crate) fn default_notice(ttl: Duration) -> Duration {
+/// Returns the default grace period: the time before its earliest expiry at which an unrenewed session is considered lost.
+pub(crate) fn default_grace_period(ttl: Duration) -> Duration {
     ttl / 4
 }
 
-/// Returns a third of the TTL for the default notice, and proportionally less for a longer one.
-fn renewal_interval(ttl: Duration, notice: Duration) -> Duration {
-    (ttl - notice) * 4 / 9
+/// Returns a third of the TTL for the default grace period, and proportionally less for a longer one.
+fn renewal_interval(ttl: Duration, grace_period: Duration) -> Duration {
+    (ttl - grace_period) * 4 / 9
 }
 
-/// How a session stands.
+/// The client's view of a session's liveness.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Standing {
-    /// Until then, at least.
-    Lives(Instant),
-    /// It has ended, or may end before it can be renewed; for this reason. Nobody else has what it held before the time.
-    Lost { reason: String, certain: Instant },
+enum SessionState {
+    /// The session is alive until at least this time.
+    Alive(Instant),
+    /// The session no longer exists, or may expire before it can be renewed. No other session can acquire its locks before `valid_until`.
+    Lost { reason: String, valid_until: Instant },
 }
 
-impl Standing {
+impl SessionState {
     fn expiry(&self) -> Instant {
-        let (Self::Lives(certain) | Self::Lost { certain, .. }) = self;
-        *certain
+        let (Self::Alive(valid_until) | Self::Lost { valid_until, .. }) = self;
+        *valid_until
     }
 }
 
-/// A session that is renewed in the background. Dropped, it ends when its time to live is over; see [`Session::end`].
+/// A session that is renewed in the background. If the handle is dropped, the session expires after its TTL. Call [`Session::close`] to close it immediately.
 pub struct Session {
     client: Client,
     id: u64,
-    standing: watch::Receiver<Standing>,
+    state: watch::Receiver<SessionState>,
     task: JoinHandle<()>,
 }
 
 impl Session {
-    fn start(client: &Client, id: u64, renewed: Instant, ttl: Duration, notice: Duration) -> Self {
-        let (sender, standing) = watch::channel(Standing::Lives(renewed + ttl));
-        let task = tokio::spawn(renew(client.clone(), id, ttl, notice, sender));
-        Self { client: client.clone(), id, standing, task }
+    fn start(client: &Client, id: u64, renewed: Instant, ttl: Duration, grace_period: Duration) -> Self {
+        let (sender, state) = watch::channel(SessionState::Alive(renewed + ttl));
+        let task = tokio::spawn(renew(client.clone(), id, ttl, grace_period, sender));
+        Self { client: client.clone(), id, state, task }
     }
 
     /// Returns the earliest time at which the cluster may expire the session.
     pub(crate) fn expiry(&self) -> Instant {
-        self.standing.borrow().expiry()
+        self.state.borrow().expiry()
     }
 
     /// Waits until the expiry differs from `known`, and returns it.
     pub(crate) async fn expiry_changed(&self, known: Instant) -> Instant {
-        if self.standing.clone().wait_for(|standing| standing.expiry() != known).await.is_err() {
+        if self.state.clone().wait_for(|state| state.expiry() != known).await.is_err() {
             // The session is lost, so its expiry is final.
             return std::future::pending().await;
         }
         self.expiry()
     }
 
-    /// What requests call it.
+    /// Returns the session ID.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Whom it was opened with.
+    /// Returns the client that opened the session.
     pub(crate) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Waits until the session cannot be relied on any more: it has ended, or no node has taken a renewal for three quarters
-    /// of its time to live. Gives the reason, and until when certainly nobody else has what it held: that is the time to stop
-    /// whatever relies on it.
+    /// Waits until the session is lost, either because it no longer exists or because no renewal has succeeded for three quarters of its TTL.
+    ///
+    /// Returns the reason and the time until which no other session can acquire its locks. Any work that depends on the session must stop by then.
     pub async fn lost(&self) -> (String, Instant) {
-        let mut standing = self.standing.clone();
-        match standing.wait_for(|standing| matches!(standing, Standing::Lost { .. })).await.as_deref() {
-            Ok(Standing::Lost { reason, certain }) => (reason.clone(), *certain),
-            // The task says that it is lost before it ends.
-            _ => ("it is not renewed any more".to_owned(), Instant::now()),
+        let mut state = self.state.clone();
+        match state.wait_for(|state| matches!(state, SessionState::Lost { .. })).await.as_deref() {
+            Ok(SessionState::Lost { reason, valid_until }) => (reason.clone(), *valid_until),
+            // The renewal task normally reports the loss before it exits.
+            _ => ("the session is no longer being renewed".to_owned(), Instant::now()),
         }
     }
 
-    /// Ends the session, and with it all that belongs to it.
-    pub async fn end(self) -> Result<(), Error> {
+    /// Closes the session, deleting its keys and releasing its locks.
+    pub async fn close(self) -> Result<(), Error> {
         self.task.abort();
-        self.client.end_session(self.id).await.map(|_| ())
+        self.client.close_session(self.id).await.map(|_| ())
     }
 }
 
@@ -233,34 +228,34 @@ impl Drop for Session {
     }
 }
 
-async fn renew(client: Client, id: u64, ttl: Duration, notice: Duration, standing: watch::Sender<Standing>) {
-    let Standing::Lives(mut certain) = *standing.borrow() else { return };
-    let lost = |reason: String, certain| standing.send_replace(Standing::Lost { reason, certain });
-    let interval = renewal_interval(ttl, notice);
-    let mut due = certain - ttl + interval;
-    let mut failed = None;
+async fn renew(client: Client, id: u64, ttl: Duration, grace_period: Duration, state: watch::Sender<SessionState>) {
+    let SessionState::Alive(mut valid_until) = *state.borrow() else { return };
+    let mark_lost = |reason: String, valid_until| state.send_replace(SessionState::Lost { reason, valid_until });
+    let interval = renewal_interval(ttl, grace_period);
+    let mut next_renewal = valid_until - ttl + interval;
+    let mut last_error = None;
     loop {
-        let last = certain - notice;
-        sleep_until(due.min(last)).await;
+        let deadline = valid_until - grace_period;
+        sleep_until(next_renewal.min(deadline)).await;
         let sent = Instant::now();
-        if sent >= last {
+        if sent >= deadline {
             let reason =
-                failed.map_or("this process was suspended".to_owned(), |error: Error| error.to_string());
-            lost(format!("the session was not renewed in time: {reason}"), certain);
+                last_error.map_or("this process was suspended".to_owned(), |error: Error| error.to_string());
+            mark_lost(format!("the session was not renewed in time: {reason}"), valid_until);
             return;
         }
-        match client.renew_session(id, last).await {
+        match client.renew_session(id, deadline).await {
             Ok(true) => {
-                (certain, due, failed) = (sent + ttl, sent + interval, None);
-                standing.send_replace(Standing::Lives(certain));
+                (valid_until, next_renewal, last_error) = (sent + ttl, sent + interval, None);
+                state.send_replace(SessionState::Alive(valid_until));
             }
             Ok(false) => {
-                lost("the session has ended".to_owned(), Instant::now());
+                mark_lost("the session expired or was closed".to_owned(), Instant::now());
                 return;
             }
             Err(error) => {
-                failed = Some(error);
-                due = Instant::now() + PAUSE;
+                last_error = Some(error);
+                next_renewal = Instant::now() + RETRY_DELAY;
             }
         }
     }

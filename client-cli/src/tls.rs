@@ -1,7 +1,6 @@
-//! TLS for `https://` endpoints: what is trusted, and, when no connection comes about, why and what to do.
+//! TLS for `https://` endpoints: trust configuration and actionable handshake errors.
 //!
-//! Known shortcoming: the files are read once, when the client is made. A program that runs for months makes a new client
-//! when its certificate is renewed.
+//! Known limitation: the files are read only once, when the client is created. A long-running application must create a new client after its certificate is renewed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,82 +17,82 @@ use tokio_rustls::client::TlsStream;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 
-/// Files for `https://` endpoints, all of them PEM. They are read when a client is made that has such an endpoint.
+/// PEM files for `https://` endpoints. They are read when a client with such an endpoint is created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// The CAs that are trusted, and no others. Default: those that this system trusts.
+    /// File with the only CA certificates to trust. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
-    /// What a node gets to see that asks for a certificate. Default none.
+    /// Client certificate to present if a node requests one. Defaults to none.
     pub identity: Option<Identity>,
 }
 
-/// A client certificate.
+/// A client certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The file with the certificate, first, and what leads from it to its CA.
+    /// File with the certificate chain, leaf certificate first.
     pub cert: PathBuf,
-    /// The file with its key, not encrypted.
+    /// File with the unencrypted private key.
     pub key: PathBuf,
 }
 
 impl Tls {
-    /// Reads the files. [`Error::Usage`] names the one that cannot be used.
+    /// Reads the files and builds a connector. Fails with an [`Error::Usage`] that names the invalid file.
     pub(crate) fn connector(&self) -> Result<TlsConnector, Error> {
         #[allow(
             deprecated,
-            reason = "only for want of post-quantum key exchange; the workspace has no other provider"
+            reason = "deprecated only for lacking post-quantum key exchange; the workspace has no other provider"
         )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let unusable = |error: rustls::Error| Error::Usage(format!("TLS cannot be set up: {error}"));
+        let setup_error = |error: rustls::Error| Error::Usage(format!("cannot set up TLS: {error}"));
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(unusable)?
+            .map_err(setup_error)?
             .with_root_certificates(self.roots()?);
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {
-                let chain = certificates(cert)?;
-                let found = PrivateKeyDer::from_pem_slice(&read(key)?)
-                    .map_err(|_| Error::Usage(format!("{} holds no unencrypted key", key.display())))?;
-                config.with_client_auth_cert(chain, found).map_err(|error| {
+                let chain = read_certificates(cert)?;
+                let private_key = PrivateKeyDer::from_pem_slice(&read(key)?)
+                    .map_err(|_| Error::Usage(format!("{} contains no unencrypted private key", key.display())))?;
+                config.with_client_auth_cert(chain, private_key).map_err(|error| {
                     let (cert, key) = (cert.display(), key.display());
-                    Error::Usage(format!("{cert} and {key} do not go together: {error}"))
+                    Error::Usage(format!("certificate {cert} does not match private key {key}: {error}"))
                 })?
             }
         };
         Ok(TlsConnector::from(Arc::new(config)))
     }
 
-    /// The CAs that are trusted.
+    /// Loads the trusted CA certificates.
     fn roots(&self) -> Result<RootCertStore, Error> {
         let mut roots = RootCertStore::empty();
         if let Some(file) = &self.ca {
-            for certificate in certificates(file)? {
-                let wrong = |error| Error::Usage(format!("{}: no CA certificate: {error}", file.display()));
-                roots.add(certificate).map_err(wrong)?;
+            for certificate in read_certificates(file)? {
+                let invalid_ca = |error| Error::Usage(format!("{}: invalid CA certificate: {error}", file.display()));
+                roots.add(certificate).map_err(invalid_ca)?;
             }
             return Ok(roots);
         }
-        let found = rustls_native_certs::load_native_certs();
-        // A system may have old ones that nothing can read any more: the others do.
-        roots.add_parsable_certificates(found.certs);
+        let native = rustls_native_certs::load_native_certs();
+        // The system store may contain old certificates that cannot be parsed. Skip them.
+        roots.add_parsable_certificates(native.certs);
         if roots.is_empty() {
-            let why = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-            let what = format!("this system has no CA certificates{why}: name the cluster's with --ca FILE");
-            return Err(Error::Usage(what));
+            let cause = native.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            let message = format!("no system CA certificates found{cause}: specify the cluster's CA with --ca FILE");
+            return Err(Error::Usage(message));
         }
         Ok(roots)
     }
 }
 
-/// All certificates of a PEM file; at least one.
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+/// Reads all certificates from a PEM file. Fails if there are none.
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = read(file)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    match found {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(Error::Usage(format!("{} holds no certificate", file.display()))),
-        Err(error) => Err(Error::Usage(format!("{} is damaged: {error}", file.display()))),
+        Ok(_) => Err(Error::Usage(format!("{} contains no certificate", file.display()))),
+        Err(error) => Err(Error::Usage(format!("{} is not a valid PEM file: {error}", file.display()))),
     }
 }
 
@@ -101,75 +100,74 @@ fn read(file: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(file).map_err(|error| Error::Usage(format!("cannot read {}: {error}", file.display())))
 }
 
-/// Speaks TLS on a new connection. Fails with a phrase; nothing of a request was sent then.
-pub(crate) async fn secured(
+/// Performs the TLS handshake on a new connection. On failure, returns a description of the error. No request data has been sent at that point.
+pub(crate) async fn connect_tls(
     connector: &TlsConnector,
     endpoint: &Endpoint,
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, String> {
-    // The zone of an IPv6 address means something on this machine alone: no certificate has it.
+    // An IPv6 zone ID is local to this machine and never appears in a certificate.
     let host = endpoint.host().split('%').next().unwrap_or_default().to_owned();
-    let name = ServerName::try_from(host).map_err(|_| "no certificate can have this name".to_owned())?;
-    connector.connect(name, stream).await.map_err(|error| failed_handshake(&error, endpoint))
+    let name = ServerName::try_from(host).map_err(|_| "the host is not a valid TLS server name".to_owned())?;
+    connector.connect(name, stream).await.map_err(|error| describe_handshake_error(&error, endpoint))
 }
 
-/// Why a handshake came to nothing, and what to do.
-fn failed_handshake(error: &io::Error, endpoint: &Endpoint) -> String {
+/// Describes a handshake failure and its remedy.
+fn describe_handshake_error(error: &io::Error, endpoint: &Endpoint) -> String {
     let plain = format!("http://{}", endpoint.authority());
-    match of_rustls(error) {
-        Some(rustls::Error::InvalidCertificate(error)) => wrong_certificate(error),
-        Some(rustls::Error::InvalidMessage(_)) => format!("it speaks no TLS: write {plain}"),
+    match as_rustls_error(error) {
+        Some(rustls::Error::InvalidCertificate(error)) => describe_certificate_error(error),
+        Some(rustls::Error::InvalidMessage(_)) => format!("the server does not use TLS: use {plain}"),
         Some(rustls::Error::AlertReceived(alert)) => {
-            refused_identity(*alert).unwrap_or_else(|| format!("it refuses the TLS handshake: {alert:?}"))
+            describe_client_auth_alert(*alert).unwrap_or_else(|| format!("the server rejected the TLS handshake: {alert:?}"))
         }
-        Some(error) => format!("no TLS came about: {error}"),
-        None => format!("the connection broke in the TLS handshake: if it speaks no TLS, write {plain}"),
+        Some(error) => format!("TLS handshake failed: {error}"),
+        None => format!("connection lost during the TLS handshake: if the server does not use TLS, use {plain}"),
     }
 }
 
-/// What is wrong with the certificate of a node.
-fn wrong_certificate(error: &CertificateError) -> String {
+/// Describes why the server's certificate was rejected.
+fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
-        // The second: a CA of the same name, but another key.
+        // `BadSignature` indicates a CA with the same name but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "its certificate is from a CA that is not trusted: name the cluster's with --ca FILE".to_owned()
+            "the server certificate was issued by an untrusted CA: specify the cluster's CA with --ca FILE".to_owned()
         }
         CertificateError::ExpiredContext { not_after, .. } => {
-            let ended = date(not_after.as_secs());
-            format!("its certificate ended at {ended}: `hearth security issue` makes a new one")
+            let expired_at = format_timestamp(not_after.as_secs());
+            format!("the server certificate expired at {expired_at}: issue a new one with `hearth security issue`")
         }
         CertificateError::NotValidYetContext { not_before, .. } => {
-            format!("its certificate begins at {}: is the clock here right?", date(not_before.as_secs()))
+            format!("the server certificate is not valid before {}: check the local clock", format_timestamp(not_before.as_secs()))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<&str> = presented.iter().map(|name| bare(name)).collect();
+            let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
             let (expected, names) = (expected.to_str(), names.join(", "));
-            format!("its certificate is not for {expected}: write https:// and one of {names}")
+            format!("the server certificate is not valid for {expected}: connect with https:// to one of {names}")
         }
-        other => format!("its certificate cannot be used: {other}"),
+        other => format!("invalid server certificate: {other}"),
     }
 }
 
-/// `n1` of the text `DnsName("n1")`, as rustls lists names.
-fn bare(name: &str) -> &str {
+/// Extracts `n1` from `DnsName("n1")`, the format in which rustls lists names.
+fn bare_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
     inner.trim_matches('"')
 }
 
-/// Why `error` means that the node refused who is asking before it read a request, although some of it was sent: in TLS 1.3
-/// a client may talk before its own certificate is looked at.
-pub(crate) fn refused(error: &io::Error) -> Option<String> {
-    match of_rustls(error)? {
-        rustls::Error::AlertReceived(alert) => refused_identity(*alert),
+/// Returns a description if `error` means that the server rejected the client certificate without reading the request. Part of the request may have been sent, because a TLS 1.3 client can send data before its certificate is verified.
+pub(crate) fn client_auth_failure(error: &io::Error) -> Option<String> {
+    match as_rustls_error(error)? {
+        rustls::Error::AlertReceived(alert) => describe_client_auth_alert(*alert),
         _ => None,
     }
 }
 
-/// What an alert says of the client's certificate. None of these comes once a handshake is done.
-fn refused_identity(alert: AlertDescription) -> Option<String> {
+/// Describes an alert that concerns the client certificate. None of these alerts occurs after the handshake has completed.
+fn describe_client_auth_alert(alert: AlertDescription) -> Option<String> {
     match alert {
         AlertDescription::CertificateRequired => {
-            Some("it asks for a client certificate: --cert FILE --key FILE".to_owned())
+            Some("the server requires a client certificate: specify --cert FILE --key FILE".to_owned())
         }
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
@@ -179,21 +177,21 @@ fn refused_identity(alert: AlertDescription) -> Option<String> {
         | AlertDescription::UnknownCA
         | AlertDescription::AccessDenied
         | AlertDescription::DecryptError => Some(format!(
-            "it does not take the client certificate ({alert:?}): name one of its client CA with --cert and --key"
+            "the server rejected the client certificate ({alert:?}): specify one issued by its client CA with --cert and --key"
         )),
         _ => None,
     }
 }
 
-fn of_rustls(error: &io::Error) -> Option<&rustls::Error> {
+fn as_rustls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// A time in seconds since 1970 as `2027-12-21T00:00:00Z`.
-pub(crate) fn date(seconds: u64) -> String {
-    /// The end of the year 9999, which stands for "never" in certificates. Nothing writes later ones.
-    const LAST: u64 = 253_402_300_799;
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(LAST))).to_string()
+/// Formats a Unix timestamp in seconds, for example as `2027-12-21T00:00:00Z`.
+pub(crate) fn format_timestamp(seconds: u64) -> String {
+    /// The end of the year 9999, which means "no expiry" in certificates. Later times cannot be formatted.
+    const MAX_SECONDS: u64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_SECONDS))).to_string()
 }
 
 #[cfg(test)]

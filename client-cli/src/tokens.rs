@@ -1,4 +1,4 @@
-//! Tokens of the cluster: `/v1/tokens`. Who makes, lists and revokes them needs the role [`Role::Admin`].
+//! API tokens: `/v1/tokens`. Creating, listing and revoking tokens requires the role [`Role::Admin`].
 
 use std::fmt;
 use std::time::Duration;
@@ -9,44 +9,44 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::options::Token;
-use crate::path::below;
-use crate::retry::Kind;
-use crate::wire::{ms, ms_text};
+use crate::path::resource_path;
+use crate::retry::RequestKind;
+use crate::wire::{ms, format_ms};
 
 const TOKENS: &str = "/v1/tokens";
 
-/// What the bearer of a token may do; each role may do what those before it may.
+/// The permissions of a token. Each role includes the permissions of the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Read, list and watch keys and ages, and compute
+    /// Read, list and watch keys and ages, and run computations
     Read,
-    /// Change them as well
+    /// All read permissions, and modify keys and ages
     Write,
-    /// Change the cluster and its tokens, and see its logs
+    /// All write permissions, and manage the cluster and its tokens and read its logs
     Admin,
-    /// A role that this client does not know.
+    /// A role that this client does not recognize.
     #[serde(other)]
     #[value(skip)]
     Unknown,
 }
 
-/// A token that is to be made.
+/// Parameters for creating a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewToken {
-    /// 1 to 64 letters, digits, dots, dashes and underscores; unique among the tokens.
+    /// Unique name of 1 to 64 letters, digits, dots, dashes and underscores.
     pub name: String,
-    /// What it is good for.
+    /// Role granted by the token.
     pub role: Role,
-    /// It reaches only keys that begin with one of these; none: every key.
+    /// Key prefixes that the token can access. If empty, it can access all keys.
     pub prefixes: Vec<String>,
-    /// How long it is good; `None`: until it is revoked.
+    /// Lifetime of the token. If `None`, it is valid until revoked.
     pub ttl: Option<Duration>,
 }
 
-/// [`NewToken`] as it is sent.
+/// Wire format of [`NewToken`].
 #[derive(Serialize)]
-struct Body<'a> {
+struct CreateTokenBody<'a> {
     name: &'a str,
     role: Role,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
@@ -55,71 +55,71 @@ struct Body<'a> {
     ttl: Option<String>,
 }
 
-/// A token that was made.
+/// A newly created token, including its secret.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Created {
-    /// What else is known of it.
+pub struct CreatedToken {
+    /// Token metadata.
     #[serde(flatten)]
-    pub info: Info,
-    /// The secret. The cluster keeps only its hash: nobody is told again.
+    pub info: TokenInfo,
+    /// The secret. The cluster stores only its hash, so it cannot be retrieved again.
     pub token: Token,
 }
 
-/// What is known of a token; the secret is not.
+/// Token metadata, without the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Info {
-    /// 16 hexadecimal digits, which are a part of the token.
+pub struct TokenInfo {
+    /// Token ID: 16 hexadecimal digits that also appear in the token itself.
     pub id: String,
-    /// Its name.
+    /// Token name.
     pub name: String,
-    /// What it is good for.
+    /// Role granted by the token.
     #[serde(deserialize_with = "role")]
     pub role: Role,
-    /// It reaches only keys that begin with one of these; none: every key.
+    /// Key prefixes that the token can access. If empty, it can access all keys.
     #[serde(default)]
     pub prefixes: Vec<String>,
-    /// How long it is still good; `None`: until it is revoked.
+    /// Remaining lifetime. If `None`, the token is valid until revoked.
     #[serde(rename = "expires_in_ms", default, with = "ms")]
     pub expires_in: Option<Duration>,
     /// Whether the token has expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
-    /// Where it is kept; `None` for one that was just made.
+    /// Origin of the token, or `None` for a newly created one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<Source>,
+    pub source: Option<TokenSource>,
 }
 
-/// A node that does not know the role either says null.
+/// Deserializes a role. A node that does not recognize the role sends `null`.
 fn role<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Role, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or(Role::Unknown))
 }
 
-/// Where a token is kept.
+/// The origin of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
-    /// In the store: every node knows it.
+pub enum TokenSource {
+    /// Stored in the cluster and known to every node.
     Cluster,
-    /// In a file of the node that answered: only there it can be taken away.
+    /// Defined in a file on the responding node. It can be revoked only by editing that file.
     Configuration,
-    /// A client certificate that the same file lists.
+    /// A client certificate listed in the node's token file.
     Certificate,
-    /// Somewhere that this client does not know.
+    /// A source that this client does not recognize.
     #[serde(other)]
     Unknown,
 }
 
-/// All tokens.
+/// A list of all tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tokens {
-    /// The store's revision.
+pub struct TokenList {
+    /// Current store revision.
     pub revision: u64,
-    /// Each of them.
-    pub items: Vec<Info>,
+    /// The tokens.
+    pub items: Vec<TokenInfo>,
 }
 
 impl fmt::Display for Role {
-    /// As it is written in files, certificates and requests.
+    /// Formats the role as it appears in files, certificates and requests.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Read => "read",
@@ -130,7 +130,7 @@ impl fmt::Display for Role {
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Cluster => "cluster",
@@ -142,24 +142,23 @@ impl fmt::Display for Source {
 }
 
 impl Client {
-    /// Makes a token. `name_taken` when there is one of this name.
+    /// Creates a token. Fails with `name_taken` if the name is already in use.
     ///
-    /// Sent once: when the answer is lost, so is the secret. After [`Error::OutcomeUnknown`] revoke it by its name.
-    pub async fn create_token(&self, new: &NewToken) -> Result<Created, Error> {
+    /// The request is not retried, because the secret is lost along with the response. After [`Error::OutcomeUnknown`], revoke the token by name.
+    pub async fn create_token(&self, new: &NewToken) -> Result<CreatedToken, Error> {
         let NewToken { name, role, prefixes, ttl } = new;
-        let body = Body { name, role: *role, prefixes, ttl: ttl.map(ms_text) };
+        let body = CreateTokenBody { name, role: *role, prefixes, ttl: ttl.map(format_ms) };
         self.call(Call::write(Method::POST, TOKENS, None).json(&body)?).await?.json()
     }
 
-    /// All tokens: those of the cluster, and those that the node which answers has from its configuration.
-    pub async fn tokens(&self) -> Result<Tokens, Error> {
-        self.call(Call::get(Kind::Read, TOKENS)).await?.json()
+    /// Returns all tokens stored in the cluster, plus those configured on the responding node.
+    pub async fn tokens(&self) -> Result<TokenList, Error> {
+        self.call(Call::get(RequestKind::Read, TOKENS)).await?.json()
     }
 
-    /// Takes a token away, by its name or id. `token_not_found` when there is none, `token_configured` when it is one of a
-    /// node's configuration.
+    /// Revokes a token by name or ID. Fails with `token_not_found` if it does not exist, or with `token_configured` if it is defined in a node's configuration.
     pub async fn revoke_token(&self, token: &str) -> Result<(), Error> {
-        self.call(Call::write(Method::DELETE, below(TOKENS, "token", token)?, None)).await?;
+        self.call(Call::write(Method::DELETE, resource_path(TOKENS, "token", token)?, None)).await?;
         Ok(())
     }
 }

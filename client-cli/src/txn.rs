@@ -1,12 +1,12 @@
-//! Transactions: several operations on keys as one, under conditions. `POST /v1/txn`.
+//! Transactions: conditional, atomic operations on multiple keys. `POST /v1/txn`.
 //!
 //! ```
 //! use std::time::Duration;
-//! use hearth_cli::txn::{Op, Test, Txn};
+//! use hearth_cli::txn::{Op, Compare, Txn};
 //!
-//! // Take a lock, if nobody has it, and count how often that worked.
+//! // Acquire a lock if it is free, and count the acquisitions.
 //! let txn = Txn::new()
-//!     .only_if("lock", Test::Absent)
+//!     .only_if("lock", Compare::Absent)
 //!     .then(Op::put("lock", "me").ttl(Duration::from_secs(30)))
 //!     .then(Op::add("taken", 1))
 //!     .or_else(Op::get("lock"));
@@ -26,30 +26,31 @@ use crate::wire::Base64;
 
 mod json;
 
-/// What to apply: `then` when all conditions hold, else `or_else`; all of it or nothing, and every operation
-/// sees what those before it did. A node takes at most 128 operations and 128 conditions.
+/// A transaction. It applies the `then` operations if all conditions hold, and the `or_else` operations otherwise.
+///
+/// The operations are applied atomically, and each one sees the effects of the preceding ones. A node accepts at most 128 operations and 128 conditions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 #[must_use = "a transaction does nothing until Client::txn applies it"]
 pub struct Txn(json::Txn);
 
-/// What must hold of a key.
+/// A condition on a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Test {
-    /// It exists.
+pub enum Compare {
+    /// The key exists.
     Exists,
-    /// It does not exist.
+    /// The key does not exist.
     Absent,
-    /// It was last written by this revision.
+    /// The key was last modified at this revision.
     Revision(u64),
-    /// It has this value.
+    /// The key has this value.
     Value(Bytes),
 }
 
-/// One operation.
+/// An operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op(json::Op);
 
-/// A put as an operation, which may be given more than a value.
+/// Builder for a put operation with optional attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutOp {
     key: String,
@@ -59,70 +60,70 @@ pub struct PutOp {
     session: Option<u64>,
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied {
+pub struct TxnResult {
     /// Whether all conditions held, so that `then` was applied.
     pub succeeded: bool,
-    /// The revision of what it wrote.
+    /// Revision of the transaction's writes.
     pub revision: u64,
-    /// One for each operation that was applied, in their order.
-    pub results: Vec<Done>,
-    /// Whether the answer is one that was given before, under the same idempotency key.
+    /// Results of the applied operations, in order.
+    pub results: Vec<OpResult>,
+    /// Whether this is the cached response to an earlier request with the same idempotency key.
     #[serde(skip)]
     pub replayed: bool,
 }
 
-/// What one operation did.
+/// The result of one operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
-pub enum Done {
+pub enum OpResult {
     /// A key was set.
     Put {
         /// The key.
         key: String,
-        /// Whether it did not exist before.
+        /// Whether the key was newly created.
         created: bool,
     },
     /// A key was deleted.
     Delete {
         /// The key.
         key: String,
-        /// Whether it existed.
+        /// Whether the key existed.
         deleted: bool,
     },
     /// A counter was changed.
     Add {
         /// The key.
         key: String,
-        /// The sum.
+        /// New value of the counter.
         result: i64,
     },
     /// A key was read.
     Get {
         /// The key.
         key: String,
-        /// Whether it exists.
+        /// Whether the key exists.
         found: bool,
-        /// What it has, if it exists.
+        /// Value and metadata, if the key exists.
         #[serde(flatten)]
-        record: Option<Got>,
+        record: Option<KeyValue>,
     },
 }
 
-/// A key as a transaction read it.
+/// The value and metadata of a key read by a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Got {
-    /// The revision that last wrote it.
+pub struct KeyValue {
+    /// Revision at which the key was last modified.
     pub revision: u64,
-    /// The revision that created it.
+    /// Revision at which the key was created.
     pub created_revision: u64,
-    /// The media type it was written with.
+    /// Media type stored with the value.
     pub content_type: Option<String>,
-    /// Until it goes away by itself; `None`: it stays.
+    /// Time until the key expires, or `None` if it does not expire.
     #[serde(rename = "expires_in_ms", with = "crate::wire::ms")]
     pub expires_in: Option<Duration>,
-    /// The value; base64 in JSON.
+    /// The value, base64-encoded in JSON.
     #[serde(with = "crate::wire::base64")]
     pub value: Bytes,
 }
@@ -130,48 +131,47 @@ pub struct Got {
 impl Client {
     /// Applies a transaction.
     ///
-    /// [`Error::Api`] with `not_an_integer` or `integer_overflow` (409) when an `add` cannot be done, and
-    /// with `result_too_large` (413) when it reads too much; nothing is applied then.
-    pub async fn txn(&self, txn: &Txn, idempotency_key: Option<&IdempotencyKey>) -> Result<Applied, Error> {
+    /// Fails with [`Error::Api`] and the code `not_an_integer` or `integer_overflow` (409) if an `add` is invalid, or `result_too_large` (413) if the transaction reads too much data. In these cases nothing is applied.
+    pub async fn txn(&self, txn: &Txn, idempotency_key: Option<&IdempotencyKey>) -> Result<TxnResult, Error> {
         let call = Call::write(Method::POST, "/v1/txn", idempotency_key).json(txn)?;
-        let answer = self.call(self.with_fences(call)?).await?;
-        Ok(Applied { replayed: answer.is_replay(), ..answer.json()? })
+        let response = self.call(self.with_fences(call)?).await?;
+        Ok(TxnResult { replayed: response.is_replay(), ..response.json()? })
     }
 }
 
 impl Txn {
-    /// One without conditions or operations.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With one more condition; all of them must hold.
-    pub fn only_if(mut self, key: impl Into<String>, test: Test) -> Self {
-        self.0.conditions.push(test.of(key.into()));
+    /// Adds a condition. All conditions must hold.
+    pub fn only_if(mut self, key: impl Into<String>, compare: Compare) -> Self {
+        self.0.conditions.push(compare.into_condition(key.into()));
         self
     }
 
-    /// With one more operation for when all conditions hold.
+    /// Adds an operation to apply if all conditions hold.
     pub fn then(mut self, op: impl Into<Op>) -> Self {
         self.0.then.push(op.into().0);
         self
     }
 
-    /// With one more operation for when a condition does not hold.
+    /// Adds an operation to apply if any condition fails.
     pub fn or_else(mut self, op: impl Into<Op>) -> Self {
         self.0.or_else.push(op.into().0);
         self
     }
 
-    /// Reads the JSON that `POST /v1/txn` takes; [`Error::Usage`] names the place that is wrong.
+    /// Parses the JSON format of `POST /v1/txn`. Fails with an [`Error::Usage`] that gives the location of the error.
     pub fn from_json(bytes: &[u8]) -> Result<Self, Error> {
         json::Txn::parse(bytes).map(Self).map_err(Error::Usage)
     }
 }
 
-impl Test {
-    /// The condition that it holds of `key`.
-    fn of(self, key: String) -> json::Condition {
+impl Compare {
+    /// Converts this comparison into a condition on `key`.
+    fn into_condition(self, key: String) -> json::Condition {
         let mut condition = json::Condition::new(key);
         match self {
             Self::Exists => condition.exists = Some(true),
@@ -199,27 +199,26 @@ impl Op {
         Self(json::Op::Get { key: key.into() })
     }
 
-    /// Adds to a decimal integer of 64 bits; a key that does not exist counts as 0.
+    /// Adds `by` to a value that is a 64-bit decimal integer. A missing key is treated as 0.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
         Self(json::Op::Add { key: key.into(), by })
     }
 }
 
 impl PutOp {
-    /// With the media type to keep.
+    /// Sets the media type to store with the value.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = Some(content_type.into());
         self
     }
 
-    /// The key goes away by itself after that time: whole milliseconds, rounded up.
+    /// Sets the key's TTL, rounded up to whole milliseconds.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Attaches the key to a session, so that it is deleted when the session ends. The server rejects a put that also
-    /// has a TTL.
+    /// Attaches the key to a session, so that it is deleted when the session expires or is closed. The server rejects a put that also has a TTL.
     pub fn session(mut self, id: u64) -> Self {
         self.session = Some(id);
         self
@@ -235,32 +234,32 @@ impl From<PutOp> for Op {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::responder::{Responder, json};
+    use crate::responder::{MockServer, json};
 
     #[tokio::test]
-    async fn a_transaction_is_sent_as_built_and_its_answer_read() {
-        let answer = r#"{"succeeded":true,"revision":4,"results":[
+    async fn encodes_transaction_and_decodes_response() {
+        let response = r#"{"succeeded":true,"revision":4,"results":[
             {"op":"put","key":"lock","created":true},
             {"op":"delete","key":"x","deleted":false},
             {"op":"add","key":"visits","result":-1},
             {"op":"get","key":"none","found":false},
             {"op":"get","key":"greeting","found":true,"revision":3,"created_revision":2,"content_type":"text/plain",
              "expires_in_ms":1500,"value":"aGVsbG8="}]}"#;
-        let server = Responder::start(vec![json(answer)]).await;
+        let server = MockServer::start(vec![json(response)]).await;
         let txn = Txn::new()
-            .only_if("a", Test::Exists)
-            .only_if("b", Test::Absent)
-            .only_if("c", Test::Revision(7))
-            .only_if("d", Test::Value(vec![0, 255].into()))
+            .only_if("a", Compare::Exists)
+            .only_if("b", Compare::Absent)
+            .only_if("c", Compare::Revision(7))
+            .only_if("d", Compare::Value(vec![0, 255].into()))
             .then(Op::put("lock", "me").content_type("text/plain").ttl(Duration::from_millis(1500)))
             .then(Op::delete("x"))
             .then(Op::add("visits", -1))
             .or_else(Op::put("e", "").session(12))
             .or_else(Op::get("greeting"));
         let key = "t-1".parse().unwrap();
-        let applied = server.client().txn(&txn, Some(&key)).await.unwrap();
+        let result = server.client().txn(&txn, Some(&key)).await.unwrap();
 
-        let sent = server.asked().remove(0);
+        let sent = server.requests().remove(0);
         assert_eq!(sent.line, "POST /v1/txn");
         assert!(sent.headers.contains(&"idempotency-key: t-1".to_owned()), "{sent:?}");
         assert!(sent.headers.contains(&"content-type: application/json".to_owned()), "{sent:?}");
@@ -272,11 +271,11 @@ mod tests {
             "else": [{"op": "put", "key": "e", "value": "", "session": 12}, {"op": "get", "key": "greeting"}],
         });
         assert_eq!(serde_json::from_slice::<serde_json::Value>(&sent.body).unwrap(), expected);
-        // What is sent can be read from a file as well.
+        // The wire format is also the file format.
         assert_eq!(Txn::from_json(&sent.body).unwrap(), txn);
 
-        assert!(applied.succeeded && applied.revision == 4 && !applied.replayed);
-        let got = Got {
+        assert!(result.succeeded && result.revision == 4 && !result.replayed);
+        let greeting = KeyValue {
             revision: 3,
             created_revision: 2,
             content_type: Some("text/plain".into()),
@@ -284,13 +283,13 @@ mod tests {
             value: "hello".into(),
         };
         assert_eq!(
-            applied.results[3..],
+            result.results[3..],
             [
-                Done::Get { key: "none".into(), found: false, record: None },
-                Done::Get { key: "greeting".into(), found: true, record: Some(got) },
+                OpResult::Get { key: "none".into(), found: false, record: None },
+                OpResult::Get { key: "greeting".into(), found: true, record: Some(greeting) },
             ]
         );
-        let again = serde_json::to_value(&applied).unwrap();
-        assert_eq!(again, serde_json::from_str::<serde_json::Value>(answer).unwrap());
+        let reserialized = serde_json::to_value(&result).unwrap();
+        assert_eq!(reserialized, serde_json::from_str::<serde_json::Value>(response).unwrap());
     }
 }

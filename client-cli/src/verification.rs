@@ -1,71 +1,71 @@
-//! Whether all members hold the same data: `POST /v1/cluster/verify`.
+//! Consistency check across members: `POST /v1/cluster/verify`.
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{Call, Client};
 use crate::error::Error;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
-/// What a comparison of all members found. Fields that a newer server adds are ignored.
+/// The result of comparing the data of all members. Fields added by newer servers are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
-    /// Whether all members that could be compared hold the same.
+    /// Whether all members that could be compared have the same data.
     pub equal: bool,
-    /// Whether every member was compared. A server that does not say so calls less than that not equal.
+    /// Whether every member was compared. Servers that lack this field report an incomplete comparison as not equal.
     pub complete: bool,
-    /// The log index at which they were compared.
+    /// Log index at which the members were compared.
     pub revision: u64,
-    /// Every member.
-    pub members: Vec<Member>,
+    /// Results for each member.
+    pub members: Vec<MemberVerification>,
 }
 
-/// One member in the comparison.
+/// The verification result for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// The id within the cluster.
+pub struct MemberVerification {
+    /// Member ID.
     pub id: u64,
-    /// The name.
+    /// Member name.
     pub name: String,
-    /// What came of it.
+    /// Outcome of the comparison.
     pub finding: Finding,
-    /// The hash of all that it holds, in hexadecimal; `None` when it could not be compared.
+    /// Hexadecimal hash of the member's data, or `None` if it could not be compared.
     pub hash: Option<String>,
-    /// What is wrong, or why it could not be compared.
+    /// Description of the problem, or the reason why the member could not be compared.
     pub detail: Option<String>,
 }
 
-/// What came of comparing a member.
+/// The outcome of comparing one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Finding {
-    /// It holds the same as the majority.
+    /// The member's data matches the majority.
     Equal,
-    /// It does not, and has left service.
+    /// The member's data differs from the majority, and the member has been taken out of service.
     Differs,
-    /// Members hold different data, and no majority tells which is right.
+    /// Members have different data, and there is no majority to decide which is correct.
     Disputed,
-    /// It is out of service since an earlier comparison.
+    /// The member has been out of service since an earlier comparison.
     Quarantined,
-    /// It could not be compared.
+    /// The member could not be compared.
     NotCompared,
-    /// Something that this client does not know.
+    /// An outcome that this client does not recognize.
     #[serde(other)]
     Unknown,
 }
 
 impl Verification {
-    /// Whether a member holds, or may hold, wrong data.
-    pub fn is_bad(&self) -> bool {
-        let is_bad = |member: &Member| !matches!(member.finding, Finding::Equal | Finding::NotCompared);
-        self.members.iter().any(is_bad)
+    /// Returns whether any member has, or may have, incorrect data.
+    pub fn has_mismatch(&self) -> bool {
+        let is_mismatch = |member: &MemberVerification| !matches!(member.finding, Finding::Equal | Finding::NotCompared);
+        self.members.iter().any(is_mismatch)
     }
 }
 
 impl Client {
-    /// Has all members compared. That takes as long as each needs to hash its data.
+    /// Compares the data of all members. This takes as long as the members need to hash their data.
     pub async fn verify(&self) -> Result<Verification, Error> {
-        let call = Call { method: Method::POST, ..Call::get(Kind::Compute, "/v1/cluster/verify") };
+        let call = Call { method: Method::POST, ..Call::get(RequestKind::Compute, "/v1/cluster/verify") };
         self.call(call).await?.json()
     }
 }

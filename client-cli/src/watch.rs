@@ -1,8 +1,6 @@
-//! Watching keys: every change under a prefix, in order of revision, none lost and none twice.
-//! `GET /v1/watch`.
+//! Watches on keys: `GET /v1/watch`. A watch delivers every change under a prefix exactly once, in revision order.
 //!
-//! A [`Watch`] goes on at another endpoint when its stream breaks, from the last event that it got. It gives
-//! up when nobody can be reached for too long, and when events were missed: [`Error::Compacted`].
+//! If its stream breaks, a [`Watch`] resumes at another endpoint from the last event received. It fails if no endpoint is reachable for too long, or with [`Error::Compacted`] if events were missed.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -13,13 +11,13 @@ use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::kv::store_revision;
-use crate::opening::Opening;
+use crate::opening::StreamOpener;
 use crate::path::Query;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
-pub use election::{ElectionStep, ElectionWatch};
-pub use event::{Change, Event, Set};
-use stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, Read, SILENCE_MAX, Stream};
+pub use election::{ElectionUpdate, ElectionWatch};
+pub use event::{Change, Event, PutEvent};
+use stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, ReadOutcome, IDLE_TIMEOUT, EventStream};
 
 mod election;
 mod event;
@@ -27,138 +25,133 @@ mod stream;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// What is watched, and how patiently.
+/// Filter, timeouts and limits for a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// What the keys begin with. Default empty: all keys.
+    /// Key prefix to watch. Defaults to the empty string, which matches all keys.
     pub prefix: String,
-    /// The id of the event to resume after, or a revision. Default: whatever comes from now on.
+    /// Event ID or revision to resume after. By default, the watch starts at the current revision.
     pub after: Option<String>,
-    /// Whether events carry the values. Default yes.
+    /// Whether events include values. Defaults to `true`.
     pub values: bool,
-    /// How long a stream may be silent before it counts as broken. Default 45 s: three heartbeats.
-    pub silence_max: Duration,
-    /// How long to try to get a broken stream back; the first one has the client's request timeout. Default
-    /// ten minutes.
+    /// Maximum time without data before a stream is considered broken. Defaults to 45 s, or three heartbeat intervals.
+    pub idle_timeout: Duration,
+    /// Maximum time to spend reconnecting after the stream breaks. The initial connection uses the client's request timeout instead. Defaults to 10 minutes.
     pub reconnect_timeout: Duration,
-    /// The largest event that is read, in bytes. Default 4 MiB: more than a value of 1 MiB takes.
+    /// Maximum size of an event, in bytes. Defaults to 4 MiB, which is enough for a 1 MiB value.
     pub event_bytes_max: NonZeroUsize,
 }
 
-/// What happened to a watch.
+/// An update from a [`Watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// The stream is open, for the first time or again.
+pub enum WatchUpdate {
+    /// The stream was opened or reopened.
     Opened {
-        /// Who sends it.
+        /// Endpoint that serves the stream.
         endpoint: Endpoint,
-        /// The revision that it starts after, if the node said so.
+        /// Revision after which the stream starts, if the node reported it.
         revision: Option<u64>,
     },
     /// A key changed.
     Event(Event),
-    /// The stream broke, and the next step opens another. No event is lost by that.
-    Lost {
-        /// Who sent it.
+    /// The stream broke. The next call reconnects without losing events.
+    Disconnected {
+        /// Endpoint that served the stream.
         endpoint: Endpoint,
-        /// Why it ended, as a phrase.
+        /// Short description of the cause.
         reason: String,
     },
 }
 
-/// A watch.
+/// A watch on a key prefix.
 ///
-/// Invariant: `last_id` is that of the last event that the caller got, or of a later point with no event for
-/// this watch in between.
+/// Invariant: `last_id` identifies the last event returned to the caller, or a later position with no matching events in between.
 pub struct Watch {
     client: Client,
     options: WatchOptions,
-    /// Where to resume; `None` until a node said where its stream starts.
+    /// Position to resume from. `None` until a node reports where its stream starts.
     last_id: Option<String>,
-    /// What is being read, if anything.
-    stream: Option<Box<Stream>>,
-    /// The attempts to get one, when there is none.
-    opening: Opening,
+    /// The open stream, if any.
+    stream: Option<Box<EventStream>>,
+    /// Reconnection state, used while there is no stream.
+    opener: StreamOpener,
 }
 
 impl Client {
-    /// Watches keys. Nothing is sent before the first [`Watch::next`].
+    /// Creates a watch. No request is sent until the first call to [`Watch::next`].
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        let (last_id, opening) = (options.after.clone(), Opening::first(self));
-        Watch { client: self.clone(), options, last_id, stream: None, opening }
+        let (last_id, opener) = (options.after.clone(), StreamOpener::new(self));
+        Watch { client: self.clone(), options, last_id, stream: None, opener }
     }
 }
 
 impl Watch {
-    /// The next thing that happens; waits for it. Nothing is lost when it is not awaited to its end.
+    /// Waits for the next update. This method is cancel safe.
     ///
-    /// [`Error::Compacted`] when events were missed, [`Error::Unreachable`] or [`Error::Api`] when a stream
-    /// could not be had in time, [`Error::Protocol`] when it makes no sense. Called again after an error, it
-    /// tries to resume where it was.
-    pub async fn next(&mut self) -> Result<Step, Error> {
+    /// Fails with [`Error::Compacted`] if events were missed, with [`Error::Unreachable`] or [`Error::Api`] if a stream cannot be opened in time, and with [`Error::Protocol`] if the stream is malformed. Calling it again after an error attempts to resume from the same position.
+    pub async fn next(&mut self) -> Result<WatchUpdate, Error> {
         loop {
             let Some(stream) = &mut self.stream else { return self.open().await };
-            let ended = match stream.read(self.options.silence_max).await {
-                Read::Event(event) => {
+            let result = match stream.read(self.options.idle_timeout).await {
+                ReadOutcome::Event(event) => {
                     self.last_id = Some(event.id.clone());
-                    return Ok(Step::Event(event));
+                    return Ok(WatchUpdate::Event(event));
                 }
-                Read::Nothing | Read::Leader(_) => {
+                ReadOutcome::Skipped | ReadOutcome::Leader(_) => {
                     self.last_id = stream.last_id().or(self.last_id.take());
                     continue;
                 }
-                Read::End(reason) => {
+                ReadOutcome::End(reason) => {
                     self.last_id = stream.last_id().or(self.last_id.take());
-                    Ok(Step::Lost { endpoint: stream.endpoint.clone(), reason })
+                    Ok(WatchUpdate::Disconnected { endpoint: stream.endpoint.clone(), reason })
                 }
-                // If this one has an id, it is where the server stopped: possibly behind what was received.
-                Read::Overflow(reason) => Ok(Step::Lost { endpoint: stream.endpoint.clone(), reason }),
-                Read::Broken(reason) => Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason }),
+                // Ignore the ID of an overflow event. It marks where the server stopped, which may be after the last event received.
+                ReadOutcome::Overflow(reason) => Ok(WatchUpdate::Disconnected { endpoint: stream.endpoint.clone(), reason }),
+                ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason }),
             };
-            self.opening.resume(stream.index, stream.was(), self.options.reconnect_timeout);
+            self.opener.resume(stream.index, stream.quality(), self.options.reconnect_timeout);
             self.stream = None;
-            return ended;
+            return result;
         }
     }
 
-    /// The next event, whatever happens to the stream in the meantime; fails as [`Watch::next`].
+    /// Waits for the next event, skipping connection updates. Fails in the same cases as [`Watch::next`].
     pub async fn next_event(&mut self) -> Result<Event, Error> {
         loop {
-            if let Step::Event(event) = self.next().await? {
+            if let WatchUpdate::Event(event) = self.next().await? {
                 return Ok(event);
             }
         }
     }
 
-    /// What to give as [`WatchOptions::after`] to a later watch that goes on where this one is; `None`
-    /// before the first stream is open.
+    /// Returns the value to pass as [`WatchOptions::after`] to resume from this position in a new watch, or `None` before the first stream is opened.
     pub fn last_id(&self) -> Option<&str> {
         self.last_id.as_deref()
     }
 
-    /// Tries one endpoint after the other until one sends the stream.
-    async fn open(&mut self) -> Result<Step, Error> {
+    /// Tries the endpoints in turn until one opens the stream.
+    async fn open(&mut self) -> Result<WatchUpdate, Error> {
         let call = self.call()?;
         let (index, endpoint, headers, body) =
-            self.opening.open(&self.client, &call, self.options.reconnect_timeout).await?;
+            self.opener.open(&self.client, &call, self.options.reconnect_timeout).await?;
         let revision = store_revision(&headers);
         self.last_id = self.last_id.take().or(revision.map(|revision| revision.to_string()));
         self.stream =
-            Some(Box::new(Stream::new(index, endpoint.clone(), body, self.options.event_bytes_max)));
-        Ok(Step::Opened { endpoint, revision })
+            Some(Box::new(EventStream::new(index, endpoint.clone(), body, self.options.event_bytes_max)));
+        Ok(WatchUpdate::Opened { endpoint, revision })
     }
 
     fn call(&self) -> Result<Call, Error> {
-        let mut query = Query::of("/v1/watch").with("prefix", &self.options.prefix);
+        let mut query = Query::new("/v1/watch").with("prefix", &self.options.prefix);
         if let Some(after) = &self.options.after {
             query = query.with("after", after);
         }
         if !self.options.values {
             query = query.with("values", "false");
         }
-        let call = Call::get(Kind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
+        let call = Call::get(RequestKind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
         match &self.last_id {
-            // Goes over `after`.
+            // The header takes precedence over `after`.
             Some(id) if self.last_id != self.options.after => call.header(LAST_EVENT_ID, id),
             _ => Ok(call),
         }
@@ -171,7 +164,7 @@ impl Default for WatchOptions {
             prefix: String::new(),
             after: None,
             values: true,
-            silence_max: SILENCE_MAX,
+            idle_timeout: IDLE_TIMEOUT,
             reconnect_timeout: RECONNECT_TIMEOUT,
             event_bytes_max: EVENT_BYTES_MAX,
         }

@@ -1,4 +1,4 @@
-//! How values and times stand in JSON and CBOR: bytes as base64 or as they are, times as milliseconds.
+//! Wire encodings for JSON and CBOR: bytes as base64 or as a byte string, and durations as milliseconds.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Bytes that are text in base64, but in CBOR.
+/// Bytes that are serialized as base64 text in JSON and as a byte string in CBOR.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Base64(pub(crate) Bytes);
 
@@ -24,13 +24,13 @@ impl Serialize for Base64 {
 
 impl<'de> Deserialize<'de> for Base64 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
+        struct Base64Visitor;
 
-        impl Visitor<'_> for Either {
+        impl Visitor<'_> for Base64Visitor {
             type Value = Base64;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("bytes, or base64")
+                formatter.write_str("bytes or a base64 string")
             }
 
             fn visit_str<E: Error>(self, text: &str) -> Result<Base64, E> {
@@ -47,12 +47,12 @@ impl<'de> Deserialize<'de> for Base64 {
             }
         }
 
-        // An enum whose kind nothing tells is read into memory first, and no longer says what it was written in.
-        deserializer.deserialize_any(Either)
+        // Serde buffers untagged enums before deserializing them, which loses the information about the original format.
+        deserializer.deserialize_any(Base64Visitor)
     }
 }
 
-/// For fields that are bytes.
+/// Serde adapter for `Bytes` fields.
 pub(crate) mod base64 {
     use super::{Base64, Bytes, Deserialize, Deserializer, Serialize, Serializer};
 
@@ -65,15 +65,15 @@ pub(crate) mod base64 {
     }
 }
 
-/// For fields that are a time or nothing.
+/// Serde adapter for optional durations in milliseconds.
 pub(crate) mod ms {
     use super::{Deserialize, Deserializer, Duration, Serialize, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(
-        time: &Option<Duration>,
+        duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let ms = time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         ms.serialize(serializer)
     }
 
@@ -84,13 +84,13 @@ pub(crate) mod ms {
     }
 }
 
-/// A time as the server takes it: `1500ms`, rounded up to a whole millisecond.
-pub(crate) fn ms_text(time: Duration) -> String {
-    format!("{}ms", time.as_nanos().div_ceil(1_000_000))
+/// Formats a duration for the server, such as `1500ms`, rounding up to a whole millisecond.
+pub(crate) fn format_ms(duration: Duration) -> String {
+    format!("{}ms", duration.as_nanos().div_ceil(1_000_000))
 }
 
-/// A time out of a header like `1500ms`.
-pub(crate) fn ms_read(text: &str) -> Option<Duration> {
+/// Parses a duration such as `1500ms` from a header value.
+pub(crate) fn parse_ms(text: &str) -> Option<Duration> {
     text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn ms_read(text: &str) -> Option<Duration> {
 mod tests {
     use std::time::Duration;
 
-    use super::{Base64, ms_read, ms_text};
+    use super::{Base64, parse_ms, format_ms};
 
     #[test]
     fn bytes_are_base64() {
@@ -110,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn times_are_milliseconds() {
-        assert_eq!(ms_text(Duration::from_micros(1500)), "2ms");
-        assert_eq!(ms_read("1500ms"), Some(Duration::from_millis(1500)));
-        assert_eq!((ms_read("1500"), ms_read("xms"), ms_read("")), (None, None, None));
+    fn durations_are_milliseconds() {
+        assert_eq!(format_ms(Duration::from_micros(1500)), "2ms");
+        assert_eq!(parse_ms("1500ms"), Some(Duration::from_millis(1500)));
+        assert_eq!((parse_ms("1500"), parse_ms("xms"), parse_ms("")), (None, None, None));
     }
 }

@@ -1,12 +1,12 @@
-//! The binary as a process: exit codes, streams, and a reader that goes away.
+//! Tests of the binary as a process: exit codes, standard streams and closed pipes.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic: that is how it fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Output, Stdio};
 
-/// `hearth ARGS` with nothing of the environment that it reads.
+/// Returns the command `hearth ARGS` without any of the environment variables that it reads.
 fn hearth(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hearth"));
     command.args(args);
@@ -14,7 +14,7 @@ fn hearth(args: &[&str]) -> Command {
         command.env_remove(format!("HEARTH_{name}"));
     }
     command.env_remove("HEARTH_FENCE");
-    // Nor the contexts of whoever runs this.
+    // Also hide the contexts of the user who runs the tests.
     command.env("XDG_CONFIG_HOME", "/no/such/directory");
     command
 }
@@ -24,25 +24,25 @@ fn run(args: &[&str]) -> (Option<i32>, String, String) {
     (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
-/// Serves one answer on a port of its own, once a request came that ends with `end`: the endpoint.
+/// Serves one response on a new port after receiving a request that ends with `end`. Returns the endpoint.
 fn serve_once(end: &'static [u8], body: Vec<u8>) -> String {
     let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n", body.len());
     serve_bytes(end, [head.into_bytes(), body].concat())
 }
 
-/// The same with an answer as it is on the wire; an empty one closes the connection.
-fn serve_bytes(end: &'static [u8], answer: Vec<u8>) -> String {
+/// Like `serve_once`, but sends a raw response. An empty response just closes the connection.
+fn serve_bytes(end: &'static [u8], response: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         read_request(&mut stream, end);
-        stream.write_all(&answer).unwrap();
+        stream.write_all(&response).unwrap();
     });
     endpoint
 }
 
-/// Reads a request that ends with `end`: an answer that comes before it is none.
+/// Reads a request that ends with `end`. The client would reject a response that arrived earlier.
 fn read_request(stream: &mut TcpStream, end: &[u8]) {
     let mut request = Vec::new();
     let mut byte = [0];
@@ -52,12 +52,12 @@ fn read_request(stream: &mut TcpStream, end: &[u8]) {
 }
 
 #[test]
-fn exit_codes_tell_failure_from_wrong_usage() {
+fn exit_codes_distinguish_failure_from_usage_error() {
     // Outside the ephemeral range, so no concurrent test can bind it.
     let closed = "127.0.0.1:1";
     let (code, stdout, stderr) = run(&["--endpoints", closed, "status"]);
     assert_eq!((code, stdout.as_str()), (Some(1), ""));
-    let expected = format!("hearth: no endpoint answered: {closed} (connection refused)\n  hint: ");
+    let expected = format!("hearth: no endpoint is reachable: {closed} (connection refused)\n  hint: ");
     assert!(stderr.starts_with(&expected), "{stderr}");
 
     let (code, _, stderr) = run(&["kv", "put", "k", "v", "--tll", "3s"]);
@@ -82,16 +82,16 @@ fn flags_that_would_be_ignored_are_rejected() {
 }
 
 #[test]
-fn a_missing_key_and_a_lost_answer_have_codes_of_their_own() {
+fn missing_key_and_lost_response_have_distinct_exit_codes() {
     let problem = r#"{"status":404,"title":"No","code":"key_not_found","outcome":"not_applied"}"#;
     let head = "HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n";
     let missing = format!("{head}Content-Length: {}\r\n\r\n{problem}", problem.len());
     let endpoint = serve_bytes(b"\r\n\r\n", missing.into_bytes());
     let (code, stdout, stderr) = run(&["--endpoints", &endpoint, "kv", "get", "k", "-o", "json"]);
     assert_eq!((code, stdout.as_str()), (Some(3), ""));
-    assert_eq!(stderr, "{\"code\":\"key_not_found\",\"message\":\"there is no key \\\"k\\\"\"}\n");
+    assert_eq!(stderr, "{\"code\":\"key_not_found\",\"message\":\"key \\\"k\\\" not found\"}\n");
 
-    // The listener goes with the connection: nobody can be asked again.
+    // The listener closes together with the connection, so a retry cannot connect.
     let endpoint = serve_bytes(b"\r\n\r\nv", Vec::new());
     let args =
         ["--endpoints", &endpoint, "--timeout", "1s", "kv", "put", "k", "v", "--idempotency-key", "p-1"];
@@ -103,7 +103,7 @@ fn a_missing_key_and_a_lost_answer_have_codes_of_their_own() {
 }
 
 #[test]
-fn variables_are_read_and_named() {
+fn reads_environment_variables_and_names_them_in_errors() {
     let endpoint = serve_once(b"\r\n\r\n", b"v".to_vec());
     let output = hearth(&["kv", "get", "k"])
         .env("HEARTH_ENDPOINTS", &endpoint)
@@ -125,11 +125,11 @@ fn variables_are_read_and_named() {
     assert!(stderr.starts_with("{\"code\":\"usage\",") && stderr.lines().count() == 1, "{stderr}");
 }
 
-/// Serves answers on a port of its own, and gives the `Authorization` of the request that came.
-fn serve_asking() -> (String, std::sync::mpsc::Receiver<String>) {
+/// Serves responses on a new port. Returns the endpoint and a channel that yields the bearer token of each request.
+fn serve_recording_tokens() -> (String, std::sync::mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
-    let (sender, seen) = std::sync::mpsc::channel();
+    let (sender, tokens) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.unwrap());
@@ -145,27 +145,27 @@ fn serve_asking() -> (String, std::sync::mpsc::Receiver<String>) {
             stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").unwrap();
         }
     });
-    (endpoint, seen)
+    (endpoint, tokens)
 }
 
 #[test]
-fn what_is_typed_goes_over_variables_and_these_over_the_context() {
-    let folder = tempfile::tempdir().unwrap();
-    let (endpoint, seen) = serve_asking();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+fn flags_override_environment_which_overrides_context() {
+    let dir = tempfile::tempdir().unwrap();
+    let (endpoint, tokens) = serve_recording_tokens();
+    let path = |name: &str| dir.path().join(name).display().to_string();
     for name in ["typed", "variable", "context"] {
         std::fs::write(path(name), name).unwrap();
         std::fs::set_permissions(path(name), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     }
     let (typed, variable, context) = (path("typed"), path("variable"), path("context"));
-    let asked = |args: &[&str], variables: &[(&str, &str)]| {
+    let run_with = |args: &[&str], variables: &[(&str, &str)]| {
         let mut command = hearth(args);
-        command.env("XDG_CONFIG_HOME", folder.path()).envs(variables.iter().copied());
+        command.env("XDG_CONFIG_HOME", dir.path()).envs(variables.iter().copied());
         let output = command.output().unwrap();
         assert!(output.status.success(), "{args:?}: {output:?}");
-        (seen.try_recv().unwrap_or_default(), String::from_utf8(output.stderr).unwrap())
+        (tokens.try_recv().unwrap_or_default(), String::from_utf8(output.stderr).unwrap())
     };
-    asked(&["context", "add", "a", "--endpoints", &endpoint, "--token-file", &context], &[]);
+    run_with(&["context", "add", "a", "--endpoints", &endpoint, "--token-file", &context], &[]);
     let from_file = [("HEARTH_TOKEN_FILE", variable.as_str())];
     for (args, variables, expected) in [
         (&["cpu"][..], &[][..], "context"),
@@ -173,22 +173,22 @@ fn what_is_typed_goes_over_variables_and_these_over_the_context() {
         (&["cpu"], &[("HEARTH_TOKEN", "secret"), from_file[0]], "secret"),
         (&["cpu", "--token-file", &typed], &[("HEARTH_TOKEN", "secret")], "typed"),
         (&["cpu", "--token-file", &typed], &from_file, "typed"),
-        // Who names a cluster means all of it.
+        // An explicit context overrides all connection settings from the environment.
         (
             &["cpu", "--context", "a"],
             &[("HEARTH_TOKEN", "secret"), ("HEARTH_ENDPOINTS", "127.0.0.1:1")],
             "context",
         ),
     ] {
-        assert_eq!(asked(args, variables), (expected.to_owned(), String::new()), "{args:?} {variables:?}");
+        assert_eq!(run_with(args, variables), (expected.to_owned(), String::new()), "{args:?} {variables:?}");
     }
-    let (token, notes) = asked(&["cpu", "--token", "argument"], &from_file);
+    let (token, notes) = run_with(&["cpu", "--token", "argument"], &from_file);
     assert!(token == "argument" && notes.contains("HEARTH_TOKEN") && !notes.contains("argument"), "{notes}");
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
-fn output_that_cannot_be_written_is_a_message_and_a_status() {
+fn stdout_write_failure_prints_error_and_fails() {
     let endpoint = serve_once(b"\r\n\r\n", b"v".to_vec());
     for args in [
         &["--help"][..],
@@ -198,7 +198,7 @@ fn output_that_cannot_be_written_is_a_message_and_a_status() {
     ] {
         let full = std::fs::File::create("/dev/full").unwrap();
         let output = hearth(args).stdout(full).stderr(Stdio::piped()).output().unwrap();
-        let expected = "hearth: the result could not be written: No space left on device (os error 28)\n";
+        let expected = "hearth: cannot write the output: No space left on device (os error 28)\n";
         assert_eq!(
             (output.status.code(), String::from_utf8(output.stderr).unwrap()),
             (Some(1), expected.into()),
@@ -208,20 +208,20 @@ fn output_that_cannot_be_written_is_a_message_and_a_status() {
 }
 
 #[test]
-fn completions_and_manual_know_the_commands() {
+fn completions_and_man_pages_cover_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let (code, script, _) = run(&["completions", shell]);
         assert!(code == Some(0) && script.contains("idempotency-key"), "{shell}");
     }
-    let folder = tempfile::tempdir().unwrap();
-    let pages = folder.path().join("man1");
+    let dir = tempfile::tempdir().unwrap();
+    let pages = dir.path().join("man1");
     assert_eq!(run(&["man", pages.to_str().unwrap()]), (Some(0), String::new(), String::new()));
     let page = std::fs::read_to_string(pages.join("hearth-kv-put.1")).unwrap();
     assert!(page.contains("idempotency"), "{page}");
 }
 
 #[test]
-fn the_help_never_shows_the_token() {
+fn help_never_shows_token() {
     let output = hearth(&["--help"]).env("HEARTH_TOKEN", "s3cret").output().unwrap();
     assert!(output.status.success());
     let help = String::from_utf8(output.stdout).unwrap();
@@ -238,8 +238,8 @@ fn values_pass_through_byte_for_byte() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
-    // More than a pipe holds, so that the write certainly meets the closed end.
+fn closed_pipe_is_not_an_error() {
+    // Larger than the pipe buffer, so that the write is guaranteed to hit the closed pipe.
     let endpoint = serve_once(b"\r\n\r\n", vec![b'x'; 1 << 20]);
     let mut child = hearth(&["--endpoints", &endpoint, "kv", "get", "k"])
         .stdout(Stdio::piped())
@@ -252,7 +252,7 @@ fn a_reader_that_goes_away_is_no_error() {
 }
 
 #[test]
-fn a_value_can_come_from_stdin() {
+fn reads_value_from_stdin() {
     let endpoint = serve_once(b"\r\n\r\nfrom stdin", br#"{"key":"k","revision":3,"created":true}"#.to_vec());
     let mut child = hearth(&["--endpoints", &endpoint, "kv", "put", "k", "-"])
         .stdin(Stdio::piped())
@@ -265,7 +265,7 @@ fn a_value_can_come_from_stdin() {
     assert_eq!(output.stdout, b"created, revision 3\n");
 }
 
-/// Serves a watch on a port of its own: one event, and then silence.
+/// Serves a watch on a new port that sends one event and then stays idle.
 fn serve_watch() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
@@ -275,21 +275,21 @@ fn serve_watch() -> String {
         let head = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
         let event = b"event: delete\nid: 7\ndata: {\"key\":\"k\",\"revision\":7}\n\n";
         stream.write_all(&[&head[..], event].concat()).unwrap();
-        // Until the client goes.
+        // Block until the client disconnects.
         let _ = stream.read_to_end(&mut Vec::new());
     });
     endpoint
 }
 
 #[test]
-fn a_watch_shows_events_at_once_and_ends_well_with_ctrl_c() {
+fn watch_prints_events_immediately_and_exits_cleanly_on_ctrl_c() {
     let mut child = hearth(&["--endpoints", &serve_watch(), "watch", "-o", "json"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     let mut line = String::new();
-    // It comes while the stream is open: nothing waits in a buffer.
+    // The event arrives while the stream is still open, so the output is not buffered.
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "{\"event\":\"delete\",\"id\":\"7\",\"key\":\"k\",\"revision\":7}\n");
     rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT)

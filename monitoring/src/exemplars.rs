@@ -1,7 +1,6 @@
-//! Exemplars: traces beside the buckets of a histogram, in the format that can say them.
+//! Exemplars, which link histogram buckets to traces, and the OpenMetrics encoding that carries them.
 //!
-//! The `prometheus` crate knows neither, so the newest one of each bucket is kept here and [`encode`] writes OpenMetrics:
-//! <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>.
+//! The `prometheus` crate supports neither, so this module stores the latest exemplar of each bucket and [`encode`] writes OpenMetrics: <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
@@ -12,39 +11,39 @@ use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
 use crate::traces::TraceContext;
 
-/// The content type of what [`encode`] returns.
+/// The content type of the output of [`encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The newest traced observation in each bucket of one histogram. As many as that has series.
+/// The latest traced observation for each bucket of one histogram. Holds at most one exemplar per bucket series.
 #[derive(Debug)]
 pub struct Exemplars {
     family: &'static str,
-    /// The labels that its series differ by.
+    /// The names of the labels that distinguish the histogram's series.
     labels: Vec<&'static str>,
-    /// Upper bounds of the buckets but the last, ascending.
+    /// Upper bounds of all buckets except the last, in ascending order.
     bounds: Vec<f64>,
-    newest: Mutex<HashMap<(Vec<String>, usize), Exemplar>>,
+    latest: Mutex<HashMap<(Vec<String>, usize), Exemplar>>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Exemplar {
     value: f64,
     trace_id: u128,
-    at: SystemTime,
+    timestamp: SystemTime,
 }
 
 impl Exemplars {
-    /// For the histogram `family`, whose series differ by `labels`.
+    /// Creates an exemplar store for the histogram `family`, whose series are distinguished by `labels`.
     pub fn new(family: &'static str, labels: &[&'static str], bounds: Vec<f64>) -> Self {
-        Self { family, labels: labels.to_vec(), bounds, newest: Mutex::default() }
+        Self { family, labels: labels.to_vec(), bounds, latest: Mutex::default() }
     }
 
-    /// Notes that `value` was observed in the series with these values of the labels, for that trace.
-    pub fn note(&self, labels: &[&str], value: f64, trace: TraceContext) {
+    /// Records that `trace` observed `value` in the series with the given label values.
+    pub fn record(&self, labels: &[&str], value: f64, trace: TraceContext) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
-        let exemplar = Exemplar { value, trace_id: trace.trace_id, at: SystemTime::now() };
+        let exemplar = Exemplar { value, trace_id: trace.trace_id, timestamp: SystemTime::now() };
         let labels = labels.iter().map(|label| (*label).to_owned()).collect();
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner).insert((labels, bucket), exemplar);
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert((labels, bucket), exemplar);
     }
 
     fn find(&self, family: &MetricFamily, metric: &Metric, bucket: usize) -> Option<Exemplar> {
@@ -56,23 +55,23 @@ impl Exemplars {
             Some(pair.value().to_owned())
         };
         let labels = self.labels.iter().map(value).collect::<Option<Vec<_>>>()?;
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner).get(&(labels, bucket)).copied()
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).get(&(labels, bucket)).copied()
     }
 }
 
-/// Everything in `families`, as OpenMetrics text with `exemplars`; serve it with [`CONTENT_TYPE`].
+/// Encodes `families` and `exemplars` as OpenMetrics text. Serve it with [`CONTENT_TYPE`].
 ///
 /// # Errors
-/// None in fact: what is written to is a text in memory.
+/// Never fails in practice, because it writes to a `String`.
 pub fn encode(families: &[MetricFamily], exemplars: &Exemplars) -> Result<String, fmt::Error> {
     let mut text = String::new();
     for family in families {
-        // Here a counter is called what it counts; `_total` belongs to its samples.
+        // In OpenMetrics, the `_total` suffix belongs to a counter's samples, not to its family name.
         let (kind, suffix) = match family.get_field_type() {
             MetricType::COUNTER => ("counter", "_total"),
             MetricType::GAUGE => ("gauge", ""),
             MetricType::HISTOGRAM => ("histogram", ""),
-            // The crate measures neither.
+            // The `prometheus` crate produces neither type.
             MetricType::SUMMARY | MetricType::UNTYPED => continue,
         };
         let name = family.name().strip_suffix(suffix).unwrap_or(family.name());
@@ -82,12 +81,12 @@ pub fn encode(families: &[MetricFamily], exemplars: &Exemplars) -> Result<String
             let labels = metric.get_label();
             match family.get_field_type() {
                 MetricType::COUNTER => {
-                    sample(&mut text, name, "_total", labels, None, metric.get_counter().get_value())?;
+                    write_sample(&mut text, name, "_total", labels, None, metric.get_counter().get_value())?;
                 }
                 MetricType::GAUGE => {
-                    sample(&mut text, name, "", labels, None, metric.get_gauge().get_value())?;
+                    write_sample(&mut text, name, "", labels, None, metric.get_gauge().get_value())?;
                 }
-                MetricType::HISTOGRAM => histogram(&mut text, family, metric, exemplars)?,
+                MetricType::HISTOGRAM => write_histogram(&mut text, family, metric, exemplars)?,
                 MetricType::SUMMARY | MetricType::UNTYPED => {}
             }
         }
@@ -96,7 +95,7 @@ pub fn encode(families: &[MetricFamily], exemplars: &Exemplars) -> Result<String
     Ok(text)
 }
 
-fn histogram(
+fn write_histogram(
     text: &mut String,
     family: &MetricFamily,
     metric: &Metric,
@@ -105,22 +104,22 @@ fn histogram(
     let (name, labels, histogram) = (family.name(), metric.get_label(), metric.get_histogram());
     let bounded = histogram.get_bucket().iter().filter(|bucket| bucket.upper_bound().is_finite());
     let buckets = bounded.map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
-    for (number, (bound, count)) in buckets.chain([(f64::INFINITY, histogram.get_sample_count())]).enumerate()
+    for (index, (bound, count)) in buckets.chain([(f64::INFINITY, histogram.get_sample_count())]).enumerate()
     {
-        sample(text, name, "_bucket", labels, Some(("le", bound)), count as f64)?;
-        if let Some(Exemplar { value, trace_id, at }) = exemplars.find(family, metric, number) {
+        write_sample(text, name, "_bucket", labels, Some(("le", bound)), count as f64)?;
+        if let Some(Exemplar { value, trace_id, timestamp: at }) = exemplars.find(family, metric, index) {
             let at = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-            // Behind the sample, in its line.
+            // The exemplar goes on the same line as the sample, so remove the newline.
             text.pop();
             writeln!(text, " # {{trace_id=\"{trace_id:032x}\"}} {value} {at:.3}")?;
         }
     }
-    sample(text, name, "_sum", labels, None, histogram.get_sample_sum())?;
-    sample(text, name, "_count", labels, None, histogram.get_sample_count() as f64)
+    write_sample(text, name, "_sum", labels, None, histogram.get_sample_sum())?;
+    write_sample(text, name, "_count", labels, None, histogram.get_sample_count() as f64)
 }
 
-/// One line; `bound` is a label that has a number.
-fn sample(
+/// Writes one sample line. `bound` is an additional label with a numeric value.
+fn write_sample(
     text: &mut String,
     name: &str,
     suffix: &str,
@@ -129,22 +128,22 @@ fn sample(
     value: f64,
 ) -> fmt::Result {
     write!(text, "{name}{suffix}")?;
-    let mut before = '{';
+    let mut separator = '{';
     for pair in labels {
-        write!(text, "{before}{}=\"{}\"", pair.name(), Escaped(pair.value()))?;
-        before = ',';
+        write!(text, "{separator}{}=\"{}\"", pair.name(), Escaped(pair.value()))?;
+        separator = ',';
     }
     if let Some((label, bound)) = bound {
-        write!(text, "{before}{label}=\"{}\"", Number(bound))?;
-        before = ',';
+        write!(text, "{separator}{label}=\"{}\"", Number(bound))?;
+        separator = ',';
     }
-    if before == ',' {
+    if separator == ',' {
         text.push('}');
     }
     writeln!(text, " {}", Number(value))
 }
 
-/// As the text format writes it, so that a series is the same in both.
+/// Formats a number like the Prometheus text format does, so that a series has the same labels in both formats.
 struct Number(f64);
 
 impl fmt::Display for Number {
@@ -177,13 +176,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_written_as_openmetrics_wants_it() {
+    fn encodes_each_metric_type_as_openmetrics() {
         let registry = Registry::new();
         let counter =
             IntCounter::with_opts(Opts::new("a_total", "Says \"a\".").const_label("l", "x\"y\n")).unwrap();
         let gauge = IntGauge::new("b", "B.").unwrap();
-        let timed = HistogramOpts::new("c_seconds", "C.").buckets(vec![0.5, 1.0]).const_label("route", "/c");
-        let histogram = Histogram::with_opts(timed).unwrap();
+        let options = HistogramOpts::new("c_seconds", "C.").buckets(vec![0.5, 1.0]).const_label("route", "/c");
+        let histogram = Histogram::with_opts(options).unwrap();
         counter.inc_by(3);
         gauge.set(-1);
         registry.register(Box::new(counter)).unwrap();
@@ -192,12 +191,12 @@ mod tests {
         let exemplars = Exemplars::new("c_seconds", &["route"], vec![0.5, 1.0]);
         for (seconds, trace_id) in [(0.75, 1), (1.0, 2), (7.5, 0xabc)] {
             histogram.observe(seconds);
-            exemplars.note(&["/c"], seconds, TraceContext { trace_id, span_id: 1 });
+            exemplars.record(&["/c"], seconds, TraceContext { trace_id, span_id: 1 });
         }
-        exemplars.note(&["/other"], 0.1, TraceContext { trace_id: 9, span_id: 1 });
+        exemplars.record(&["/other"], 0.1, TraceContext { trace_id: 9, span_id: 1 });
 
         let text = encode(&registry.gather(), &exemplars).unwrap();
-        // Behind the last blank of an exemplar is its time.
+        // Strip each exemplar's timestamp, which follows the last space.
         let lines = text.lines().map(|line| match line.split_once(" # {") {
             Some(_) => line.rsplit_once(' ').unwrap().0,
             None => line,

@@ -1,30 +1,22 @@
 //! The metrics registry, the logs and the traces of a Hearth process.
 //!
-//! # Idea
-//! A process has one [`prometheus::Registry`], made by [`registry::registry`] and passed to whoever
-//! measures something; each module registers its own metrics in it. A process has one log, set up by
-//! [`logs::init`]: `tracing` events become lines on standard output and, when asked for, JSON lines in
-//! daily files. Single requests can be followed through all nodes: see [`traces`].
+//! # Design
+//! A process has one [`prometheus::Registry`], created by [`registry::registry`] and passed to each module, which registers its own metrics in it. A process has one log, set up by [`logs::init`]: `tracing` events are written as lines to standard output and, optionally, as JSON lines to daily files. Individual requests can be traced across all nodes (see [`traces`]).
 //!
 //! # Invariants
-//! - Logging never blocks the thread that logs: lines go through a bounded queue to a thread of their own,
-//!   and what does not fit is dropped.
-//! - No line is lost silently: what the queue refused and what an output refused (a full disk, a closed
-//!   pipe) is counted in `hearth_log_lines_dropped_total{output}`.
-//! - One event is one line, whatever its fields hold: JSON escapes, and so does the text format, so that
-//!   a request cannot forge a log line.
-//! - A field's value is cut at [`logs::FIELD_BYTES_MAX`], so the queue is bounded in bytes as well.
+//! - Logging never blocks the calling thread. Lines pass through a bounded queue to a dedicated thread, and are dropped if the queue is full.
+//! - No line is lost silently. Lines dropped by the queue or rejected by an output (a full disk, a closed pipe) are counted in `hearth_log_lines_dropped_total{output}`.
+//! - Each event is exactly one line, regardless of its fields. Both the JSON and the text format escape values, so a request cannot forge a log line.
+//! - Field values are truncated at [`logs::FIELD_BYTES_MAX`], so the queue is also bounded in bytes.
 //!
-//! # Deliberately absent
-//! - Globals: no default registry, no metrics macros. The only process-wide thing is `tracing`'s own
-//!   subscriber, because events have no other way to find their log.
-//! - Answering HTTP: the node serves what [`registry::encode`] returns.
-//! - Sending logs elsewhere: collectors read standard output or the files.
+//! # Non-goals
+//! - Global state: there is no default registry and there are no metrics macros. The only process-wide object is the `tracing` subscriber, because events have no other way to reach the log.
+//! - Serving HTTP: the node serves the output of [`registry::encode`].
+//! - Log shipping: collectors read standard output or the files.
 //!
-//! # Known shortcomings
-//! - A daily file has no size limit of its own; only the number of files is limited.
-//! - Two processes must not share one log directory with different `log.files_max`: each deletes the
-//!   oldest `hearthd.*.log` files by its own limit.
+//! # Known limitations
+//! - The size of a daily file is not limited, only the number of files.
+//! - Two processes with different values of `log.files_max` must not share a log directory, because each deletes the oldest `hearthd.*.log` files according to its own limit.
 
 pub mod exemplars;
 pub mod logs;

@@ -1,8 +1,6 @@
-//! The log of the process: `tracing` events to standard output and to daily files.
+//! The process log, which writes `tracing` events to standard output and to daily files.
 //!
-//! Events pass one filter, are captured once, and are rendered for each output; lines go through a bounded
-//! queue to one writing thread per output. Lines of the `log` crate (sled writes such) come along. The newest lines
-//! stay in memory as well, see [`recent`].
+//! Each event is filtered and captured once, then rendered for each output. Lines pass through a bounded queue to one writer thread per output. Records from the `log` crate, which sled uses, are included. The most recent lines are also kept in memory (see [`recent`]).
 
 mod dropped;
 mod fields;
@@ -33,49 +31,44 @@ use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use dropped::{Dropped, DroppedLines};
+use dropped::{DropCounters, DroppedLinesCollector};
 pub use fields::FIELD_BYTES_MAX;
 use files::DailyFiles;
 use line::Style;
-use recent::{Recent, RecentLimits};
-use subscriber::{Lines, Sink};
+use recent::{RecentLogs, RecentLimits};
+use subscriber::{LogLayer, Sink};
 use writer::Output;
 
-/// How long dropping [`LogGuard`] waits for the outputs. `tracing-appender` itself waits 1.1 s for each.
+/// Maximum time that dropping a [`LogGuard`] waits for the outputs. `tracing-appender` itself waits 1.1 s for each.
 pub const FLUSH_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// What to log, where, and how.
+/// The logging configuration.
 #[derive(Debug, Clone)]
 pub struct LogConfig {
-    /// `log.level`: a level (`info`), or levels by target (`info,hearth_raft=debug`), in the syntax of
-    /// [`Targets`] without its filters by field.
+    /// `log.level`: a single level (`info`) or per-target levels (`info,hearth_raft=debug`), in the syntax of [`Targets`] without field filters.
     pub level: String,
-    /// `log.format`: how lines look on standard output. Files are always JSON.
+    /// `log.format`: the format of standard output. Files are always JSON.
     pub format: LogFormat,
-    /// `log.dir`: where the daily files `hearthd.<date>.log` go, by UTC date; created when missing.
-    /// Without it there are no files.
+    /// `log.dir`: the directory for the daily files `hearthd.<date>.log`, named by UTC date. It is created if missing. If unset, no files are written.
     pub dir: Option<PathBuf>,
-    /// `log.files_max`: how many daily files are kept, today's among them; at least 2.
+    /// `log.files_max`: maximum number of daily files to keep, including today's. At least 2.
     pub files_max: usize,
-    /// `log.lines_max`: how many lines wait for an output before lines are dropped; at least 1, for each
-    /// of the outputs.
+    /// `log.lines_max`: maximum number of lines queued per output before lines are dropped. At least 1.
     pub lines_max: usize,
-    /// How much of the log stays in memory.
+    /// Limits of the in-memory log buffer.
     pub recent: RecentLimits,
-    /// The node's name: in every line.
+    /// The node's name, which is included in every line.
     pub node: String,
-    /// Whether the text format is coloured by ANSI escape sequences: for terminals.
+    /// Whether the text format uses ANSI colours, for terminals.
     pub colour: bool,
 }
 
-/// How lines look on standard output.
+/// The format of log lines on standard output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// `timestamp LEVEL node target: message name=value …`
     Text,
-    /// One JSON object a line, flat: `timestamp`, `level`, `target`, `node`, `message`, and the fields of
-    /// the event and of the spans around it. A field with the name of one of the first four is written
-    /// as `field_<name>`.
+    /// One flat JSON object per line, with `timestamp`, `level`, `target`, `node`, `message`, and the fields of the event and its enclosing spans. A field named like one of the first four is written as `field_<name>`.
     Json,
 }
 
@@ -100,77 +93,74 @@ impl fmt::Display for LogFormat {
     }
 }
 
-/// Why the log could not be set up. The message begins with the key to correct.
+/// An error from setting up the log. The message starts with the setting to correct.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// `log.level` is not understood, or would silently log next to nothing.
+    /// `log.level` is invalid, or would silently suppress almost all output.
     #[error("log.level: {level:?}: {reason}")]
     Level {
         /// The configured value.
         level: String,
-        /// What is wrong with it.
+        /// The reason that the value is invalid.
         reason: String,
     },
     /// `log.files_max` is less than 2.
-    #[error("log.files_max: {0} is too few: at least 2")]
+    #[error("log.files_max: {0} is too low. Set it to at least 2")]
     FilesMax(usize),
     /// `log.lines_max` is zero.
-    #[error("log.lines_max: 0 is too few: at least 1")]
+    #[error("log.lines_max: 0 is too low. Set it to at least 1")]
     LinesMax,
     /// `log.dir` cannot be created or written to.
     #[error("log.dir: {path}: {source}", path = path.display())]
     Dir {
         /// The configured directory.
         path: PathBuf,
-        /// What the operating system answered.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Standard output cannot be duplicated.
     #[error("standard output: {0}")]
     Stdout(#[source] io::Error),
-    /// This process has a log already: [`init`] is called once.
+    /// The log is already set up. [`init`] may be called only once.
     #[error("the log is already set up")]
     AlreadySet,
 }
 
-/// Sets up the log of this process, panics included. Call it once, before other threads log.
+/// Sets up the process log, including the logging of panics. Call it once, before other threads log.
 ///
-/// Keep the guard until the process ends: dropping it writes out what waits in the queues. Lines logged
-/// afterwards are lost.
+/// Keep the guard until the process exits. Dropping it flushes the queues, and lines logged afterwards are lost.
 pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
-    // A descriptor of our own, not `io::stdout()`: its lock would be held while a full pipe blocks the
-    // writing thread, and everybody who prints would wait for it.
+    // Use a duplicate descriptor instead of `io::stdout()`. If a full pipe blocked the writer thread while it held the stdout lock, every other thread that prints would block too.
     let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(LogError::Stdout)?;
-    let (dispatch, guard) = assemble(config, File::from(stdout))?;
+    let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
     dispatch.try_init().map_err(|_| LogError::AlreadySet)?;
     log_panics();
     Ok(guard)
 }
 
-/// Makes a panic a line of the log, beside what it prints to standard error: that is text of several lines, and
-/// gets there also when the process is aborted before the log is written.
+/// Logs each panic as one line. The default hook still prints its multi-line report to standard error, which works even if the process aborts before the log is flushed.
 fn log_panics() {
-    let print = panic::take_hook();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         let message = panic.payload_as_str().unwrap_or("no message");
         let location = panic.location().map(ToString::to_string);
         let thread = thread::current();
         tracing::error!(location, thread = thread.name(), "panicked: {message}");
-        print(panic);
+        default_hook(panic);
     }));
 }
 
-/// Everything [`init`] does, except making it the log of the process.
-fn assemble(
+/// Builds the subscriber and its guard without installing it as the process log.
+fn build_subscriber(
     config: &LogConfig,
     stdout: impl Write + Send + 'static,
 ) -> Result<(Dispatch, LogGuard), LogError> {
     let level = &config.level;
-    let filter = filter(level).map_err(|reason| LogError::Level { level: level.clone(), reason })?;
+    let filter = parse_filter(level).map_err(|reason| LogError::Level { level: level.clone(), reason })?;
     if config.lines_max == 0 {
         return Err(LogError::LinesMax);
     }
-    let recent = Arc::new(Recent::new(config.recent));
+    let recent = Arc::new(RecentLogs::new(config.recent));
     let mut guard = LogGuard { workers: Vec::new(), dropped: Vec::new(), recent: Arc::clone(&recent) };
     let queue = guard.add_output("stdout", config.lines_max, stdout);
     let mut sinks = vec![match config.format {
@@ -186,92 +176,90 @@ fn assemble(
             .map_err(|source| LogError::Dir { path: dir.clone(), source })?;
         sinks.push(Sink::Json(guard.add_output("file", config.lines_max, files)));
     }
-    let lines = Lines::new(config.node.clone(), sinks, recent);
+    let lines = LogLayer::new(config.node.clone(), sinks, recent);
     let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(lines));
     Ok((dispatch, guard))
 }
 
-/// Whether `log.level` can be this; else why not.
+/// Validates a value of `log.level`, and returns the reason if it is invalid.
 pub fn check_level(level: &str) -> Result<(), String> {
-    filter(level).map(drop)
+    parse_filter(level).map(drop)
 }
 
 /// Parses `log.level`.
 ///
-/// [`Targets`] takes a bare word for a target to log at every level, so that a misspelt `inof` would
-/// switch everything else off: here a directive without `=` must be a level.
-fn filter(level: &str) -> Result<Targets, String> {
-    // Targets does not take spaces after commas.
+/// [`Targets`] treats a bare word as a target to log at every level, so a typo such as `inof` would disable all other output. Here, a directive without `=` must be a level.
+fn parse_filter(level: &str) -> Result<Targets, String> {
+    // `Targets` does not accept spaces after commas.
     let directives: Vec<&str> = level.split(',').map(str::trim).collect();
     for directive in &directives {
         let bare = !directive.contains('=');
         if directive.is_empty() || (bare && directive.parse::<LevelFilter>().is_err()) {
             return Err(format!(
-                "{directive:?} is not a level (off, error, warn, info, debug, trace); for a target write target=level"
+                "{directive:?} is not a level (off, error, warn, info, debug, trace). To set the level of a target, use target=level"
             ));
         }
         if directive.contains(['[', ']', '{', '}']) {
-            return Err(format!("{directive:?}: only targets can have a level of their own"));
+            return Err(format!("{directive:?}: span and field filters are not supported. Use target=level"));
         }
     }
     directives.join(",").parse().map_err(|error: ParseError| error.to_string())
 }
 
-/// Keeps the writing threads alive, writes out what waits when dropped, and knows how much was lost.
-#[must_use = "dropping the guard ends the log"]
+/// A guard that keeps the writer threads alive, flushes the queues when dropped, and counts dropped lines.
+#[must_use = "dropping the guard stops logging"]
 #[derive(Debug)]
 pub struct LogGuard {
-    /// One for each output.
+    /// One worker per output.
     workers: Vec<WorkerGuard>,
-    /// One for each output.
-    dropped: Vec<Dropped>,
-    recent: Arc<Recent>,
+    /// One counter per output.
+    dropped: Vec<DropCounters>,
+    recent: Arc<RecentLogs>,
 }
 
 impl LogGuard {
-    /// Starts the thread that writes to `output`, and returns the queue that leads to it.
+    /// Spawns the thread that writes to `output`, and returns its queue.
     fn add_output(
         &mut self,
         name: &'static str,
         lines_max: usize,
         output: impl Write + Send + 'static,
     ) -> NonBlocking {
-        let refused = Arc::new(AtomicU64::new(0));
+        let failed = Arc::new(AtomicU64::new(0));
         let (queue, worker) = NonBlockingBuilder::default()
             .lossy(true)
             .buffered_lines_limit(lines_max)
             .thread_name(&format!("log-{name}"))
-            .finish(Output::new(output, name, refused.clone()));
+            .finish(Output::new(output, name, failed.clone()));
         self.workers.push(worker);
-        self.dropped.push(Dropped { output: name, queue: queue.error_counter(), refused });
+        self.dropped.push(DropCounters { output: name, queue: queue.error_counter(), failed });
         queue
     }
 
-    /// Registers `hearth_log_lines_dropped_total{output="stdout"|"file"}`: lines that did not fit into the
-    /// queue, or that the output refused. A batch of lines that failed half way counts whole.
+    /// Registers the log's metrics.
     ///
-    /// And `hearth_log_recent_dropped_total`: lines that are no longer in memory.
+    /// - `hearth_log_lines_dropped_total{output="stdout"|"file"}` counts lines that did not fit in the queue or could not be written. A partially written batch counts in full.
+    /// - `hearth_log_recent_dropped_total` counts lines evicted from the in-memory buffer.
     pub fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         self.recent.register(registry)?;
-        registry.register(Box::new(DroppedLines::new(self.dropped.clone())?))
+        registry.register(Box::new(DroppedLinesCollector::new(self.dropped.clone())?))
     }
 
-    /// The newest lines, which stay in memory.
-    pub fn recent(&self) -> Arc<Recent> {
+    /// Returns the in-memory buffer of recent lines.
+    pub fn recent(&self) -> Arc<RecentLogs> {
         Arc::clone(&self.recent)
     }
 
-    /// How many lines were lost so far, over all outputs.
+    /// Returns the total number of lines dropped so far, across all outputs.
     pub fn dropped_lines(&self) -> u64 {
-        self.dropped.iter().map(Dropped::total).sum()
+        self.dropped.iter().map(DropCounters::total).sum()
     }
 }
 
 impl Drop for LogGuard {
-    /// Waits until what is in the queues is written, but no longer than 3 s.
+    /// Flushes the queues, waiting for at most 3 s.
     ///
-    /// On a thread of its own, because the worker guards print to standard output when a queue stays full,
-    /// and that waits for ever when it is a pipe that nobody reads.
+    /// The flush runs on a separate thread, because the worker guards print to standard output if a queue stays full, and that blocks forever on a pipe that has no reader.
     fn drop(&mut self) {
         let workers = std::mem::take(&mut self.workers);
         let (done, wait) = mpsc::channel();
@@ -279,7 +267,7 @@ impl Drop for LogGuard {
             drop(workers);
             let _ = done.send(());
         });
-        // When the thread could not be started, its closure and the guards in it are dropped already.
+        // If the thread could not be spawned, its closure and the guards have already been dropped.
         if flush.is_ok() {
             let _ = wait.recv_timeout(FLUSH_WAIT_MAX);
         }

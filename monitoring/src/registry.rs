@@ -1,4 +1,4 @@
-//! The metrics registry: made once, passed to whoever measures, encoded on request.
+//! The metrics registry, which is created once, passed to each module and encoded on request.
 
 use std::collections::HashMap;
 
@@ -6,20 +6,18 @@ use prometheus::{IntGauge, Opts, Registry, TextEncoder};
 
 use crate::sys;
 
-/// The content type of what [`encode`] returns: Prometheus' text exposition format 0.0.4.
+/// The content type of the output of [`encode`]: the Prometheus text exposition format 0.0.4.
 ///
 /// <https://prometheus.io/docs/instrumenting/exposition_formats/#basic-info>
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A new registry with what every process has: `hearth_build_info{version}`, always 1, and on Linux the
-/// process metrics (`process_cpu_seconds_total`, `process_open_fds`, `process_resident_memory_bytes`, …).
+/// Creates a registry with the metrics common to every process: `hearth_build_info{version}`, which is always 1, and on Linux the process metrics (`process_cpu_seconds_total`, `process_open_fds`, `process_resident_memory_bytes`, …).
 ///
-/// `version` is the version of the binary. Every series has the label `node`, the configured name of the
-/// node: whoever scrapes may have found the node by an address that says nothing.
+/// `version` is the version of the binary. Every series has a `node` label with the node's configured name, because the address by which a scraper discovered the node may not identify it.
 pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error> {
     let registry = Registry::new_custom(None, Some(HashMap::from([("node".to_owned(), node.to_owned())])))?;
     let build_info = IntGauge::with_opts(
-        Opts::new("hearth_build_info", "Always 1; a label tells the version.")
+        Opts::new("hearth_build_info", "Always 1. The version label holds the version of the binary.")
             .const_label("version", version),
     )?;
     build_info.set(1);
@@ -30,10 +28,9 @@ pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error
     Ok(registry)
 }
 
-/// Everything registered, as text; serve it with [`CONTENT_TYPE`].
+/// Encodes all registered metrics as text. Serve it with [`CONTENT_TYPE`].
 ///
-/// Fails when a collector returns something that the format cannot carry, for example a family without
-/// metrics; the registry itself is unharmed.
+/// Fails if a collector returns something that the format cannot represent, such as a family without metrics. The registry is not affected.
 pub fn encode(registry: &Registry) -> Result<String, prometheus::Error> {
     TextEncoder::new().encode_to_string(&registry.gather())
 }
@@ -51,9 +48,9 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
-    fn process_metrics_are_there() {
+    fn includes_process_metrics() {
         let text = encode(&registry("1.2.3", "n1").unwrap()).unwrap();
-        let wanted = [
+        let expected = [
             "process_cpu_seconds_total",
             "process_open_fds",
             "process_max_fds",
@@ -61,7 +58,7 @@ mod tests {
             "process_start_time_seconds",
             "process_threads",
         ];
-        for name in wanted {
+        for name in expected {
             assert!(
                 text.lines().any(|line| line.starts_with(&format!("{name}{{node=\"n1\"}} "))),
                 "{name} in {text}"
@@ -70,12 +67,12 @@ mod tests {
     }
 
     #[test]
-    fn two_registries_share_nothing() {
-        let (one, two) = (registry("1", "n1").unwrap(), registry("1", "n2").unwrap());
+    fn registries_are_independent() {
+        let (first, second) = (registry("1", "n1").unwrap(), registry("1", "n2").unwrap());
         let counter = prometheus::IntCounter::new("hearth_test_total", "Test.").unwrap();
-        one.register(Box::new(counter.clone())).unwrap();
+        first.register(Box::new(counter.clone())).unwrap();
         counter.inc();
-        assert!(encode(&one).unwrap().contains("hearth_test_total{node=\"n1\"} 1\n"));
-        assert!(!encode(&two).unwrap().contains("hearth_test_total"));
+        assert!(encode(&first).unwrap().contains("hearth_test_total{node=\"n1\"} 1\n"));
+        assert!(!encode(&second).unwrap().contains("hearth_test_total"));
     }
 }

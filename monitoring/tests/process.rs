@@ -1,5 +1,5 @@
-//! The log of a whole process: this test program runs itself again and looks at what comes out.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may panic: that is how tests fail")]
+//! Tests of process-wide logging. The test binary re-executes itself and inspects the output.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -9,11 +9,11 @@ use hearth_monitoring::logs::recent::RecentLimits;
 use hearth_monitoring::logs::{LogConfig, LogFormat, init};
 use serde_json::Value;
 
-/// Names the directory for the files; its presence makes a test run [`child`].
+/// Environment variable with the log directory. If it is set, the test runs [`child`].
 const DIR: &str = "HEARTH_TEST_LOG_DIR";
-/// Its presence makes the child panic on a thread in the end.
+/// Environment variable that makes the child panic on a thread before it exits.
 const PANIC: &str = "HEARTH_TEST_PANIC";
-/// How many lines the child logs.
+/// Number of lines that the child logs.
 const LINES: usize = 500;
 
 /// The body of the child process: logs to standard output and to `dir`, then exits.
@@ -44,7 +44,7 @@ fn child(dir: &std::path::Path) -> ! {
             .unwrap_err();
     }
     drop(guard);
-    // The test harness would print its verdict, and fail on a closed standard output.
+    // Exit before the test harness prints its summary, which would fail on a closed standard output.
     std::process::exit(0);
 }
 
@@ -77,7 +77,7 @@ fn check(lines: &[Value]) {
 
 fn file_lines(dir: &std::path::Path) -> Vec<Value> {
     let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    // Two files when midnight passed.
+    // There are two files if the test ran across midnight.
     files.sort();
     let text: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -89,33 +89,33 @@ fn every_line_reaches_standard_output_and_the_file() {
     let output = command.output().unwrap();
     assert!(output.status.success());
     let text = String::from_utf8(output.stdout).unwrap();
-    // The harness of the child says a few words of its own.
-    let ours = text.lines().filter(|line| line.starts_with('{'));
-    check(&ours.map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<_>>());
+    // Skip the output of the child's test harness.
+    let log_lines = text.lines().filter(|line| line.starts_with('{'));
+    check(&log_lines.map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<_>>());
     check(&file_lines(dir.path()));
 }
 
 #[test]
-fn a_closed_standard_output_ends_neither_the_process_nor_the_file() {
-    let (mut command, dir) = reexecute("a_closed_standard_output_ends_neither_the_process_nor_the_file");
+fn file_logging_continues_after_stdout_closes() {
+    let (mut command, dir) = reexecute("file_logging_continues_after_stdout_closes");
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut stdout = BufReader::new(child.stdout.take().unwrap());
-    // The harness announces the test before it runs: what follows meets a closed pipe.
+    // The harness prints its header before running the test. All later output hits a closed pipe.
     let mut line = String::new();
     stdout.read_line(&mut line).unwrap();
     stdout.read_line(&mut line).unwrap();
     drop(stdout);
     let status = child.wait().unwrap();
-    let mut complaints = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut complaints).unwrap();
-    assert!(status.success(), "{status}: {complaints}");
-    assert!(!complaints.contains("panicked"), "{complaints}");
+    let mut errors = String::new();
+    child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    assert!(status.success(), "{status}: {errors}");
+    assert!(!errors.contains("panicked"), "{errors}");
     check(&file_lines(dir.path()));
 }
 
 #[test]
-fn a_panic_is_a_line_of_the_log() {
-    let (mut command, dir) = reexecute("a_panic_is_a_line_of_the_log");
+fn panic_is_logged() {
+    let (mut command, dir) = reexecute("panic_is_logged");
     let output = command.env(PANIC, "1").output().unwrap();
     assert!(output.status.success());
     assert!(String::from_utf8(output.stderr).unwrap().contains("out of luck"));

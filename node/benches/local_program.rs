@@ -1,4 +1,4 @@
-//! `cargo bench -p hearth-node --bench local_program`: runs of the shipped program per second, without HTTP.
+//! `cargo bench -p hearth-node --bench local_program`: measures runs per second of the bundled program, without HTTP.
 
 use std::time::{Duration, Instant};
 

@@ -1,18 +1,10 @@
-//! The Hearth node: HTTP endpoints, compute, configuration, process life.
+//! The Hearth node: HTTP endpoints, compute, configuration and process lifecycle.
 //!
-//! **Idea.** [`node`] reads as the life of a process. The folders are what it consists of: [`config`]
-//! (one list of keys for flags, environment and file), `http` (routes and what surrounds a request), `security` (who may
-//! talk to a node, and how it is known),
-//! [`compute`] (endpoints that never see the store) and [`dev`] (a cluster on one machine). What is
-//! replicated is behind `hearth_raft::Store`.
+//! **Overview.** [`node`] implements the process lifecycle. The other components are [`config`] (one list of settings for flags, environment variables and the configuration file), `http` (routing and request handling), `security` (authentication and credentials), [`compute`] (endpoints that do not use the store) and [`dev`] (a cluster on one machine). All replicated state is accessed through `hearth_raft::Store`.
 //!
-//! **To add** an endpoint, write its handler in `http/api/` and a line in `http/endpoints.rs`. A configuration key is a field
-//! in `config/settings.rs`. A metric is registered by what it measures.
+//! **Extending.** To add an endpoint, write its handler in `http/api/` and register it in `http/endpoints.rs`. To add a setting, add a field in `config/settings.rs`. Each component registers its own metrics.
 //!
-//! **Invariants.** Compute never sees the store. Nothing is changed on disk before the configuration
-//! is valid, the ports are bound and the data directory is this node's. Every queue, body and
-//! connection table is bounded by a key.
-//! Only loopback is open by itself: elsewhere a node wants TLS and tokens, or to be told that it may do without.
+//! **Invariants.** Compute never accesses the store. Nothing is written to disk until the configuration is valid, the ports are bound and the data directory is known to belong to this node. Every queue, body and connection table has a configurable limit. Only loopback addresses are open by default: any other address requires TLS and tokens, or an explicit opt-out.
 
 mod addresses;
 mod allocator;

@@ -1,53 +1,53 @@
-//! How much clients may ask of a node: plain numbers, most of them from the configuration, which HTTP keeps to.
+//! Limits that the HTTP server enforces on clients. Most come from the configuration.
 
 use std::time::Duration;
 
-/// Connections at once to `http.admin_listen`: Prometheus, and a few people.
+/// Maximum number of concurrent connections to `http.admin_listen`, enough for Prometheus and a few operators.
 pub(crate) const ADMIN_CONNECTIONS_MAX: usize = 256;
 
-/// What bounds a request, from the `http.` keys.
+/// Per-request limits, from the `http.*` settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestLimits {
-    /// Bytes of a request's first line and headers.
+    /// Maximum size of the request line and headers.
     pub(crate) head_bytes_max: usize,
-    /// Headers of a request.
+    /// Maximum number of headers in a request.
     pub(crate) headers_max: usize,
-    /// Bytes of path and query.
+    /// Maximum size of the path and query.
     pub(crate) uri_bytes_max: usize,
-    /// Time for the head of a request, from its first byte.
+    /// Timeout for receiving the request line and headers, from their first byte.
     pub(crate) header_timeout: Duration,
-    /// Time for the body of a request.
+    /// Timeout for receiving the request body.
     pub(crate) body_timeout: Duration,
-    /// How long a client may take nothing of an answer.
+    /// Maximum time that a client may go without reading response data.
     pub(crate) write_timeout: Duration,
-    /// How long a connection may be open without a request.
+    /// Maximum time that a connection may stay open without a request.
     pub(crate) idle_timeout: Duration,
 }
 
-/// What bounds the work on the store, from the `http.` keys.
+/// Admission control limits for the store, from the `http.*` settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AdmissionLimits {
-    /// Writes at work.
+    /// Maximum number of in-flight writes.
     pub(crate) writes_max: usize,
-    /// Reads at work that need the leader's word.
+    /// Maximum number of in-flight reads that need a read index from the leader.
     pub(crate) reads_max: usize,
-    /// Of both, how many may wait.
+    /// Maximum number of writes and reads that may wait for admission.
     pub(crate) waiting_max: usize,
-    /// How long.
+    /// Maximum time that a request waits for admission.
     pub(crate) waiting_timeout: Duration,
-    /// Bytes of memory for bodies and for large answers.
+    /// Maximum memory for request bodies and large responses.
     pub(crate) buffer_bytes_max: usize,
-    /// The share of time that bulk requests get beside ordinary writes, 1 to 100.
+    /// Percentage of time (1 to 100) that bulk requests get when they compete with ordinary writes.
     pub(crate) bulk_share_percent: u32,
     /// Maximum time that a bulk request waits for its turn.
     pub(crate) bulk_timeout: Duration,
 }
 
-/// What bounds watch streams, from the `watch.` keys.
+/// Watch stream limits, from the `watch.*` settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamLimits {
-    /// Streams open at once.
+    /// Maximum number of open streams.
     pub(crate) streams_max: usize,
-    /// How long a stream is quiet before it says that it is still there.
+    /// Idle time after which a stream sends a heartbeat.
     pub(crate) heartbeat_interval: Duration,
 }

@@ -1,11 +1,8 @@
-//! Processes that this one inherits, and that nobody else waits for.
+//! Reaps orphaned processes that this process inherits.
 //!
-//! The first process of a container gets every process there whose parent has ended, and so does a subreaper of what
-//! is below it. Until it waits for them they stay as zombies, each with a process id.
+//! PID 1 of a container inherits every process in it whose parent has exited, and a subreaper does the same for its descendants. Until they are reaped, they remain zombies and each holds a process ID.
 //!
-//! To the kernel a child belongs to the thread that started it, and one that is inherited to the main thread. This
-//! process starts its own children on other threads, which wait for them by their ids: whatever the main thread has to
-//! wait for is an orphan. So no exit status of `/local_program` is ever taken from it.
+//! The kernel assigns a child to the thread that spawned it, and an inherited child to the main thread. This process spawns its own children on other threads, which wait for them by ID, so every child of the main thread is an orphan. The reaper therefore never steals the exit status of `/local_program`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,25 +12,25 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::sys;
 
-/// A zombie costs next to nothing for so long, and busy local programs end thousands of times a second.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Minimum interval between reaping passes. A zombie costs almost nothing for this long, and local programs may exit thousands of times per second.
+const REAP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits for orphans, if this process inherits any. To be awaited on the main thread.
+/// Reaps orphans, if this process inherits any. Must be awaited on the main thread.
 pub async fn reap() -> Infallible {
-    let Some(of_this_thread) = sys::orphan_wait_options() else {
+    let Some(wait_options) = sys::orphan_wait_options() else {
         return std::future::pending().await;
     };
-    let mut ended = match signal(SignalKind::child()) {
-        Ok(ended) => ended,
+    let mut sigchld = match signal(SignalKind::child()) {
+        Ok(sigchld) => sigchld,
         Err(error) => {
-            tracing::warn!(%error, "cannot hear of children that end: orphans stay as zombies");
+            tracing::warn!(%error, "cannot install the SIGCHLD handler; orphaned processes will remain zombies");
             return std::future::pending().await;
         }
     };
     loop {
-        // An error means that there are none.
-        while let Ok(Some(_)) = wait(of_this_thread) {}
-        tokio::time::sleep(PAUSE).await;
-        ended.recv().await;
+        // An error means that there are no children.
+        while let Ok(Some(_)) = wait(wait_options) {}
+        tokio::time::sleep(REAP_INTERVAL).await;
+        sigchld.recv().await;
     }
 }

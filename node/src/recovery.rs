@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
-use hearth_raft::{Inventory, Member, NewCluster, Remains, StoreOptions, Survivor, TokenPolicy};
+use hearth_raft::{Inventory, Member, NewCluster, SurvivingState, StoreOptions, Survivor, TokenPolicy};
 use tokio::runtime::Handle;
 
-use crate::addresses::{address, name};
+use crate::addresses::{parse_address, parse_name};
 use crate::backups::location::BackupLocation;
 use crate::{audit, sys};
 
@@ -32,10 +32,10 @@ pub struct RestoreOptions {
     #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
     /// The node's name
-    #[arg(long, env = "HEARTH_NAME", default_value = "n1", value_parser = name)]
+    #[arg(long, env = "HEARTH_NAME", default_value = "n1", value_parser = parse_name)]
     name: String,
-    /// How other nodes will reach it
-    #[arg(long, env = "HEARTH_PEER_ADVERTISE", default_value = "127.0.0.1:7080", value_name = "HOST:PORT", value_parser = address)]
+    /// The address at which other nodes will reach this node
+    #[arg(long, env = "HEARTH_PEER_ADVERTISE", default_value = "127.0.0.1:7080", value_name = "HOST:PORT", value_parser = parse_address)]
     peer_advertise: String,
     /// Keep API tokens. A token that the old cluster revoked later becomes valid again
     #[arg(long)]
@@ -45,10 +45,10 @@ pub struct RestoreOptions {
 /// The arguments of `hearthd recover`.
 #[derive(Debug, clap::Args)]
 pub struct RecoverOptions {
-    /// The data directory of the node that is left
+    /// The data directory of the surviving node
     #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
     /// Keep API tokens. A token that the old cluster revoked later becomes valid again
@@ -56,10 +56,10 @@ pub struct RecoverOptions {
     keep_tokens: bool,
 }
 
-/// Permits one bootstrap, and returns the text for the operator.
+/// Authorizes a single bootstrap, and returns the message for the operator.
 ///
 /// # Errors
-/// The directory already belongs to a cluster or cannot be written.
+/// Fails if the directory already belongs to a cluster or cannot be written.
 pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Result<String> {
     become_owner(data_dir)?;
     let is_new = !data_dir.exists();
@@ -81,10 +81,10 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
 /// Restores a backup into an empty data directory, and returns the report.
 ///
 /// # Errors
-/// The backup is unreadable or invalid, or the directory is not empty. Nothing is changed then.
+/// Fails without changing anything if the backup is unreadable or invalid, or the directory is not empty.
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     let RestoreOptions { backup, data_dir, name, peer_advertise, keep_tokens } = options;
-    // First, because only root may be able to read the file.
+    // Open the backup before dropping privileges, because only root may be able to read it.
     let (reader, source) = backup.open().await?;
     become_owner(&data_dir)?;
     let taken = timestamp(reader.header.clock_ms);
@@ -117,31 +117,31 @@ pub(crate) async fn restore_at_startup(backup: &BackupLocation, store: &StoreOpt
     Ok(())
 }
 
-/// Says what a stopped node has, asks, and makes it the only member of a new cluster.
+/// Reports the state of a stopped node, asks for confirmation, and makes the node the only member of a new cluster.
 ///
 /// # Errors
-/// What is in the way, as one line, or that the answer was no. Nothing is changed then.
+/// Fails without changing anything if recovery is not possible or the operator declines.
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     let RecoverOptions { data_dir, yes, keep_tokens } = options;
     become_owner(&data_dir)?;
     let survivor = Survivor::examine(&data_dir).await?;
-    if let Remains { name, cluster_id, leads_alone: true, .. } = &survivor.remains {
-        // Also when a script asks for the second time. Another cluster would shut out who has joined this one.
+    if let SurvivingState { name, cluster_id, is_sole_voter: true, .. } = &survivor.summary {
+        // This also happens if a script runs the command twice. Creating another cluster would lock out nodes that have joined this one.
         return Ok(format!(
-            "{name} in {} is the only voter of cluster {cluster_id:032x}, and no majority is lost: nothing was changed, start it\n",
+            "{name} in {} is already the only voter of cluster {cluster_id:032x}, so quorum is not lost and nothing was changed. Start the node\n",
             data_dir.display()
         ));
     }
-    // The result goes to stdout, and what is said on the way does not.
-    write!(io::stderr(), "{}", report(&survivor.remains)).context("standard error")?;
+    // Only the result goes to stdout. Other output goes to stderr.
+    write!(io::stderr(), "{}", report(&survivor.summary)).context("standard error")?;
     if !yes {
-        confirm(&survivor.remains.name)?;
+        confirm(&survivor.summary.name)?;
     }
     let cluster = survivor.recover(token_policy(keep_tokens)).await?;
     warn(&cluster, &data_dir)?;
     let mut text = format!("{}\n{}", summary(&cluster), next_steps(&cluster, &data_dir));
-    if let Some(aside) = &cluster.aside {
-        writeln!(text, "The previous data is kept in {}", aside.display())?;
+    if let Some(previous_data) = &cluster.previous_data {
+        writeln!(text, "The previous data is kept in {}", previous_data.display())?;
     }
     Ok(text)
 }
@@ -168,29 +168,29 @@ fn timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_MS))).to_string()
 }
 
-fn report(remains: &Remains) -> String {
-    let Remains {
+fn report(state: &SurvivingState) -> String {
+    let SurvivingState {
         name,
         cluster_id,
         voters,
-        leads_alone: _,
+        is_sole_voter: _,
         last_log_index,
         last_log_term,
         committed_index,
         clock_ms,
         keys,
         data_bytes,
-    } = remains;
-    let newest = match clock_ms {
-        0 => "There was no write".to_owned(),
+    } = state;
+    let last_write = match clock_ms {
+        0 => "No writes were recorded".to_owned(),
         ms => format!("Its last write was at {}", timestamp(*ms)),
     };
     format!(
         "\
-{name} belongs to cluster {cluster_id:032x} with the voters {}.
-Its log ends at index {last_log_index}, of term {last_log_term}; it knows of {committed_index} that it is committed.
-{newest}. It has {keys} keys, {data_bytes} bytes of data.
-Writes after index {last_log_index} that other nodes acknowledged will be lost. If a majority of them can be started, do that instead.
+{name} belongs to cluster {cluster_id:032x} with voters {}.
+Its log ends at index {last_log_index}, term {last_log_term}, and is known to be committed up to index {committed_index}.
+{last_write}. It has {keys} keys and {data_bytes} bytes of data.
+Writes after index {last_log_index} that other nodes acknowledged will be lost. If you can start a majority of the voters, do that instead.
 ",
         voters.join(", ")
     )
@@ -255,16 +255,16 @@ fn next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
     )
 }
 
-/// Fails unless somebody at a terminal says yes.
+/// Prompts on the terminal, and fails unless the user confirms.
 fn confirm(name: &str) -> anyhow::Result<()> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        bail!("nothing was changed: there is no terminal to ask at, pass --yes");
+        bail!("cannot ask for confirmation because stdin is not a terminal; nothing was changed. Pass --yes to proceed");
     }
     write!(io::stderr(), "Make {name} the only member of a new cluster? [y/N] ")?;
-    let mut answer = String::new();
-    stdin.lock().read_line(&mut answer)?;
-    match answer.trim().to_ascii_lowercase().as_str() {
+    let mut input = String::new();
+    stdin.lock().read_line(&mut input)?;
+    match input.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => bail!("nothing was changed"),
     }
@@ -275,12 +275,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_says_what_is_there_and_what_may_be_lost() {
-        let remains = |clock_ms| Remains {
+    fn report_shows_surviving_state_and_possible_loss() {
+        let state = |clock_ms| SurvivingState {
             name: "n1".to_owned(),
             cluster_id: 0xab,
             voters: ["n1", "n2", "n3"].map(str::to_owned).to_vec(),
-            leads_alone: false,
+            is_sole_voter: false,
             last_log_index: 4711,
             last_log_term: 3,
             committed_index: 4700,
@@ -289,17 +289,17 @@ mod tests {
             data_bytes: 96,
         };
         let expected = "\
-n1 belongs to cluster 000000000000000000000000000000ab with the voters n1, n2, n3.
-Its log ends at index 4711, of term 3; it knows of 4700 that it is committed.
-Its last write was at 2001-09-09T01:46:40Z. It has 2 keys, 96 bytes of data.
+n1 belongs to cluster 000000000000000000000000000000ab with voters n1, n2, n3.
+Its log ends at index 4711, term 3, and is known to be committed up to index 4700.
+Its last write was at 2001-09-09T01:46:40Z. It has 2 keys and 96 bytes of data.
 Writes after index 4711 that other nodes acknowledged will be lost. If a majority of them can be started, do that instead.
 ";
-        assert_eq!(report(&remains(1_000_000_000_000)), expected);
-        assert!(report(&remains(0)).contains("\nThere was no write. It has 2 keys"));
+        assert_eq!(report(&state(1_000_000_000_000)), expected);
+        assert!(report(&state(0)).contains("\nNo writes were recorded. It has 2 keys"));
     }
 
     #[test]
-    fn the_summary_lists_what_was_kept_and_dropped() {
+    fn summary_lists_kept_and_dropped_data() {
         let inventory = Inventory {
             keys: 1,
             age_lists: 2,
@@ -317,7 +317,7 @@ Writes after index 4711 that other nodes acknowledged will be lost. If a majorit
             source_revision: 8,
             inventory,
             is_clock_behind: false,
-            aside: None,
+            previous_data: None,
         };
         let expected = "\
 n1 is the only member of the new cluster 000000000000000000000000000000cd.

@@ -1,14 +1,13 @@
-//! The runtime of a node.
+//! The node's Tokio runtime.
 
 use std::io;
 
 use tokio::runtime::{Builder, Runtime};
 
-/// The runtime that everything in a node runs on: a thread for each processor, or as many as
-/// `TOKIO_WORKER_THREADS` says. Each lets others run before it sleeps, see [`hearth_raft::yield_to_others`].
+/// Creates the node's runtime, with one worker thread per CPU unless `TOKIO_WORKER_THREADS` is set. Each worker yields before it parks; see [`hearth_raft::yield_to_others`].
 ///
 /// # Errors
-/// When the kernel gives no threads or no epoll.
+/// Fails if the threads or the epoll instance cannot be created.
 pub fn new() -> io::Result<Runtime> {
     Builder::new_multi_thread().enable_all().on_thread_park(hearth_raft::yield_to_others).build()
 }

@@ -1,53 +1,48 @@
-//! How records become bytes: one format byte, then bincode with every option spelled out.
+//! Record encoding: one format byte, followed by bincode with all options set explicitly.
 //!
-//! Everything that is written to disk or sent to a peer goes through [`encode`] and [`decode`], so
-//! that a record says which frozen layout it has and a reader refuses what it does not know. Types
-//! with a version suffix are those layouts. A changed layout gets a new format number or peer protocol
-//! version, and a number is never reused. openraft's own types are never serialised, since their layout is
-//! promised to nobody.
+//! Everything written to disk or sent to a peer goes through [`encode`] and [`decode`], so that each record identifies its frozen layout and readers reject unknown ones. Types with a version suffix define these layouts. A changed layout gets a new format number or peer protocol version, and numbers are never reused. openraft's own types are never serialised, because their layout is not stable.
 
 use bincode::Options;
 use serde::{Deserialize, Serialize};
 
-/// Layout version 1: integers have a fixed length.
+/// Layout version 1, with fixed-length integers.
 pub(crate) const FORMAT_V1: u8 = 1;
-/// Layout version 2, of the state at rest: integers take as few bytes as they need.
+/// Layout version 2, with variable-length integers. Used for checkpoints.
 pub(crate) const FORMAT_V2: u8 = 2;
 
-/// Bytes that one log entry, peer frame or stored row may have at most.
+/// Maximum size of a log entry, peer frame or stored row.
 ///
-/// A value has at most 1 MiB; a transaction carries several. Anything above this bound is damage or
-/// an attack, and is refused before memory is reserved for it.
+/// A value is at most 1 MiB, and a transaction carries several. A larger record indicates corruption or an attack, and is rejected before memory is allocated for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The remedy in every error about data or peers that are too old for this build.
 pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, then `hearth backup restore` into an empty data directory with the new version";
 
-/// Why bytes could not become a record, or a record bytes.
+/// Error from encoding or decoding a record.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// There is not even a format byte.
+    /// The input is empty and lacks even a format byte.
     #[error("{what}: empty record")]
     Empty {
-        /// Which record was expected.
+        /// Name of the expected record type.
         what: &'static str,
     },
     /// The record has a format that this build does not support.
     #[error("{what}: format {found} is not supported (expected {known}); {}", format_advice(*.found, *.known))]
     UnknownFormat {
-        /// Which record was expected.
+        /// Name of the expected record type.
         what: &'static str,
         /// The format byte that was found.
         found: u8,
-        /// The newest that this version knows.
+        /// The newest format that this build supports.
         known: u8,
     },
-    /// The bytes are damaged, too long, or not this record.
+    /// The bytes are corrupt, too long, or of a different record type.
     #[error("{what}: {source}")]
     Malformed {
-        /// Which record was expected.
+        /// Name of the expected record type.
         what: &'static str,
-        /// What bincode says.
+        /// The underlying bincode error.
         source: bincode::Error,
     },
 }
@@ -73,43 +68,42 @@ fn options_v2() -> impl Options + Copy {
     bincode::DefaultOptions::new().with_varint_encoding().with_limit(RECORD_BYTES_MAX).reject_trailing_bytes()
 }
 
-/// `head`, the format byte and `record`.
+/// Encodes `prefix`, followed by the format byte and `record`.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] when the record is longer than [`RECORD_BYTES_MAX`].
-pub(crate) fn encode_behind<T: Serialize>(
-    head: &[u8],
+/// Returns [`CodecError::Malformed`] if the record exceeds [`RECORD_BYTES_MAX`].
+pub(crate) fn encode_with_prefix<T: Serialize>(
+    prefix: &[u8],
     what: &'static str,
     record: &T,
 ) -> Result<Vec<u8>, CodecError> {
-    write(head, FORMAT_V1, options(), record).map_err(|source| CodecError::Malformed { what, source })
+    write(prefix, FORMAT_V1, options(), record).map_err(|source| CodecError::Malformed { what, source })
 }
 
 fn write<T: Serialize>(
-    head: &[u8],
+    prefix: &[u8],
     format: u8,
     options: impl Options + Copy,
     record: &T,
 ) -> bincode::Result<Vec<u8>> {
     let bytes = options.serialized_size(record)?;
-    // As much as is needed: growing a step at a time costs more than to count first, and what has no room left
-    // over becomes `Bytes` without another allocation.
-    let mut out = Vec::with_capacity(head.len() + 1 + usize::try_from(bytes).unwrap_or(0));
-    out.extend_from_slice(head);
+    // Allocate the exact size. Measuring first is cheaper than growing incrementally, and a `Vec` without spare capacity converts to `Bytes` without another allocation.
+    let mut out = Vec::with_capacity(prefix.len() + 1 + usize::try_from(bytes).unwrap_or(0));
+    out.extend_from_slice(prefix);
     out.push(format);
     options.serialize_into(&mut out, record)?;
     Ok(out)
 }
 
-/// [`encode_behind`] nothing.
+/// Encodes the format byte and `record`. See [`encode_with_prefix`].
 pub(crate) fn encode<T: Serialize>(what: &'static str, record: &T) -> Result<Vec<u8>, CodecError> {
-    encode_behind(&[], what, record)
+    encode_with_prefix(&[], what, record)
 }
 
-/// Reads back what [`encode`] wrote; byte slices inside the record borrow from `bytes`.
+/// Decodes the output of [`encode`]. Byte slices in the record borrow from `bytes`.
 ///
 /// # Errors
-/// Any [`CodecError`]: nothing is guessed and trailing bytes are refused.
+/// Returns a [`CodecError`] for any invalid input, including trailing bytes.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(what: &'static str, bytes: &'a [u8]) -> Result<T, CodecError> {
     read(what, FORMAT_V1, options(), bytes)
 }
@@ -127,15 +121,15 @@ fn read<'a, T: Deserialize<'a>>(
     options.deserialize(body).map_err(|source| CodecError::Malformed { what, source })
 }
 
-/// [`encode`] in layout version 2.
+/// Like [`encode`], but uses layout version 2.
 pub(crate) fn encode_v2<T: Serialize>(what: &'static str, record: &T) -> Result<Vec<u8>, CodecError> {
     write(&[], FORMAT_V2, options_v2(), record).map_err(|source| CodecError::Malformed { what, source })
 }
 
-/// Reads back what [`encode_v2`] wrote.
+/// Decodes the output of [`encode_v2`].
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub(crate) fn decode_v2<'a, T: Deserialize<'a>>(
     what: &'static str,
     bytes: &'a [u8],
@@ -149,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    /// What version 1 wrote stays readable: these bytes are frozen.
+    /// These bytes are frozen, so that data written by version 1 stays readable.
     #[test]
     fn golden_bytes() {
         let log_id = LogIdV1 { term: 3, index: 258 };
@@ -164,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_does_not_know() {
+    fn rejects_unknown_and_malformed_records() {
         let cases: [(&[u8], &str); 4] = [
             (&[], "log id: empty record"),
             (&[9, 0], "log id: format 9 is not supported (expected 1)"),

@@ -1,8 +1,6 @@
-//! What a client may ask of the store, as it stands in the log.
+//! Client commands, as they are stored in the log.
 //!
-//! A [`Command`] is encoded once, where the request arrives, and from then on travels as shared
-//! bytes: over the peer connection to the leader, into the log, to the followers and to the state
-//! machine, which decodes it and keeps a copy of the value.
+//! A [`Command`] is encoded once, on the node that receives the request. From then on it is passed around as shared bytes: over the peer connection to the leader, into the log, to the followers, and to the state machine, which decodes it and keeps a copy of the value.
 //!
 //! Layout, with little-endian integers:
 //!
@@ -15,8 +13,7 @@
 //! | … | envelope: the [`WriteContext`] and the idempotency key; empty if both have their defaults |
 //! | … | operation |
 //!
-//! The clock and the quota have fixed offsets, so the leader can set them in a command that another
-//! node encoded. Replicas then reach the same result whatever their own clocks and settings are.
+//! The clock and the quota have fixed offsets, so the leader can set them in a command that another node encoded. Replicas then reach the same result regardless of their own clocks and settings.
 
 pub(crate) mod check;
 pub(crate) mod context;
@@ -38,11 +35,10 @@ use crate::command::wire::OpV1;
 
 /// The command format. Formats 1 to 3 are retired.
 const FORMAT: u8 = 4;
-/// An operation that changes nothing but what is due anyway. Its entry gives all replicas a log index to be compared at.
-/// No client can have it written.
-pub(crate) const MARK: Op = Op::Expire { keys_max: 0 };
-/// Its record: the format, the number of the operation, and no keys.
-const MARK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
+/// The hash-check operation. It changes nothing except what is already due, and its entry gives all replicas a common log index at which to compare state. Clients cannot submit it.
+pub(crate) const HASH_CHECK: Op = Op::Expire { keys_max: 0 };
+/// Encoded form of the hash-check operation: the format, the operation tag and a key count of zero.
+const HASH_CHECK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
 const CLOCK_BYTES: std::ops::Range<usize> = 1..9;
 const QUOTA_BYTES: std::ops::Range<usize> = 9..17;
 const ENVELOPE_LENGTH_BYTES: std::ops::Range<usize> = 17..19;
@@ -52,17 +48,17 @@ const HEADER_BYTES: usize = ENVELOPE_LENGTH_BYTES.end;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(Bytes);
 
-/// What a [`Command`] says.
+/// Decoded contents of a [`Command`].
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Decoded {
+pub(crate) struct DecodedCommand {
     /// The leader's clock, in milliseconds since the Unix epoch.
     pub(crate) clock_ms: u64,
     /// The leader's data quota.
     pub(crate) data_bytes_max: u64,
     pub(crate) context: WriteContext,
-    /// Under which name it is to be applied once, if any.
+    /// Idempotency key and fingerprint, if the command must be applied only once.
     pub(crate) idempotency: Option<Idempotency>,
-    /// What to do.
+    /// The operation to apply.
     pub(crate) op: Op,
 }
 
@@ -70,11 +66,11 @@ impl Command {
     /// Encodes `op` with the default context.
     ///
     /// # Errors
-    /// [`CodecError::Malformed`] when the operation is longer than [`codec::RECORD_BYTES_MAX`].
+    /// Returns [`CodecError::Malformed`] if the operation exceeds [`codec::RECORD_BYTES_MAX`].
     pub fn encode(op: &Op) -> Result<Self, CodecError> {
         // The operation is itself a record with a format byte: the header and the operation can
         // then change independently.
-        Ok(Self(codec::encode_behind(&header(&[])?, "command", &OpV1::from(op))?.into()))
+        Ok(Self(codec::encode_with_prefix(&header(&[])?, "command", &OpV1::from(op))?.into()))
     }
 
     /// Encodes `op` with `context`. Fails like [`Command::encode`].
@@ -82,7 +78,7 @@ impl Command {
         if *context == WriteContext::default() {
             return Self::encode(op);
         }
-        Ok(Self(codec::encode_behind(&preamble(context, None)?, "command", &OpV1::from(op))?.into()))
+        Ok(Self(codec::encode_with_prefix(&preamble(context, None)?, "command", &OpV1::from(op))?.into()))
     }
 
     /// Encodes `op` so that it is applied once under `key`, and its reply is cached for `window`.
@@ -106,11 +102,10 @@ impl Command {
         Ok(Self([preamble(context, Some(&idempotency))?, op].concat().into()))
     }
 
-    /// Takes over bytes from the log or from a peer. They are decoded when they are applied; before they get into the
-    /// log, [`Command::check`] looks at them.
+    /// Wraps bytes from the log or a peer. They are decoded when applied, and validated by [`Command::check`] before they enter the log.
     ///
     /// # Errors
-    /// [`CodecError`] when the header is not one of a command.
+    /// Returns a [`CodecError`] if the bytes do not start with a command header.
     pub(crate) fn from_bytes(bytes: Bytes) -> Result<Self, CodecError> {
         match bytes.first() {
             None => Err(CodecError::Empty { what: "command" }),
@@ -120,25 +115,25 @@ impl Command {
         }
     }
 
-    /// The encoded form.
+    /// Returns the encoded form.
     pub(crate) fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Whether it is [`MARK`].
-    pub(crate) fn is_mark(&self) -> bool {
-        self.0[HEADER_BYTES..] == MARK_RECORD
+    /// Returns whether this command is [`HASH_CHECK`].
+    pub(crate) fn is_hash_check(&self) -> bool {
+        self.0[HEADER_BYTES..] == HASH_CHECK_RECORD
     }
 
-    /// The same command with the leader's clock, in milliseconds since the Unix epoch.
+    /// Sets the leader's clock, in milliseconds since the Unix epoch.
     ///
-    /// Copies only when the bytes are shared.
+    /// Copies the bytes only if they are shared.
     #[must_use]
-    pub(crate) fn stamped(self, clock_ms: u64) -> Self {
+    pub(crate) fn with_clock(self, clock_ms: u64) -> Self {
         self.with_field(CLOCK_BYTES, clock_ms)
     }
 
-    /// The same command with the leader's data quota. Copies only when the bytes are shared.
+    /// Sets the leader's data quota. Copies the bytes only if they are shared.
     #[must_use]
     pub(crate) fn with_quota(self, data_bytes_max: u64) -> Self {
         self.with_field(QUOTA_BYTES, data_bytes_max)
@@ -164,13 +159,13 @@ impl Command {
         Ok((context, idempotency, op))
     }
 
-    /// What it says. Its values share the command's memory: who keeps one copies it.
+    /// Decodes the command. The values share the command's memory, so a caller that keeps one should copy it.
     ///
     /// # Errors
-    /// [`CodecError`] when the bytes are damaged.
-    pub(crate) fn decode(&self) -> Result<Decoded, CodecError> {
+    /// Returns a [`CodecError`] if the bytes are corrupt.
+    pub(crate) fn decode(&self) -> Result<DecodedCommand, CodecError> {
         let (context, idempotency, op) = self.split()?;
-        Ok(Decoded {
+        Ok(DecodedCommand {
             clock_ms: (&self.0[CLOCK_BYTES]).get_u64_le(),
             data_bytes_max: (&self.0[QUOTA_BYTES]).get_u64_le(),
             context,
@@ -206,7 +201,7 @@ impl fmt::Debug for Command {
     }
 }
 
-/// Only the size: keys and values are the users' and do not belong in logs.
+/// Prints only the size, because keys and values are user data and must not be logged.
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
@@ -218,7 +213,7 @@ mod tests {
     use std::num::NonZeroU64;
 
     use super::*;
-    use crate::command::op::{Condition, Expect, Test, Txn, TxnOp};
+    use crate::command::op::{Condition, Precondition, Predicate, Txn, TxnOp};
 
     fn ops() -> Vec<Op> {
         vec![
@@ -231,14 +226,14 @@ mod tests {
                 value: Bytes::from_static(b"v"),
                 content_type: String::new(),
                 ttl_ms: NonZeroU64::new(1500),
-                only_if: vec![Expect::Exists, Expect::Revisions(vec![3])],
+                only_if: vec![Precondition::Exists, Precondition::Revisions(vec![3])],
             },
-            Op::DeleteIf { key: "k".into(), only_if: vec![Expect::Absent, Expect::NotRevisions(vec![])] },
+            Op::DeleteIf { key: "k".into(), only_if: vec![Precondition::Absent, Precondition::NotRevisions(vec![])] },
             Op::DeletePrefix { prefix: "p/".into() },
             Op::Txn(Txn {
                 conditions: vec![
-                    Condition { key: "a".into(), test: Test::Expect(Expect::Absent) },
-                    Condition { key: "b".into(), test: Test::Value(Bytes::from_static(b"\0")) },
+                    Condition { key: "a".into(), test: Predicate::Expect(Precondition::Absent) },
+                    Condition { key: "b".into(), test: Predicate::Value(Bytes::from_static(b"\0")) },
                 ],
                 then: vec![
                     TxnOp::Put {
@@ -253,15 +248,15 @@ mod tests {
                 or_else: vec![TxnOp::Get { key: "a".into() }, TxnOp::Delete { key: "b".into() }],
             }),
             Op::Expire { keys_max: 7 },
-            Op::AgeDeleteIf { name: "n".into(), only_if: vec![Expect::Revisions(vec![3])] },
+            Op::AgeDeleteIf { name: "n".into(), only_if: vec![Precondition::Revisions(vec![3])] },
             Op::PutInSession {
                 key: "k".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
                 session: 7,
-                only_if: vec![Expect::Held { lock: "l".into(), token: 9 }],
+                only_if: vec![Precondition::Held { lock: "l".into(), token: 9 }],
             },
-            Op::OpenSession { ttl_ms: 10_000, about: Bytes::from_static(b"{}") },
+            Op::OpenSession { ttl_ms: 10_000, metadata: Bytes::from_static(b"{}") },
             Op::EndSession { session: 7, expired: true },
             Op::AcquireLock {
                 lock: "l".into(),
@@ -272,7 +267,7 @@ mod tests {
             },
             Op::ReleaseLock { lock: "l".into(), session: 7 },
             Op::CancelWait { lock: "l".into(), session: 7, revision: 8 },
-            Op::Add { key: "n".into(), by: -1, only_if: vec![Expect::Exists] },
+            Op::Add { key: "n".into(), by: -1, only_if: vec![Precondition::Exists] },
             Op::CreateToken {
                 id: "i".into(),
                 name: "n".into(),
@@ -292,13 +287,13 @@ mod tests {
     fn round_trip() {
         for op in ops() {
             let context = WriteContext { bulk: true, ..crate::state::tests::context_of("app") };
-            let command = Command::encode_with(&context, &op).unwrap().stamped(77).with_quota(88);
+            let command = Command::encode_with(&context, &op).unwrap().with_clock(77).with_quota(88);
             assert_eq!(
                 command.decode().unwrap(),
-                Decoded { clock_ms: 77, data_bytes_max: 88, context, idempotency: None, op: op.clone() }
+                DecodedCommand { clock_ms: 77, data_bytes_max: 88, context, idempotency: None, op: op.clone() }
             );
 
-            let command = once(&op).stamped(77);
+            let command = once(&op).with_clock(77);
             let decoded = command.decode().unwrap();
             let Idempotency { key, window_ms, .. } = decoded.idempotency.unwrap();
             assert_eq!((decoded.clock_ms, decoded.op), (77, op));
@@ -309,7 +304,7 @@ mod tests {
     /// `golden/at_rest.txt` has the bytes of every operation.
     #[test]
     fn golden_bytes() {
-        let put = Command::encode(&ops()[0]).unwrap().stamped(258).with_quota(9);
+        let put = Command::encode(&ops()[0]).unwrap().with_clock(258).with_quota(9);
         let mut expected = vec![4, 2, 1, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
         expected.extend([3, 0, 0, 0, 0, 0, 0, 0, b'a', b'/', b'b']);
         expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 0, 0xff]);
@@ -318,29 +313,29 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_known_by_its_bytes() {
-        assert!(Command::encode(&MARK).unwrap().stamped(77).is_mark());
-        assert!(!once(&MARK).is_mark());
-        assert!(ops().iter().all(|op| !Command::encode(op).unwrap().is_mark()));
+    fn recognizes_hash_check_by_its_bytes() {
+        assert!(Command::encode(&HASH_CHECK).unwrap().with_clock(77).is_hash_check());
+        assert!(!once(&HASH_CHECK).is_hash_check());
+        assert!(ops().iter().all(|op| !Command::encode(op).unwrap().is_hash_check()));
     }
 
     #[test]
-    fn the_same_write_has_the_same_fingerprint() {
-        let fingerprint = |op: &Op| once(op).stamped(9).decode().unwrap().idempotency.unwrap().fingerprint;
+    fn fingerprints_are_stable_and_distinct() {
+        let fingerprint = |op: &Op| once(op).with_clock(9).decode().unwrap().idempotency.unwrap().fingerprint;
         let all: Vec<u128> = ops().iter().map(fingerprint).collect();
         assert_eq!(all, ops().iter().map(fingerprint).collect::<Vec<_>>());
-        for (at, one) in all.iter().enumerate() {
-            assert!(!all[..at].contains(one));
+        for (at, value) in all.iter().enumerate() {
+            assert!(!all[..at].contains(value));
         }
     }
 
     #[test]
-    fn damaged_bytes_are_errors() {
+    fn rejects_truncated_commands() {
         let both = ops().into_iter().flat_map(|op| [Command::encode(&op).unwrap(), once(&op)]);
         for bytes in both.map(|command| command.bytes().clone()) {
             for cut in 0..bytes.len() {
-                let shorter = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());
-                assert!(shorter.is_err(), "{cut} of {} bytes decoded", bytes.len());
+                let truncated = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());
+                assert!(truncated.is_err(), "{cut} of {} bytes decoded", bytes.len());
             }
         }
     }

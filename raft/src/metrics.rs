@@ -1,4 +1,4 @@
-//! The store's own metric families. The registry is passed in; nothing here is global.
+//! Helpers that create and register the store's metrics. The registry is passed in, so there is no global state.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -16,7 +16,7 @@ pub(crate) fn counter(registry: &Registry, name: &str, help: &str) -> Result<Int
     Ok(counter)
 }
 
-pub(crate) fn counters(
+pub(crate) fn counter_vec(
     registry: &Registry,
     name: &str,
     help: &str,
@@ -27,7 +27,7 @@ pub(crate) fn counters(
     Ok(counters)
 }
 
-pub(crate) fn by_peer(registry: &Registry, name: &str, help: &str) -> Result<IntGaugeVec, prometheus::Error> {
+pub(crate) fn peer_gauge_vec(registry: &Registry, name: &str, help: &str) -> Result<IntGaugeVec, prometheus::Error> {
     let gauges = IntGaugeVec::new(Opts::new(name, help), &["peer"])?;
     registry.register(Box::new(gauges.clone()))?;
     Ok(gauges)

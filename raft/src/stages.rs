@@ -1,7 +1,6 @@
-//! Where the time of a traced write went on the leader.
+//! Per-stage timing of traced writes on the leader.
 //!
-//! An fsync and an applied batch carry many writes and know none of them. Each is noted with its last log index, and a
-//! traced write looks its own up when it is answered. Nothing of this is done while nobody traces.
+//! An fsync or an applied batch covers many writes and has no reference to any of them. Each is therefore recorded with its last log index, and a traced write looks up its own stages when it completes. Nothing is recorded while tracing is disabled.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,131 +8,131 @@ use std::time::{Duration, SystemTime};
 
 use hearth_monitoring::traces::{Span, TraceContext, Tracer};
 
-/// Fsyncs, and batches, that are remembered. A write is answered right behind its own; few are under way at once.
-const KEPT: usize = 64;
-/// Writes that may wait for the fsync of this node, which the others did not need.
+/// Number of recent fsyncs and of recent batches to retain. A write completes right after its own fsync and batch, and few of those are in flight at once.
+const TIMINGS_MAX: usize = 64;
+/// Maximum number of traced writes that were committed without this node and still await its fsync.
 const UNSYNCED_MAX: usize = 1024;
 
-/// Some entries that passed a stage together.
+/// Start and end time of a group of entries that went through a stage together.
 #[derive(Clone, Copy)]
-struct Group {
+struct StageTiming {
     last_index: u64,
-    begun: SystemTime,
+    started: SystemTime,
     ended: SystemTime,
 }
 
-/// Newest last; their log indexes ascend.
+/// Recent timings in ascending order of log index, newest last.
 #[derive(Default)]
-struct Groups(VecDeque<Group>);
+struct RecentTimings(VecDeque<StageTiming>);
 
-impl Groups {
-    fn note(&mut self, last_index: u64, took: Duration) -> Group {
+impl RecentTimings {
+    fn record(&mut self, last_index: u64, elapsed: Duration) -> StageTiming {
         let ended = SystemTime::now();
-        let group = Group { last_index, begun: ended.checked_sub(took).unwrap_or(ended), ended };
-        // Another leader's entries may have taken the place of those.
+        let timing = StageTiming { last_index, started: ended.checked_sub(elapsed).unwrap_or(ended), ended };
+        // Discard the timings of entries that another leader has overwritten.
         while self.0.back().is_some_and(|last| last.last_index >= last_index) {
             self.0.pop_back();
         }
-        if self.0.len() == KEPT {
+        if self.0.len() == TIMINGS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(group);
-        group
+        self.0.push_back(timing);
+        timing
     }
 
-    /// The one that `index` was in.
-    fn of(&self, index: u64) -> Option<Group> {
-        self.0.iter().find(|group| group.last_index >= index).copied()
+    /// Returns the timing of the group that contains the entry at `index`.
+    fn find(&self, index: u64) -> Option<StageTiming> {
+        self.0.iter().find(|timing| timing.last_index >= index).copied()
     }
 }
 
 #[derive(Default)]
-struct Passed {
-    fsyncs: Groups,
-    batches: Groups,
-    /// Log indexes of writes that a majority had on disk before this node did.
+struct StageHistory {
+    fsyncs: RecentTimings,
+    batches: RecentTimings,
+    /// Log indexes of writes that were durable on a majority before they were durable on this node.
     unsynced: VecDeque<(u64, TraceContext)>,
 }
 
-/// What the log and the state machine tell, for the spans of traced writes.
-pub(crate) struct Stages {
+/// Timings reported by the log and the state machine, used to build the spans of traced writes.
+pub(crate) struct StageTracker {
     tracer: Arc<Tracer>,
-    passed: Mutex<Passed>,
+    history: Mutex<StageHistory>,
 }
 
-impl Stages {
+impl StageTracker {
     pub(crate) fn new(tracer: Arc<Tracer>) -> Arc<Self> {
-        Arc::new(Self { tracer, passed: Mutex::default() })
+        Arc::new(Self { tracer, history: Mutex::default() })
     }
 
-    fn passed(&self) -> MutexGuard<'_, Passed> {
-        self.passed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_history(&self) -> MutexGuard<'_, StageHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The entries up to `last_index` are on this node's disk, which took so long.
-    pub(crate) fn fsynced(&self, last_index: u64, took: Duration) {
-        let mut passed = self.passed();
-        let group = passed.fsyncs.note(last_index, took);
-        while let Some((_, write)) = passed.unsynced.pop_front_if(|(index, _)| *index <= last_index) {
-            self.tell("fsync", write, group.begun, group.ended);
+    /// Records that the entries up to `last_index` were synced to the local disk in `elapsed`.
+    pub(crate) fn record_fsync(&self, last_index: u64, elapsed: Duration) {
+        let mut history = self.lock_history();
+        let timing = history.fsyncs.record(last_index, elapsed);
+        while let Some((_, write)) = history.unsynced.pop_front_if(|(index, _)| *index <= last_index) {
+            self.emit_span("fsync", write, timing.started, timing.ended);
         }
     }
 
-    /// The entries up to `last_index` are applied, which took so long.
-    pub(crate) fn applied(&self, last_index: u64, took: Duration) {
-        self.passed().batches.note(last_index, took);
+    /// Records that the entries up to `last_index` were applied in `elapsed`.
+    pub(crate) fn record_apply(&self, last_index: u64, elapsed: Duration) {
+        self.lock_history().batches.record(last_index, elapsed);
     }
 
-    fn tell(&self, name: &'static str, context: TraceContext, begun: SystemTime, ended: SystemTime) {
-        self.tracer.part_since(name, context, begun).end_at(ended);
+    fn emit_span(&self, name: &'static str, context: TraceContext, started: SystemTime, ended: SystemTime) {
+        self.tracer.child_span_since(name, context, started).end_at(ended);
     }
 }
 
-/// A traced write while this node, as the leader, proposes it.
+/// A traced write that this node is proposing as the leader.
 pub(crate) struct TracedWrite {
-    stages: Arc<Stages>,
+    stages: Arc<StageTracker>,
     span: Span,
-    begun: SystemTime,
+    started: SystemTime,
     proposed: Option<SystemTime>,
 }
 
 impl TracedWrite {
-    /// A part of `request`, which another node has if it `is_forwarded`.
-    pub(crate) fn new(stages: &Arc<Stages>, request: TraceContext, is_forwarded: bool) -> Self {
-        let begun = SystemTime::now();
-        let mut span = stages.tracer.part_since("propose", request, begun);
+    /// Starts a child span of `request`. If `is_forwarded` is true, the parent span is on another node.
+    pub(crate) fn new(stages: &Arc<StageTracker>, request: TraceContext, is_forwarded: bool) -> Self {
+        let started = SystemTime::now();
+        let mut span = stages.tracer.child_span_since("propose", request, started);
         if is_forwarded {
-            span.is_for_another();
+            span.set_server_kind();
         }
-        Self { stages: Arc::clone(stages), span, begun, proposed: None }
+        Self { stages: Arc::clone(stages), span, started, proposed: None }
     }
 
-    /// Its round has begun.
+    /// Records that the write's batch has been proposed.
     pub(crate) fn proposed(&mut self) {
         self.proposed = Some(SystemTime::now());
     }
 
-    /// It was applied as the entry with this log index.
+    /// Records that the write was applied at log index `index`, and emits the spans of its stages.
     pub(crate) fn applied(mut self, index: u64) {
-        self.span.note("hearth.log_index", i64::try_from(index).unwrap_or(i64::MAX));
-        let own = self.span.context();
-        let proposed = self.proposed.unwrap_or(self.begun);
+        self.span.set_attribute("hearth.log_index", i64::try_from(index).unwrap_or(i64::MAX));
+        let parent = self.span.context();
+        let proposed = self.proposed.unwrap_or(self.started);
         let stages = &self.stages;
-        stages.tell("wait for a round", own, self.begun, proposed);
-        let mut passed = stages.passed();
-        if let Some(batch) = passed.batches.of(index) {
-            stages.tell("replicate", own, proposed, batch.begun.max(proposed));
-            stages.tell("apply", own, batch.begun, batch.ended);
+        stages.emit_span("wait for batch", parent, self.started, proposed);
+        let mut history = stages.lock_history();
+        if let Some(batch) = history.batches.find(index) {
+            stages.emit_span("replicate", parent, proposed, batch.started.max(proposed));
+            stages.emit_span("apply", parent, batch.started, batch.ended);
         }
-        match passed.fsyncs.of(index) {
-            Some(fsync) => stages.tell("fsync", own, fsync.begun, fsync.ended),
-            None if passed.unsynced.len() < UNSYNCED_MAX => passed.unsynced.push_back((index, own)),
+        match history.fsyncs.find(index) {
+            Some(fsync) => stages.emit_span("fsync", parent, fsync.started, fsync.ended),
+            None if history.unsynced.len() < UNSYNCED_MAX => history.unsynced.push_back((index, parent)),
             None => {}
         }
     }
 
-    /// It was not applied, as far as this node knows.
+    /// Records that the write was not applied, as far as this node knows.
     pub(crate) fn failed(mut self, reason: String) {
-        self.span.failed(reason);
+        self.span.set_error(reason);
     }
 }

@@ -80,7 +80,7 @@ impl Url {
         let cause = code.map_or(cause.as_str(), |(code, _)| code).split_whitespace().collect::<Vec<_>>();
         let remedy = match error {
             object_store::Error::NotFound { .. } => "Check the bucket and the key",
-            object_store::Error::Precondition { .. } => "The object was replaced meanwhile; try again",
+            object_store::Error::Precondition { .. } => "The object was replaced during the download. Try again",
             _ => {
                 "Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL \
                  (an http:// endpoint also needs AWS_ALLOW_HTTP=true)"
@@ -110,7 +110,7 @@ impl Location {
     /// # Errors
     /// An `AWS_*` variable is invalid, or the system has no CA certificates.
     pub fn new(url: &Url) -> Result<Self, Error> {
-        #[allow(deprecated, reason = "ring lacks only ML-KEM: see raft/src/peer/secure.rs")]
+        #[allow(deprecated, reason = "ring is missing only ML-KEM: see raft/src/peer/secure.rs")]
         // reqwest uses the process-wide provider. This fails only if an earlier call installed it.
         drop(rustls::crypto::ring::default_provider().install_default());
         let retry =
@@ -186,7 +186,7 @@ impl Location {
     }
 }
 
-/// A download in progress. It fails if the object is replaced meanwhile.
+/// A download in progress. It fails if the object is replaced before it completes.
 #[derive(Debug)]
 pub struct Download {
     location: Location,
@@ -245,7 +245,7 @@ impl Upload {
         self.parts.complete().await.map(drop).map_err(|error| self.url.error("write", &error))
     }
 
-    /// Deletes the parts of an upload that failed. They are invisible, but take storage until then.
+    /// Deletes the parts of a failed upload, which are invisible but consume storage until deleted.
     pub async fn abort(&mut self) -> Result<(), Error> {
         self.parts.abort().await.map_err(|error| self.url.error("abort the upload to", &error))
     }

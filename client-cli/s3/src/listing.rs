@@ -4,13 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// The name of a scheduled backup begins with this.
+/// The file name prefix of scheduled backups.
 pub const PREFIX: &str = "hearth-";
-/// The name of a scheduled backup ends with this.
+/// The file name suffix of scheduled backups.
 pub const SUFFIX: &str = ".backup";
-/// Explains why a directory or prefix cannot be used as a backup.
+/// The error message for a directory or prefix that contains no backup.
 pub(crate) const NO_BACKUP: &str =
-    "it is not a backup and contains none named hearth-*.backup. Check the path or URL";
+    "it is not a backup and contains no file named hearth-*.backup. Check the path or URL";
 
 /// A file or object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,14 +19,14 @@ pub struct Entry {
     pub name: String,
     /// The modification time, by the clock of the file system or server.
     pub modified: SystemTime,
-    /// The size.
+    /// The size in bytes.
     pub bytes: u64,
 }
 
 impl Entry {
     /// Returns the earlier of the time in the name and the modification time. Copying a backup resets the
     /// latter, and a node with a wrong clock puts the former in the future.
-    fn taken(&self) -> SystemTime {
+    fn created_at(&self) -> SystemTime {
         let named =
             self.name.split('-').nth(2).filter(|time| time.len() == 16 && time.is_ascii()).and_then(|t| {
                 let time = format!("{}-{}-{}:{}:{}", &t[..4], &t[4..6], &t[6..11], &t[11..13], &t[13..]);
@@ -40,7 +40,7 @@ impl Entry {
 pub(crate) fn newest(entries: Vec<Entry>) -> Option<String> {
     let backups =
         entries.into_iter().filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
-    backups.map(|entry| (entry.taken(), entry.name)).max().map(|(_, name)| name)
+    backups.map(|entry| (entry.created_at(), entry.name)).max().map(|(_, name)| name)
 }
 
 /// Lists a local directory.
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_copying_nor_a_wrong_clock_changes_the_newest_backup() {
+    fn newest_backup_is_unaffected_by_copying_or_clock_skew() {
         let entry = |name: &str, modified| Entry {
             name: name.to_owned(),
             modified: humantime::parse_rfc3339(modified).unwrap(),

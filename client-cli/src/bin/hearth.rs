@@ -1,20 +1,20 @@
-//! `hearth`: the command line for a Hearth cluster.
+//! `hearth`, the command-line client for a Hearth cluster.
 
 use std::process::ExitCode;
 
-use hearth_cli::commands::{self, ending::Ending, output::Output, supervisor, usage};
+use hearth_cli::commands::{self, ending::ExitReport, output::Output, supervisor, usage};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     if let Some(exit_code) = supervisor::run_if_requested().await {
         return exit_code;
     }
-    let cli = match usage::parsed() {
+    let cli = match usage::parse_process_args() {
         Ok(cli) => cli,
         Err(exit_code) => return exit_code,
     };
-    let ending = Ending::of(&cli);
+    let exit_report = ExitReport::new(&cli);
     let mut output = Output::to_stdout(cli.output);
     let result = commands::run(cli, &mut output).await.and_then(|()| output.finish());
-    ending.exit_code(result)
+    exit_report.exit_code(result)
 }

@@ -1,4 +1,4 @@
-//! Clients that ask all kinds of things at once, and write down what they were answered.
+//! Concurrent clients that send a random mix of requests and record the history.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,128 +12,128 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::streams::number;
-use super::{Answer, Key, Operation, Request, Seen};
+use super::streams::parse_number;
+use super::{Response, Key, Operation, Request, ObservedValue};
 use crate::client::{Call, Client};
 use crate::connection;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome, Problem};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::{Consistency, store_revision};
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 use crate::txn::{Op, Txn};
-use crate::wire::ms_text;
+use crate::wire::format_ms;
 
-/// Keys in use at a time: few, so that clients meet on them.
+/// Number of registers in use at a time. It is small so that clients contend for them.
 const REGISTERS: u32 = 8;
-/// Operations on all of them, until they are left for others: what happened to one key must be short enough to be searched.
-const REGISTERS_USES: u32 = REGISTERS * 40;
+/// Number of operations after which a new set of registers is used. Each key's history must stay short enough to search.
+const OPERATIONS_PER_REGISTER_SET: u32 = REGISTERS * 40;
 const COUNTERS: u32 = 16;
-/// Ages that a list can have without having one twice.
-const AGES: u32 = 151;
-/// For how long keys live that go by themselves.
+/// Maximum length of a list without duplicate ages.
+const AGES_PER_LIST: u32 = 151;
+/// Range of TTLs for expiring keys.
 const TTL_MS: std::ops::Range<u64> = 500..3000;
-/// Pause behind what was not done, so that a node that is down is not asked in a tight loop.
+/// Delay after a failed request, to avoid retrying in a tight loop while a node is down.
 const FAILURE_PAUSE: Duration = Duration::from_millis(20);
 
-/// What the clients of a check do.
+/// The workload options of a check.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How many there are; client i asks endpoint i % endpoints.
+    /// Number of clients. Client `i` uses endpoint `i % endpoints`.
     pub clients: u32,
-    /// How long they ask.
+    /// Duration of the workload.
     pub duration: Duration,
-    /// How fresh reads are asked to be. Anything but linearizable is going to be convicted.
+    /// The consistency level of reads. Anything weaker than linearizable is expected to fail the check.
     pub consistency: Consistency,
-    /// Whether they ask for sums and run the local program, too: two times in five.
+    /// Whether two in five requests go to the compute endpoints (`/cpu` and `/local_program`).
     pub compute: bool,
-    /// Draws what they ask.
+    /// Seed for generating requests.
     pub seed: u64,
-    /// What keys and names begin with. Nothing else does.
+    /// Prefix of all keys and list names. No other data may use it.
     pub prefix: String,
 }
 
-/// What a list of ages is called.
+/// Returns the name of an age list.
 pub fn list_name(prefix: &str, list: u32) -> String {
     format!("{prefix}{list:08}")
 }
 
-/// What clients draw from together.
+/// Counters shared by all clients.
 #[derive(Default)]
-struct Shared {
+struct SharedCounters {
     register_uses: AtomicU32,
-    passing: AtomicU32,
+    expiring_keys: AtomicU32,
     appended: AtomicU32,
-    /// How many operations there are, for who watches.
+    /// Number of completed operations, for progress reporting.
     done: Arc<AtomicU32>,
 }
 
-/// Has clients ask until their time is over, and gives all that they asked. `done` counts it.
+/// Runs the clients for the configured duration and returns their history. `done` counts completed operations.
 pub async fn run(
     client: &Client,
     endpoints: &[Endpoint],
     options: &Options,
-    began: Instant,
+    started: Instant,
     done: Arc<AtomicU32>,
 ) -> Vec<Operation> {
-    let shared = Arc::new(Shared { done, ..Shared::default() });
-    let mut asking = JoinSet::new();
+    let shared = Arc::new(SharedCounters { done, ..SharedCounters::default() });
+    let mut tasks = JoinSet::new();
     for (number, endpoint) in (0..options.clients).zip(endpoints.iter().cycle()) {
-        let asker = Asker {
+        let worker = Worker {
             client: client.clone(),
             endpoint: endpoint.clone(),
             number,
             options: options.clone(),
             shared: Arc::clone(&shared),
             random: StdRng::seed_from_u64(options.seed.wrapping_add(number.into())),
-            values: i64::from(number + 1) << 32,
-            seen: HashMap::new(),
-            began,
+            last_value: i64::from(number + 1) << 32,
+            last_observed: HashMap::new(),
+            started,
             history: Vec::new(),
         };
-        asking.spawn(asker.ask_all());
+        tasks.spawn(worker.run());
     }
     let mut history = Vec::new();
-    while let Some(ended) = asking.join_next().await {
-        // One that panicked has said so, and what it wrote is found to be of nobody.
-        history.extend(ended.unwrap_or_default());
+    while let Some(result) = tasks.join_next().await {
+        // A client that panicked has already printed its message, and its writes will be reported as unexplained.
+        history.extend(result.unwrap_or_default());
     }
     history
 }
 
-struct Asker {
+struct Worker {
     client: Client,
     endpoint: Endpoint,
     number: u32,
     options: Options,
-    shared: Arc<Shared>,
+    shared: Arc<SharedCounters>,
     random: StdRng,
-    /// The last value that was given out: no client has those of another one.
-    values: i64,
-    /// What it saw last of each key.
-    seen: HashMap<Key, Seen>,
-    began: Instant,
+    /// The last value generated. Each client has its own range of values.
+    last_value: i64,
+    /// The last observed state of each key.
+    last_observed: HashMap<Key, ObservedValue>,
+    started: Instant,
     history: Vec<Operation>,
 }
 
-impl Asker {
-    async fn ask_all(mut self) -> Vec<Operation> {
-        while self.began.elapsed() < self.options.duration {
-            let request = self.draw();
-            let begin = self.began.elapsed();
+impl Worker {
+    async fn run(mut self) -> Vec<Operation> {
+        while self.started.elapsed() < self.options.duration {
+            let request = self.sample_request();
+            let begin = self.started.elapsed();
             let is_repeated = request.is_write() && self.random.random_range(0..4) == 0;
             let key = is_repeated.then(IdempotencyKey::random);
-            let answer = self.ask(request, key.as_ref()).await;
-            let end = self.began.elapsed();
-            if let (Some(key), Answer::Applied { .. }) = (key, &answer) {
-                self.repeat(request, key).await;
+            let response = self.execute(request, key.as_ref()).await;
+            let end = self.started.elapsed();
+            if let (Some(key), Response::Applied { .. }) = (key, &response) {
+                self.resend(request, key).await;
             }
-            if let (Request::Get(key), Answer::Found { value, .. }) = (request, &answer) {
-                self.seen.insert(key, *value);
+            if let (Request::Get(key), Response::Found { value, .. }) = (request, &response) {
+                self.last_observed.insert(key, *value);
             }
-            let is_done = !matches!(answer, Answer::Refused | Answer::Unknown);
-            self.history.push(Operation { client: self.number, request, answer, begin, end });
+            let is_done = !matches!(response, Response::Rejected | Response::Unknown);
+            self.history.push(Operation { client: self.number, request, response, begin, end });
             self.shared.done.fetch_add(1, Ordering::Relaxed);
             if !is_done {
                 sleep(FAILURE_PAUSE).await;
@@ -142,7 +142,7 @@ impl Asker {
         self.history
     }
 
-    fn draw(&mut self) -> Request {
+    fn sample_request(&mut self) -> Request {
         let next = |counter: &AtomicU32| counter.fetch_add(1, Ordering::Relaxed);
         if self.options.compute {
             match self.random.random_range(0..5) {
@@ -154,8 +154,8 @@ impl Asker {
         match self.random.random_range(0..100) {
             0..60 => {
                 let uses = next(&self.shared.register_uses);
-                let number = self.random.random_range(0..REGISTERS) + uses / REGISTERS_USES * REGISTERS;
-                self.use_register(Key::Register(number))
+                let number = self.random.random_range(0..REGISTERS) + uses / OPERATIONS_PER_REGISTER_SET * REGISTERS;
+                self.sample_register_request(Key::Register(number))
             }
             60..70 => {
                 let from = self.random.random_range(0..COUNTERS);
@@ -165,85 +165,84 @@ impl Asker {
             70..73 => Request::Get(Key::Counter(self.random.random_range(0..COUNTERS))),
             73..77 => {
                 let ttl = Duration::from_millis(self.random.random_range(TTL_MS));
-                let key = Key::Passing(next(&self.shared.passing));
+                let key = Key::Expiring(next(&self.shared.expiring_keys));
                 Request::Put { key, value: self.next_value(), only_if: None, ttl: Some(ttl) }
             }
             77..85 => {
-                // One of the last, of which some have gone.
-                let newest = self.shared.passing.load(Ordering::Relaxed);
-                Request::Get(Key::Passing(newest.saturating_sub(self.random.random_range(0..100))))
+                // Read one of the most recent keys, some of which have expired.
+                let newest = self.shared.expiring_keys.load(Ordering::Relaxed);
+                Request::Get(Key::Expiring(newest.saturating_sub(self.random.random_range(0..100))))
             }
             85..95 => {
                 let appended = next(&self.shared.appended);
                 Request::Append {
-                    list: appended / AGES,
-                    age: u8::try_from(appended % AGES).unwrap_or_default(),
+                    list: appended / AGES_PER_LIST,
+                    age: u8::try_from(appended % AGES_PER_LIST).unwrap_or_default(),
                 }
             }
-            _ => Request::Ages(self.shared.appended.load(Ordering::Relaxed) / AGES),
+            _ => Request::Ages(self.shared.appended.load(Ordering::Relaxed) / AGES_PER_LIST),
         }
     }
 
-    fn use_register(&mut self, key: Key) -> Request {
-        let seen = self.seen.remove(&key);
+    fn sample_register_request(&mut self, key: Key) -> Request {
+        let observed = self.last_observed.remove(&key);
         match self.random.random_range(0..100) {
             0..55 => Request::Get(key),
             55..60 => Request::Delete(key),
-            // Nobody has changed it since, often enough.
-            _ => Request::Put { key, value: self.next_value(), only_if: seen, ttl: None },
+            // The condition holds often enough, since the key has frequently not changed since the last read.
+            _ => Request::Put { key, value: self.next_value(), only_if: observed, ttl: None },
         }
     }
 
     fn next_value(&mut self) -> i64 {
-        self.values += 1;
-        self.values
+        self.last_value += 1;
+        self.last_value
     }
 
-    /// Sends a write that was applied once more, as a client does that has missed the answer. Applied again, it is found
-    /// among the changes.
-    async fn repeat(&mut self, request: Request, key: IdempotencyKey) {
+    /// Resends an applied write, like a client that lost the response. If it is applied again, the duplicate shows up in the watch events.
+    async fn resend(&mut self, request: Request, key: IdempotencyKey) {
         let mut endpoints = self.client.endpoints();
-        let any = self.random.random_range(0..endpoints.len());
-        if let (Some(endpoint), Ok(call)) = (endpoints.nth(any), self.call(request, Some(key))) {
-            drop(self.client.ask(endpoint, &call).await);
+        let index = self.random.random_range(0..endpoints.len());
+        if let (Some(endpoint), Ok(call)) = (endpoints.nth(index), self.build_call(request, Some(key))) {
+            drop(self.client.send_to(endpoint, &call).await);
         }
     }
 
-    /// Asks once, or with an idempotency key until it is known what became of it.
-    async fn ask(&mut self, request: Request, key: Option<&IdempotencyKey>) -> Answer {
-        let (deadline, mut may_be_done) = (Instant::now() + self.client.options().request_timeout, false);
+    /// Sends a request once or, with an idempotency key, retries it until its outcome is known.
+    async fn execute(&mut self, request: Request, key: Option<&IdempotencyKey>) -> Response {
+        let (deadline, mut maybe_applied) = (Instant::now() + self.client.options().request_timeout, false);
         let mut endpoints = self.client.endpoints().cycle();
         let mut endpoint = &self.endpoint;
         loop {
-            let Ok(call) = self.call(request, key.cloned()) else { return Answer::Unknown };
-            let answered = self.client.ask(endpoint, &call).await;
-            let answer = answered.map_or(Answer::Unknown, |answer| read(&request, &answer));
-            may_be_done |= answer == Answer::Unknown;
-            match answer {
-                // What was refused now says nothing about the times before.
-                Answer::Refused | Answer::Unknown
-                    if may_be_done && key.is_some() && Instant::now() < deadline =>
+            let Ok(call) = self.build_call(request, key.cloned()) else { return Response::Unknown };
+            let result = self.client.send_to(endpoint, &call).await;
+            let response = result.map_or(Response::Unknown, |response| interpret_response(&request, &response));
+            maybe_applied |= response == Response::Unknown;
+            match response {
+                // A rejection of this attempt does not rule out that an earlier attempt was applied.
+                Response::Rejected | Response::Unknown
+                    if maybe_applied && key.is_some() && Instant::now() < deadline =>
                 {
                     sleep(FAILURE_PAUSE).await;
                     endpoint = endpoints.next().unwrap_or(endpoint);
                 }
-                Answer::Refused if may_be_done => return Answer::Unknown,
-                answer => return answer,
+                Response::Rejected if maybe_applied => return Response::Unknown,
+                response => return response,
             }
         }
     }
 
-    fn call(&self, request: Request, once: Option<IdempotencyKey>) -> Result<Call, Error> {
+    fn build_call(&self, request: Request, idempotency_key: Option<IdempotencyKey>) -> Result<Call, Error> {
         let named = |key: Key| format!("{}{key}", self.options.prefix);
-        let path = |key: Key| below("/v1/kv", "key", &named(key));
+        let path = |key: Key| resource_path("/v1/kv", "key", &named(key));
         let list = |list| list_name(&self.options.prefix, list);
-        let write = |method, path| Call::write(method, path, once.as_ref());
-        let reading = |path| Call::get(Kind::Read, self.options.consistency.ask(Query::of(path)).finish());
+        let write = |method, path| Call::write(method, path, idempotency_key.as_ref());
+        let read_call = |path| Call::get(RequestKind::Read, self.options.consistency.add_to_query(Query::new(path)).finish());
         Ok(match request {
             Request::Put { key, value, only_if, ttl } => {
-                let query = Query::of(path(key)?);
+                let query = Query::new(path(key)?);
                 let query = match ttl {
-                    Some(ttl) => query.with("ttl", &ms_text(ttl)),
+                    Some(ttl) => query.with("ttl", &format_ms(ttl)),
                     None => query,
                 };
                 let mut call = write(Method::PUT, query.finish());
@@ -255,7 +254,7 @@ impl Asker {
                 }
             }
             Request::Delete(key) => write(Method::DELETE, path(key)?),
-            Request::Get(key) => reading(path(key)?),
+            Request::Get(key) => read_call(path(key)?),
             Request::Transfer { from, to, client, value } => {
                 let txn = Txn::new()
                     .then(Op::add(named(Key::Counter(from)), -1))
@@ -263,46 +262,46 @@ impl Asker {
                     .then(Op::put(named(Key::Marker(client)), value.to_string()));
                 write(Method::POST, "/v1/txn".to_owned()).json(&txn)?
             }
-            Request::Append { list: of, age } => {
-                let body = serde_json::json!({"name": list(of), "age": age});
+            Request::Append { list: list_number, age } => {
+                let body = serde_json::json!({"name": list(list_number), "age": age});
                 write(Method::PUT, "/age".to_owned()).json(&body)?
             }
-            Request::Ages(of) => reading(below("/age", "name", &list(of))?),
-            Request::Sum => Call::get(Kind::Compute, "/cpu"),
-            Request::Program => Call::get(Kind::Write, "/local_program"),
+            Request::Ages(list_number) => read_call(resource_path("/age", "name", &list(list_number))?),
+            Request::Sum => Call::get(RequestKind::Compute, "/cpu"),
+            Request::Program => Call::get(RequestKind::Write, "/local_program"),
         })
     }
 }
 
-/// What an answer says about a request.
-fn read(request: &Request, answer: &connection::Answer) -> Answer {
-    if let (200, Request::Sum | Request::Program) = (answer.status.as_u16(), request) {
-        return answer.json().map_or(Answer::Unknown, Answer::Computed);
+/// Interprets the HTTP response to `request`.
+fn interpret_response(request: &Request, response: &connection::HttpResponse) -> Response {
+    if let (200, Request::Sum | Request::Program) = (response.status.as_u16(), request) {
+        return response.json().map_or(Response::Unknown, Response::Computed);
     }
-    // Without a revision it cannot be judged, and counts as none.
-    let Some(at) = store_revision(&answer.headers) else { return refusal(answer) };
-    let etag = || answer.header(&ETAG).trim_matches('"').parse().ok();
-    match (answer.status.as_u16(), request) {
+    // A response without a revision cannot be checked, so it counts as a failure.
+    let Some(at) = store_revision(&response.headers) else { return interpret_failure(response) };
+    let etag = || response.header(&ETAG).trim_matches('"').parse().ok();
+    match (response.status.as_u16(), request) {
         (200, Request::Get(_)) => {
-            let found = etag().zip(number(&answer.body));
-            found.map_or(Answer::Unknown, |value| Answer::Found { at, value: Some(value) })
+            let found = etag().zip(parse_number(&response.body));
+            found.map_or(Response::Unknown, |value| Response::Found { at, value: Some(value) })
         }
-        (404, Request::Get(_)) => Answer::Found { at, value: None },
-        (200, Request::Ages(_)) => match serde_json::from_slice::<Vec<(String, u8)>>(&answer.body) {
-            Ok(ages) => Answer::Listed { at, ages: ages.into_iter().map(|(_, age)| age).collect() },
-            Err(_) => Answer::Unknown,
+        (404, Request::Get(_)) => Response::Found { at, value: None },
+        (200, Request::Ages(_)) => match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
+            Ok(ages) => Response::Listed { at, ages: ages.into_iter().map(|(_, age)| age).collect() },
+            Err(_) => Response::Unknown,
         },
-        (200 | 201 | 204, _) => Answer::Applied { at },
-        (404, Request::Delete(_)) => Answer::NotHeld { at, current: None },
-        (412, _) => Answer::NotHeld { at, current: etag() },
-        _ => refusal(answer),
+        (200 | 201 | 204, _) => Response::Applied { at },
+        (404, Request::Delete(_)) => Response::ConditionFailed { at, current: None },
+        (412, _) => Response::ConditionFailed { at, current: etag() },
+        _ => interpret_failure(response),
     }
 }
 
-fn refusal(answer: &connection::Answer) -> Answer {
-    let problem = Problem::parse(answer.status.as_u16(), &answer.headers, &answer.body);
+fn interpret_failure(response: &connection::HttpResponse) -> Response {
+    let problem = Problem::parse(response.status.as_u16(), &response.headers, &response.body);
     match problem.map(|problem| problem.outcome) {
-        Some(Outcome::NotApplied) => Answer::Refused,
-        _ => Answer::Unknown,
+        Some(Outcome::NotApplied) => Response::Rejected,
+        _ => Response::Unknown,
     }
 }

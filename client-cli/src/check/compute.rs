@@ -1,22 +1,22 @@
-//! Sums: nobody knows them beforehand, but what they are near to.
+//! Checks the sums returned by `/cpu`. They are random, but must be close to the expected mean.
 
-use super::{Answer, Operation, Request, Violation};
+use super::{Response, Operation, Request, Violation};
 
-/// The mean of a sum of 100,000 draws from 0 to 100.
+/// The mean of a sum of 100,000 samples from 0 to 100.
 const MEAN: u32 = 5_000_000;
-/// Ten times its standard deviation, √(100,000 · (101² − 1) / 12): no sum in 10²³ is farther away.
+/// Ten standard deviations, each √(100,000 · (101² − 1) / 12). About one sum in 10²³ is farther from the mean.
 const DISTANCE_MAX: u32 = 92_200;
 
-/// Finds sums that are none.
+/// Returns a violation for each implausible sum.
 pub fn check(operations: &[Operation]) -> Vec<Violation> {
     let sums = operations.iter().enumerate().filter(|(_, operation)| operation.request == Request::Sum);
-    let wrong = sums.filter_map(|(i, operation)| match operation.answer {
-        Answer::Computed(sum) if sum.abs_diff(MEAN) > DISTANCE_MAX => Some((i, sum)),
+    let outliers = sums.filter_map(|(i, operation)| match operation.response {
+        Response::Computed(sum) if sum.abs_diff(MEAN) > DISTANCE_MAX => Some((i, sum)),
         _ => None,
     });
-    let blame = |(i, sum)| Violation {
-        what: format!("{sum} is no sum of 100,000 draws from 0 to 100"),
+    let violation = |(i, sum)| Violation {
+        description: format!("{sum} is not a plausible sum of 100,000 random numbers from 0 to 100"),
         operations: vec![i],
     };
-    wrong.map(blame).collect()
+    outliers.map(violation).collect()
 }

@@ -1,4 +1,4 @@
-//! The lists of ages of a check: as each node has them in the end, and their removal.
+//! Reads the final age lists of a check from every node, and removes them afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +8,16 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Consistency;
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 
-/// How often a list is asked for until every member has answered: behind a load balancer that draws one of five, one in
-/// 10⁹ lists misses one. Which member answers is up to it.
+/// Maximum number of reads of one list while waiting for every member to respond. A load balancer decides which member serves each read. If it picks one of five at random, a member is missed for about one list in 10⁹.
 const READS_MAX: usize = 100;
 
-/// All ages, by list.
+/// Ages, keyed by list number.
 pub type Lists = BTreeMap<u32, Vec<u8>>;
 
-/// All lists that were used, as each member has them, by its name; and the members that did not answer for all of them.
+/// Reads every list used by `operations` from every member. Returns the lists by member name, and the members that did not return all of them.
 pub(super) async fn read(
     client: &Client,
     endpoints: &[Endpoint],
@@ -32,47 +31,47 @@ pub(super) async fn read(
     let members = client.cluster().await?.members;
     let members: BTreeSet<String> =
         members.into_iter().filter(|member| !member.awaited).map(|member| member.name).collect();
-    let mut asked = members.clone();
-    let mut found = BTreeMap::<String, Lists>::new();
+    let mut reachable = members.clone();
+    let mut by_node = BTreeMap::<String, Lists>::new();
     for list in used.collect::<BTreeSet<_>>() {
-        let path = below("/age", "name", &clients::list_name(prefix, list))?;
-        let call = Call::get(Kind::Read, Consistency::Linearizable.ask(Query::of(path)).finish());
-        let (mut missing, mut failed) = (asked.clone(), None);
+        let path = resource_path("/age", "name", &clients::list_name(prefix, list))?;
+        let call = Call::get(RequestKind::Read, Consistency::Linearizable.add_to_query(Query::new(path)).finish());
+        let (mut missing, mut last_error) = (reachable.clone(), None);
         for endpoint in endpoints.iter().cycle().take(READS_MAX) {
-            match ages(client, endpoint, &call).await {
+            match read_ages(client, endpoint, &call).await {
                 Ok((node, ages)) => {
                     missing.remove(&node);
-                    found.entry(node).or_default().insert(list, ages);
+                    by_node.entry(node).or_default().insert(list, ages);
                 }
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
             if missing.is_empty() {
                 break;
             }
         }
-        // One that is down is not waited for again.
-        asked.retain(|member| !missing.contains(member));
-        if let (true, Some(error)) = (asked.is_empty(), failed) {
+        // Do not wait again for a member that is down.
+        reachable.retain(|member| !missing.contains(member));
+        if let (true, Some(error)) = (reachable.is_empty(), last_error) {
             return Err(error);
         }
     }
-    found.retain(|node, _| asked.contains(node));
-    Ok((found, members.difference(&asked).cloned().collect()))
+    by_node.retain(|node, _| reachable.contains(node));
+    Ok((by_node, members.difference(&reachable).cloned().collect()))
 }
 
-/// Who answered, and the ages.
-async fn ages(client: &Client, endpoint: &Endpoint, call: &Call) -> Result<(String, Vec<u8>), Error> {
-    let answer = client.ask(endpoint, call).await?;
-    if !answer.status.is_success() {
-        return Err(answer.unexpected(format!("status {}", answer.status)));
+/// Reads one list. Returns the name of the responding node and the ages.
+async fn read_ages(client: &Client, endpoint: &Endpoint, call: &Call) -> Result<(String, Vec<u8>), Error> {
+    let response = client.send_to(endpoint, call).await?;
+    if !response.status.is_success() {
+        return Err(response.unexpected(format!("status {}", response.status)));
     }
-    let node = answer.headers.get("hearth-node").and_then(|node| node.to_str().ok());
-    let node = node.ok_or_else(|| answer.unexpected("no node says that it is from it".to_owned()))?;
-    let ages: Vec<(String, u8)> = answer.json()?;
+    let node = response.headers.get("hearth-node").and_then(|node| node.to_str().ok());
+    let node = node.ok_or_else(|| response.unexpected("the response has no Hearth-Node header".to_owned()))?;
+    let ages: Vec<(String, u8)> = response.json()?;
     Ok((node.to_owned(), ages.into_iter().map(|(_, age)| age).collect()))
 }
 
-/// Removes the lists of a check, also of one that failed: they are used one after the other.
+/// Removes the lists created by a check, even a failed one. Lists are used in sequence, so the first empty list marks the end.
 pub async fn remove(client: &Client, prefix: &str) -> Result<(), Error> {
     for list in 0.. {
         let name = clients::list_name(prefix, list);

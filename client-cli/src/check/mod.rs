@@ -1,16 +1,10 @@
-//! Does a cluster keep its promises? What clients asked and were answered, and judges of it: for `hearth check`.
+//! Recorded client histories and the consistency checkers behind `hearth check`.
 //!
-//! **Idea.** Every answer says at which revision it was given: a write that of its log entry, a read that of the state it
-//! saw. So nobody has to search for an order that explains all answers: there is one, the log's, and each answer has to fit
-//! into it. The watch streams say what each revision changed. [`replay`] makes the state of each revision again and looks
-//! every answer up in it, [`order`] holds the revisions against the clock: what began after something ended comes behind it.
-//! etcd's robustness tests do it this way (`tests/robustness/model/replay.go`).
+//! **Approach.** Every response carries a revision: that of the log entry for a write, and that of the observed state for a read. There is therefore no need to search for a linearization. The log defines the order, and every response must be consistent with it. Watch streams report what each revision changed. [`replay`] rebuilds the state at each revision and checks every response against it. [`order`] checks revisions against real time: an operation that starts after another has finished must be ordered after it. etcd's robustness tests use the same approach (`tests/robustness/model/replay.go`).
 //!
-//! [`search`] is a second judge, which knows nothing of revisions: of a short history of one key it searches an order that
-//! explains it (Wing and Gong 1993, with the memory of Lowe 2017). Both must agree.
+//! [`search`] is a second checker that ignores revisions. It searches for a linearization of a short single-key history (Wing and Gong 1993, with the memoization of Lowe 2017). Both checkers must agree.
 //!
-//! **What is known.** An answer that did not come leaves a write that may have been applied, once, at any time from its
-//! beginning on. A refusal that says `not_applied` leaves one that was not.
+//! **Indeterminate writes.** A write without a response may have been applied, at most once, at any time after it was sent. A write rejected with `not_applied` was not applied.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,146 +21,146 @@ pub mod search;
 pub mod streams;
 pub mod timeline;
 
-/// A key of the checked ones. Each holds a number.
+/// A key used by the check. Every key holds a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Key {
-    /// Set, read and deleted.
+    /// A key that is written, read and deleted.
     Register(u32),
-    /// Changed by transactions, two at a time.
+    /// A counter. Each transaction updates two of them.
     Counter(u32),
-    /// Set by each transaction of one client: says which one it was.
+    /// A per-client key that identifies the client's most recent transaction.
     Marker(u32),
-    /// Set with a time to live.
-    Passing(u32),
-    /// Set once, behind everything else.
+    /// A key written with a TTL.
+    Expiring(u32),
+    /// A sentinel key, written once after all other operations.
     End,
 }
 
-/// What somebody asked for.
+/// A request issued by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
-    /// Sets a key to a value that no other request has.
+    /// Sets a key to a value unique to this request.
     Put {
         /// The key.
         key: Key,
         /// The value.
         value: i64,
-        /// Only if the key is as it was seen.
-        only_if: Option<Seen>,
-        /// After how long it goes by itself.
+        /// Precondition: the key must still be in this previously observed state.
+        only_if: Option<ObservedValue>,
+        /// TTL of the key.
         ttl: Option<Duration>,
     },
     /// Deletes a key.
     Delete(Key),
     /// Reads a key.
     Get(Key),
-    /// Takes one from a counter and gives it to another one, in a transaction that also sets a marker.
+    /// Decrements one counter, increments another and sets a marker, all in one transaction.
     Transfer {
-        /// The first counter.
+        /// The counter to decrement.
         from: u32,
-        /// The second one.
+        /// The counter to increment.
         to: u32,
-        /// Whose marker is set.
+        /// The client whose marker is set.
         client: u32,
-        /// To which value, which no other request has.
+        /// The marker value, unique to this request.
         value: i64,
     },
-    /// Adds an age to a list. No other request adds this age to this list.
+    /// Appends an age to a list. No other request appends the same age to the same list.
     Append {
-        /// Which list.
+        /// The list number.
         list: u32,
         /// The age.
         age: u8,
     },
-    /// Reads such a list.
+    /// Reads an age list.
     Ages(u32),
-    /// Has a node add up random numbers.
+    /// Requests a sum of random numbers from a node.
     Sum,
-    /// Has a node run its local program.
+    /// Runs a node's local program.
     Program,
 }
 
-/// The revision and value that a key was seen with; `None`: it did not exist.
-pub type Seen = Option<(u64, i64)>;
+/// The observed revision and value of a key, or `None` if the key did not exist.
+pub type ObservedValue = Option<(u64, i64)>;
 
-/// What it was answered. Everything that says what was done has `at`: the revision at which it was.
+/// The result of a request. Where present, `at` is the revision at which the request took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// The write was applied.
     Applied {
-        /// Its own revision.
+        /// The revision of the write.
         at: u64,
     },
-    /// The write changed nothing, since the condition did not hold, or the key to delete did not exist.
-    NotHeld {
-        /// The revision behind the state that it saw.
+    /// The write changed nothing because its condition failed or the key to delete did not exist.
+    ConditionFailed {
+        /// The revision that follows the state the write observed.
         at: u64,
-        /// The revision that the key has instead, if it exists.
+        /// The key's actual revision, if the key exists.
         current: Option<u64>,
     },
-    /// What a read found.
+    /// The result of reading a key.
     Found {
-        /// The revision of the state that it saw.
+        /// The revision of the observed state.
         at: u64,
-        /// What the key has.
-        value: Seen,
+        /// The key's revision and value.
+        value: ObservedValue,
     },
-    /// What the list was.
+    /// The result of reading an age list.
     Listed {
-        /// The revision of the state that it saw.
+        /// The revision of the observed state.
         at: u64,
-        /// All of it.
+        /// The complete list.
         ages: Vec<u8>,
     },
-    /// What a node computed: a sum, or an exit code. It has to do with no revision.
+    /// A computed sum or an exit code. Not associated with any revision.
     Computed(u32),
-    /// It was refused, and did nothing.
-    Refused,
-    /// Nobody knows: a write may have been applied.
+    /// The request was rejected and had no effect.
+    Rejected,
+    /// The outcome is unknown: a write may or may not have been applied.
     Unknown,
 }
 
-/// A request and its answer.
+/// A request and its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked, from 0.
+    /// Zero-based index of the client that sent the request.
     pub client: u32,
-    /// What was asked.
+    /// The request.
     pub request: Request,
-    /// What was answered.
-    pub answer: Answer,
-    /// When it was sent, from the beginning of the check on.
+    /// The response.
+    pub response: Response,
+    /// Time at which the request was sent, relative to the start of the check.
     pub begin: Duration,
-    /// When the answer was there, or waiting for it ended.
+    /// Time at which the response arrived or the client gave up.
     pub end: Duration,
 }
 
-/// A change of a key, as a watch stream told it.
+/// A change to a key, as reported by a watch stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
-    /// The revision; the changes of a transaction have the same.
+    /// The revision. All changes made by one transaction share a revision.
     pub revision: u64,
     /// The key.
     pub key: Key,
-    /// What it was set to; `None`: it is gone.
+    /// The new value, or `None` if the key was removed.
     pub value: Option<i64>,
-    /// Whether it went since its time was up.
+    /// Whether the key was removed because its TTL expired.
     pub is_expiry: bool,
-    /// When it arrived, from the beginning of the check on.
+    /// Arrival time, relative to the start of the check.
     pub arrived: Duration,
 }
 
-/// A promise that was not kept.
+/// A violation of a consistency guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// What is wrong, as a sentence.
-    pub what: String,
-    /// The fewest operations that show it, by their place in the history.
+    /// A one-sentence description of the violation.
+    pub description: String,
+    /// History indices of a minimal set of operations that demonstrates the violation.
     pub operations: Vec<usize>,
 }
 
 impl Key {
-    /// What [`Display`](fmt::Display) makes of a key.
+    /// Parses the [`Display`](fmt::Display) form of a key.
     fn parse(text: &str) -> Option<Self> {
         let (kind, number) = text.split_once('/').unwrap_or((text, "0"));
         let number = number.parse().ok()?;
@@ -174,7 +168,7 @@ impl Key {
             "register" => Self::Register(number),
             "counter" => Self::Counter(number),
             "marker" => Self::Marker(number),
-            "passing" => Self::Passing(number),
+            "passing" => Self::Expiring(number),
             "end" => Self::End,
             _ => return None,
         })
@@ -182,38 +176,38 @@ impl Key {
 }
 
 impl fmt::Display for Key {
-    /// As it is in the store, behind the prefix of the check.
+    /// Formats the key as it is stored, without the check's key prefix.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Register(number) => write!(f, "register/{number:08}"),
             Self::Counter(number) => write!(f, "counter/{number:08}"),
             Self::Marker(number) => write!(f, "marker/{number:08}"),
-            Self::Passing(number) => write!(f, "passing/{number:08}"),
+            Self::Expiring(number) => write!(f, "passing/{number:08}"),
             Self::End => f.write_str("end"),
         }
     }
 }
 
 impl Operation {
-    /// The revision at which it was done, if it was for certain.
-    pub fn at(&self) -> Option<u64> {
-        match self.answer {
-            Answer::Applied { at }
-            | Answer::NotHeld { at, .. }
-            | Answer::Found { at, .. }
-            | Answer::Listed { at, .. } => Some(at),
-            Answer::Computed(_) | Answer::Refused | Answer::Unknown => None,
+    /// Returns the revision at which the operation took effect, if known.
+    pub fn revision(&self) -> Option<u64> {
+        match self.response {
+            Response::Applied { at }
+            | Response::ConditionFailed { at, .. }
+            | Response::Found { at, .. }
+            | Response::Listed { at, .. } => Some(at),
+            Response::Computed(_) | Response::Rejected | Response::Unknown => None,
         }
     }
 }
 
 impl Request {
-    /// Whether it changes something in the store when it is applied.
+    /// Returns whether the request modifies the store when applied.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Get(_) | Self::Ages(_) | Self::Sum | Self::Program)
     }
 
-    /// The value that only this request has.
+    /// Returns the unique value written by this request, if any.
     pub fn value(&self) -> Option<i64> {
         match self {
             Self::Put { value, .. } | Self::Transfer { value, .. } => Some(*value),
@@ -221,7 +215,7 @@ impl Request {
         }
     }
 
-    /// The key that it is about, if it is about one alone.
+    /// Returns the key of a single-key request.
     pub fn key(&self) -> Option<Key> {
         match self {
             Self::Put { key, .. } | Self::Delete(key) | Self::Get(key) => Some(*key),
@@ -229,10 +223,10 @@ impl Request {
         }
     }
 
-    /// What it is about, for people.
-    pub fn subject(&self) -> &'static str {
+    /// Returns the human-readable category of the request.
+    pub fn category(&self) -> &'static str {
         match self {
-            Self::Put { key: Key::Passing(_), .. } | Self::Get(Key::Passing(_)) => "times to live",
+            Self::Put { key: Key::Expiring(_), .. } | Self::Get(Key::Expiring(_)) => "times to live",
             Self::Put { .. } | Self::Delete(_) | Self::Get(_) => "keys",
             Self::Transfer { .. } => "transactions",
             Self::Append { .. } | Self::Ages(_) => "ages",
@@ -242,13 +236,13 @@ impl Request {
     }
 }
 
-/// All that judges find in a history: `changes` are those of one stream, and `lists` all ages at the end.
-pub fn judge(operations: &[Operation], changes: &[Change], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Violation> {
-    let (mut found, applied) = replay::check(operations, changes);
-    found.extend(ages::check(operations, lists));
-    found.extend(order::check(operations, &applied));
-    found.extend(compute::check(operations));
-    found
+/// Runs the checkers on a history and returns all violations. `changes` comes from a single watch stream, and `lists` holds the final age lists.
+pub fn check_history(operations: &[Operation], changes: &[Change], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Violation> {
+    let (mut violations, applied) = replay::check(operations, changes);
+    violations.extend(ages::check(operations, lists));
+    violations.extend(order::check(operations, &applied));
+    violations.extend(compute::check(operations));
+    violations
 }
 
 #[cfg(test)]

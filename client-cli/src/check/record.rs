@@ -1,4 +1,4 @@
-//! Clients and watch streams at once: everything that a cluster is judged by.
+//! Runs clients and watch streams concurrently and records the history that the checkers verify.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,120 +9,118 @@ use tokio::time::{sleep, timeout};
 
 use super::lists::{self, Lists};
 use super::streams::{Stream, difference};
-use super::{Change, Key, Operation, Violation, clients, judge};
+use super::{Change, Key, Operation, Violation, clients, check_history};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Put;
 
-/// Longer than any key lives that goes by itself, and than a leader may be late with it.
-const LAST_EXPIRY: Duration = Duration::from_secs(5);
-/// How long the last changes may take to come.
-const STREAMS_BOUND: Duration = Duration::from_secs(60);
+/// Time to wait for the last keys to expire. Exceeds the longest TTL plus any delay by the leader.
+const EXPIRY_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the last changes to arrive.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a stream tells nothing, when all nodes started again behind it.
-pub const FORGOTTEN: &str = "no node remembers where it was";
+/// Error reason for a stream that cannot be resumed because all nodes restarted after its last event.
+pub const HISTORY_LOST: &str = "no node has the history needed to resume it";
 
-/// What was seen of a cluster while clients asked it.
+/// The history recorded while clients ran against a cluster.
 pub struct Record {
-    /// Everything that was asked.
+    /// All client operations.
     pub operations: Vec<Operation>,
-    /// The changes as each stream told them; at least one.
+    /// The changes reported by each stream. Contains at least one stream.
     pub streams: Vec<(Endpoint, Vec<Change>)>,
-    /// All ages in the end, as each node has them, by its name.
+    /// The final age lists, keyed by node name.
     pub lists: BTreeMap<String, Lists>,
-    /// The members that did not say in the end which ages they have, by name.
+    /// Names of the members that did not return their final age lists.
     pub missing: Vec<String>,
 }
 
 impl Record {
-    /// Has clients ask as `options` say, with a watch stream from each of `endpoints`. `meanwhile` runs beside them, and has to
-    /// leave a cluster that answers. Times count from `began` on, also the duration of the clients; `done` counts what they
-    /// asked.
+    /// Runs the clients described by `options`, with one watch stream per endpoint. `meanwhile` runs concurrently and must leave the cluster available. All times, including the clients' run duration, are measured from `started`. `done` counts the clients' operations.
     ///
     /// # Errors
-    /// When a stream cannot be had or resumed, or the cluster does not answer in the end.
-    pub async fn make<T>(
+    /// Fails if a stream cannot be opened or resumed, or if the cluster is unavailable at the end.
+    pub async fn collect<T>(
         client: &Client,
         endpoints: &[Endpoint],
         options: &clients::Options,
-        began: Instant,
+        started: Instant,
         done: Arc<AtomicU32>,
         meanwhile: impl Future<Output = T>,
     ) -> Result<(Self, T), Error> {
         let mut streams = Vec::new();
-        for client in one_each(client, endpoints)? {
-            let stream = Stream::open(&client, &options.prefix, began).await?;
+        for client in client_per_endpoint(client, endpoints)? {
+            let stream = Stream::open(&client, &options.prefix, started).await?;
             streams.push((stream.endpoint.clone(), tokio::spawn(stream.read())));
         }
-        let asking = clients::run(client, endpoints, options, began, done);
-        let (operations, meant) = tokio::join!(asking, meanwhile);
-        sleep(LAST_EXPIRY).await;
-        let last = Put { idempotency_key: Some(IdempotencyKey::random()), ..Put::default() };
-        client.kv_put(&format!("{}{}", options.prefix, Key::End), "0", &last).await?;
-        let streams = read(streams).await?;
+        let workload = clients::run(client, endpoints, options, started, done);
+        let (operations, output) = tokio::join!(workload, meanwhile);
+        sleep(EXPIRY_WAIT).await;
+        let sentinel = Put { idempotency_key: Some(IdempotencyKey::random()), ..Put::default() };
+        client.kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel).await?;
+        let streams = collect_streams(streams).await?;
         let (lists, missing) = lists::read(client, endpoints, &operations, &options.prefix).await?;
-        Ok((Self { operations, streams, lists, missing }, meant))
+        Ok((Self { operations, streams, lists, missing }, output))
     }
 
-    /// Everything that is wrong with it.
+    /// Returns all consistency violations in the history.
     pub fn violations(&self) -> Vec<Violation> {
-        let mut found = Vec::new();
-        let mut blame = |what| found.push(Violation { what, operations: Vec::new() });
+        let mut violations = Vec::new();
+        let mut report = |description| violations.push(Violation { description, operations: Vec::new() });
         let mut streams = self.streams.iter();
         let first = streams.next();
-        for ((one, told), (other, also)) in
+        for ((first_name, first_changes), (other, other_items)) in
             first.into_iter().flat_map(|first| streams.clone().map(move |other| (first, other)))
         {
-            if let Some(difference) = difference(told, also) {
-                blame(format!("the streams of {one} and {other} differ: {difference}"));
+            if let Some(difference) = difference(first_changes, other_items) {
+                report(format!("the watch streams from {first_name} and {other} differ: {difference}"));
             }
         }
-        let (none, mut lists) = (Lists::new(), self.lists.iter());
-        let (one, ages) = lists.next().map_or(("", &none), |(node, ages)| (node.as_str(), ages));
-        for (other, _) in lists.filter(|(_, also)| *also != ages) {
-            blame(format!("{one} and {other} have different ages"));
+        let (empty, mut lists) = (Lists::new(), self.lists.iter());
+        let (first_name, ages) = lists.next().map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
+        for (other, _) in lists.filter(|(_, other_items)| *other_items != ages) {
+            report(format!("{first_name} and {other} have different age lists"));
         }
-        found.extend(judge(&self.operations, self.changes(), ages));
-        found
+        violations.extend(check_history(&self.operations, self.changes(), ages));
+        violations
     }
 
-    /// The changes as the first stream told them.
+    /// Returns the changes reported by the first stream.
     pub fn changes(&self) -> &[Change] {
         self.streams.first().map_or(&[], |(_, changes)| changes)
     }
 }
 
-/// One client for each of `endpoints`, which begins with that one and goes on with the others when it is down.
-pub(crate) fn one_each(client: &Client, endpoints: &[Endpoint]) -> Result<Vec<Client>, Error> {
+/// Creates one client per endpoint. Each client prefers its own endpoint and fails over to the others.
+pub(crate) fn client_per_endpoint(client: &Client, endpoints: &[Endpoint]) -> Result<Vec<Client>, Error> {
     let rotated = |first| endpoints.iter().cycle().skip(first).take(endpoints.len()).cloned().collect();
     (0..endpoints.len()).map(|first| Client::new(rotated(first), client.options().clone())).collect()
 }
 
-type Reading = tokio::task::JoinHandle<Result<Option<Vec<Change>>, String>>;
+type StreamTask = tokio::task::JoinHandle<Result<Option<Vec<Change>>, String>>;
 
-/// What each stream told. Those that nobody could resume are left out, unless there is no other.
-async fn read(streams: Vec<(Endpoint, Reading)>) -> Result<Vec<(Endpoint, Vec<Change>)>, Error> {
-    let (mut read, mut forgotten) = (Vec::new(), None);
-    for (endpoint, reading) in streams {
-        let changes = match timeout(STREAMS_BOUND, reading).await {
+/// Collects the changes from each stream. Skips streams that could not be resumed, and fails if none remain.
+async fn collect_streams(streams: Vec<(Endpoint, StreamTask)>) -> Result<Vec<(Endpoint, Vec<Change>)>, Error> {
+    let (mut collected, mut history_lost) = (Vec::new(), None);
+    for (endpoint, task) in streams {
+        let changes = match timeout(STREAM_TIMEOUT, task).await {
             Ok(Ok(changes)) => changes,
             Ok(Err(panicked)) => Err(panicked.to_string()),
-            Err(_) => Err(format!("the last change did not come within {STREAMS_BOUND:?}")),
+            Err(_) => Err(format!("the last change did not arrive within {STREAM_TIMEOUT:?}")),
         };
         let failed = |reason| Error::Protocol {
             endpoint: endpoint.clone(),
-            reason: format!("nothing was proven: its stream failed: {reason}"),
+            reason: format!("the check is inconclusive: the watch stream failed: {reason}"),
         };
         if let Some(changes) = changes.map_err(failed)? {
-            read.push((endpoint, changes));
+            collected.push((endpoint, changes));
         } else {
-            forgotten = Some(failed(FORGOTTEN.to_owned()));
+            history_lost = Some(failed(HISTORY_LOST.to_owned()));
         }
     }
-    if let (true, Some(error)) = (read.is_empty(), forgotten) {
+    if let (true, Some(error)) = (collected.is_empty(), history_lost) {
         return Err(error);
     }
-    Ok(read)
+    Ok(collected)
 }

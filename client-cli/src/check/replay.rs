@@ -1,79 +1,78 @@
-//! The state of each revision, made again from the changes that a stream told, and every answer looked up in it.
+//! Rebuilds the state at each revision from watch events and checks every response against it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use super::{Answer, Change, Key, Operation, Request, Violation};
+use super::{Response, Change, Key, Operation, Request, Violation};
 
-/// Everything that existed at a revision: the revision and value of each key.
+/// The revision and value of every key at one revision.
 type State = HashMap<Key, (u64, i64)>;
 
-/// A key and what it is set to.
+/// A key and its new value.
 type Effect = (Key, Option<i64>);
 
-/// Checks what was answered about keys and transactions against `changes`, which are all there were, in the order of the log.
-/// Gives what is wrong, and the revisions of those writes that were applied though nobody had an answer.
+/// Checks the responses to key operations and transactions against `changes`, which must be complete and in log order. Returns the violations, and the revisions of writes that were applied but got no response.
 pub fn check(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>, BTreeMap<usize, u64>) {
     let mut replay = Replay::new(operations);
     let mut groups = changes.chunk_by(|a, b| a.revision == b.revision).peekable();
     for (at, is_read, i) in lookups(operations) {
-        // A write sees what is before it, a read what is there with its revision.
+        // A write observes the state before its revision. A read observes the state including its revision.
         let is_before = |group: &&[Change]| group[0].revision < at || is_read && group[0].revision == at;
         while let Some(group) = groups.next_if(is_before) {
             replay.apply(group, None);
         }
         if is_read {
-            replay.look_up(i);
+            replay.check_observation(i);
             continue;
         }
-        let own = groups.next_if(|group| group[0].revision == at);
-        match (&operations[i].answer, own) {
-            (Answer::Applied { .. }, Some(group)) => replay.apply(group, Some(i)),
-            (Answer::Applied { .. }, None) if replay.effects(i).is_empty() => {}
-            (Answer::Applied { .. }, None) => {
-                replay.blame(
-                    format!("lost: a write was acknowledged at revision {at}, which changed nothing"),
+        let own_changes = groups.next_if(|group| group[0].revision == at);
+        match (&operations[i].response, own_changes) {
+            (Response::Applied { .. }, Some(group)) => replay.apply(group, Some(i)),
+            (Response::Applied { .. }, None) if replay.effects(i).is_empty() => {}
+            (Response::Applied { .. }, None) => {
+                replay.report(
+                    format!("lost: a write was acknowledged at revision {at}, but that revision has no changes"),
                     vec![i],
                 );
             }
             (_, group) => {
-                replay.look_up(i);
+                replay.check_observation(i);
                 if let Some(group) = group {
                     replay
-                        .blame(format!("a write that changed nothing has changes at revision {at}"), vec![i]);
+                        .report(format!("a write was reported as a no-op, but its revision {at} has changes"), vec![i]);
                     replay.apply(group, None);
                 }
             }
         }
     }
     groups.for_each(|group| replay.apply(group, None));
-    (replay.found, replay.applied)
+    (replay.violations, replay.applied)
 }
 
-/// The operations on keys that say at which revision they were done, in its order; reads behind the write of the same.
+/// Returns the key operations with a known revision, sorted by revision. Reads sort after the write with the same revision.
 fn lookups(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
-    // Those on ages have a revision, too.
+    // Age list operations also have a revision, but do not touch keys.
     let on_keys =
         |operation: &Operation| !matches!(operation.request, Request::Append { .. } | Request::Ages(_));
     let all = operations.iter().enumerate().filter(|(_, operation)| on_keys(operation));
     let mut lookups: Vec<_> =
-        all.filter_map(|(i, operation)| Some((operation.at()?, !operation.request.is_write(), i))).collect();
+        all.filter_map(|(i, operation)| Some((operation.revision()?, !operation.request.is_write(), i))).collect();
     lookups.sort_unstable();
     lookups
 }
 
 struct Replay<'a> {
     operations: &'a [Operation],
-    /// By value, who set it.
+    /// Index of the operation that wrote each value.
     by_value: HashMap<i64, usize>,
-    /// By key, the deletions that may have been applied, in the order of their beginning.
+    /// Deletes with an unknown outcome, per key, in start order.
     deletions: HashMap<Key, std::collections::VecDeque<usize>>,
     state: State,
-    /// By key, when it was sent and how long it was to live.
-    times_to_live: HashMap<Key, (usize, Duration)>,
-    /// Writes of which it turned out that they were applied.
+    /// For each key with a TTL, the operation that set it and the TTL.
+    ttls: HashMap<Key, (usize, Duration)>,
+    /// Revisions of writes with an unknown outcome that turned out to be applied.
     applied: BTreeMap<usize, u64>,
-    found: Vec<Violation>,
+    violations: Vec<Violation>,
 }
 
 impl<'a> Replay<'a> {
@@ -84,32 +83,32 @@ impl<'a> Replay<'a> {
         order.sort_unstable_by_key(|i| operations[*i].begin);
         for i in order {
             match operations[i].request {
-                Request::Delete(key) if operations[i].answer == Answer::Unknown => {
+                Request::Delete(key) if operations[i].response == Response::Unknown => {
                     deletions.entry(key).or_default().push_back(i);
                 }
                 request => _ = request.value().map(|value| by_value.insert(value, i)),
             }
         }
-        let (state, times_to_live, applied, found) =
+        let (state, ttls, applied, violations) =
             (State::new(), HashMap::new(), BTreeMap::new(), Vec::new());
-        Self { operations, by_value, deletions, state, times_to_live, applied, found }
+        Self { operations, by_value, deletions, state, ttls, applied, violations }
     }
 
-    fn blame(&mut self, what: String, operations: Vec<usize>) {
-        self.found.push(Violation { what, operations });
+    fn report(&mut self, description: String, operations: Vec<usize>) {
+        self.violations.push(Violation { description, operations });
     }
 
-    /// Applies the changes of one revision: those of operation `known`, if its answer said so.
+    /// Applies the changes of one revision. `known` is the operation whose response reported this revision, if any.
     fn apply(&mut self, group: &[Change], known: Option<usize>) {
         let revision = group[0].revision;
         if group.iter().all(|change| change.is_expiry) {
             group.iter().for_each(|change| self.expire(change));
         } else {
-            match known.or_else(|| self.who(group)) {
-                Some(i) => self.hold(group, i, known.is_some()),
+            match known.or_else(|| self.find_writer(group)) {
+                Some(i) => self.check_write(group, i, known.is_some()),
                 None => {
-                    self.blame(
-                        format!("revision {revision} changed {}, and nobody had asked for it", group[0].key),
+                    self.report(
+                        format!("revision {revision} changed {}, but no client requested that change", group[0].key),
                         vec![],
                     );
                 }
@@ -123,52 +122,52 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Who made changes that no answer tells of.
-    fn who(&mut self, group: &[Change]) -> Option<usize> {
-        // Sums are nobody's own.
-        let mut own = group.iter().filter(|change| !matches!(change.key, Key::Counter(_)));
-        let by_value = own.find_map(|change| self.by_value.get(&change.value?).copied());
+    /// Finds the operation responsible for changes that no response accounts for.
+    fn find_writer(&mut self, group: &[Change]) -> Option<usize> {
+        // Counter values are not unique to an operation.
+        let mut unique = group.iter().filter(|change| !matches!(change.key, Key::Counter(_)));
+        let by_value = unique.find_map(|change| self.by_value.get(&change.value?).copied());
         by_value.or_else(|| self.deletions.get_mut(&group[0].key)?.pop_front())
     }
 
-    /// Holds the changes of a revision against what operation `i` had to do there.
-    fn hold(&mut self, group: &[Change], i: usize, is_known: bool) {
+    /// Checks the changes of a revision against the expected effects of operation `i`.
+    fn check_write(&mut self, group: &[Change], i: usize, is_known: bool) {
         let (revision, operation) = (group[0].revision, &self.operations[i]);
-        match (&operation.answer, is_known) {
-            (Answer::Unknown, _) => {
+        match (&operation.response, is_known) {
+            (Response::Unknown, _) => {
                 if let Some(first) = self.applied.insert(i, revision) {
-                    self.blame(format!("applied twice: at revisions {first} and {revision}"), vec![i]);
+                    self.report(format!("applied twice: at revisions {first} and {revision}"), vec![i]);
                 }
             }
-            (Answer::Applied { .. }, true) => {}
-            (Answer::Applied { at }, false) => {
-                self.blame(format!("applied twice: at revisions {at} and {revision}"), vec![i]);
+            (Response::Applied { .. }, true) => {}
+            (Response::Applied { at }, false) => {
+                self.report(format!("applied twice: at revisions {at} and {revision}"), vec![i]);
             }
-            _ => self.blame(format!("a write that was refused is there, at revision {revision}"), vec![i]),
+            _ => self.report(format!("a rejected write was applied at revision {revision}"), vec![i]),
         }
         if let Request::Put { key, ttl, only_if, .. } = operation.request {
-            if only_if.is_some_and(|wanted| wanted != self.state.get(&key).copied()) {
-                self.blame(
-                    format!("applied at revision {revision}, though its condition did not hold"),
+            if only_if.is_some_and(|expected| expected != self.state.get(&key).copied()) {
+                self.report(
+                    format!("applied at revision {revision} although its condition did not hold"),
                     vec![i],
                 );
             }
             match ttl {
-                Some(ttl) => _ = self.times_to_live.insert(key, (i, ttl)),
-                None => _ = self.times_to_live.remove(&key),
+                Some(ttl) => _ = self.ttls.insert(key, (i, ttl)),
+                None => _ = self.ttls.remove(&key),
             }
         }
-        let (mut wanted, mut got) = (self.effects(i), Vec::new());
-        got.extend(group.iter().map(|change| (change.key, change.value)));
-        wanted.sort_unstable();
-        got.sort_unstable();
-        if wanted != got {
-            let what = format!("revision {revision} changed {got:?}, and should have changed {wanted:?}");
-            self.blame(what, vec![i]);
+        let (mut expected, mut actual) = (self.effects(i), Vec::new());
+        actual.extend(group.iter().map(|change| (change.key, change.value)));
+        expected.sort_unstable();
+        actual.sort_unstable();
+        if expected != actual {
+            let description = format!("revision {revision} changed {actual:?}, but should have changed {expected:?}");
+            self.report(description, vec![i]);
         }
     }
 
-    /// What operation `i` changes when it is applied to the state.
+    /// Returns the changes that operation `i` makes when applied to the current state.
     fn effects(&self, i: usize) -> Vec<Effect> {
         let sum = |counter: u32, by: i64| {
             let key = Key::Counter(counter);
@@ -184,57 +183,57 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// A key whose time was up. It must not have gone early.
+    /// Checks that an expired key had a TTL and did not expire early.
     fn expire(&mut self, change: &Change) {
-        match self.times_to_live.remove(&change.key) {
+        match self.ttls.remove(&change.key) {
             Some((i, ttl)) if change.arrived < self.operations[i].begin + ttl => {
                 let early = self.operations[i].begin + ttl - change.arrived;
-                self.blame(
-                    format!("a key that was to live for {ttl:?} went at least {early:?} early"),
+                self.report(
+                    format!("a key with a TTL of {ttl:?} expired at least {early:?} early"),
                     vec![i],
                 );
             }
             Some(_) => {}
-            None => self.blame(format!("{} went by itself, and was to stay", change.key), vec![]),
+            None => self.report(format!("{} expired although it had no TTL", change.key), vec![]),
         }
     }
 
-    /// Compares what an operation found with the state.
-    fn look_up(&mut self, i: usize) {
+    /// Compares the state observed by operation `i` with the replayed state.
+    fn check_observation(&mut self, i: usize) {
         let operation = &self.operations[i];
-        let wrong = match (&operation.request, &operation.answer) {
-            (Request::Get(key), Answer::Found { value, .. }) => {
-                let there = self.state.get(key).copied();
-                (there != *value)
-                    .then(|| format!("a read found {value:?} where {there:?} was (revision, value)"))
+        let violation = match (&operation.request, &operation.response) {
+            (Request::Get(key), Response::Found { value, .. }) => {
+                let stored = self.state.get(key).copied();
+                (stored != *value)
+                    .then(|| format!("a read returned {value:?}, but the key held {stored:?} (revision, value)"))
             }
-            (Request::Put { key, only_if, .. }, Answer::NotHeld { current, .. }) => {
-                let there = self.state.get(key).copied();
-                let is_right = there.map(|(revision, _)| revision) == *current && *only_if != Some(there);
-                (!is_right).then(|| format!("refused for revision {current:?}, and the key had {there:?}"))
+            (Request::Put { key, only_if, .. }, Response::ConditionFailed { current, .. }) => {
+                let stored = self.state.get(key).copied();
+                let is_valid = stored.map(|(revision, _)| revision) == *current && *only_if != Some(stored);
+                (!is_valid).then(|| format!("a write was rejected with current revision {current:?}, but the key held {stored:?}"))
             }
-            (Request::Delete(key), Answer::NotHeld { .. }) => {
-                let there = self.state.get(key);
-                there.map(|there| format!("a deletion found nothing where {there:?} was (revision, value)"))
+            (Request::Delete(key), Response::ConditionFailed { .. }) => {
+                let stored = self.state.get(key);
+                stored.map(|stored| format!("a delete found no key, but the key held {stored:?} (revision, value)"))
             }
             _ => None,
         };
-        if let Some(what) = wrong {
-            // Who wrote what it found, and what it should have found.
+        if let Some(description) = violation {
+            // Include the writers of the observed value and of the expected value.
             let value = |value: Option<i64>| value.and_then(|value| self.by_value.get(&value).copied());
-            let found = match operation.answer {
-                Answer::Found { value, .. } => value.map(|(_, value)| value),
+            let found = match operation.response {
+                Response::Found { value, .. } => value.map(|(_, value)| value),
                 _ => None,
             };
-            let there = match operation.request {
+            let stored = match operation.request {
                 Request::Get(key) | Request::Delete(key) | Request::Put { key, .. } => self.state.get(&key),
                 _ => None,
             };
-            let mut shown: Vec<usize> =
-                [value(found), value(there.map(|(_, value)| *value))].into_iter().flatten().collect();
-            shown.push(i);
-            shown.dedup();
-            self.blame(what, shown);
+            let mut involved: Vec<usize> =
+                [value(found), value(stored.map(|(_, value)| *value))].into_iter().flatten().collect();
+            involved.push(i);
+            involved.dedup();
+            self.report(description, involved);
         }
     }
 }

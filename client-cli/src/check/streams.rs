@@ -1,4 +1,4 @@
-//! The changes as watch streams tell them, one stream from each endpoint.
+//! Collects changes from watch streams, one stream per endpoint.
 
 use std::time::{Duration, Instant};
 
@@ -6,38 +6,37 @@ use super::{Change, Key};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::watch::{self, Step, Watch, WatchOptions};
+use crate::watch::{self, WatchUpdate, Watch, WatchOptions};
 
-/// A stream that is open: it misses nothing that is written from now on.
+/// An open watch stream. It receives every write made after it was opened.
 pub struct Stream {
-    /// Who sends it, as long as that one can.
+    /// The endpoint that serves the stream for as long as it is available.
     pub endpoint: Endpoint,
     watch: Watch,
     prefix: String,
-    /// The beginning of the check.
-    began: Instant,
+    /// Start time of the check.
+    started: Instant,
 }
 
 impl Stream {
-    /// Opens a stream of all keys below `prefix`, from the first endpoint of `client` while that one can.
+    /// Watches all keys under `prefix`, using the first endpoint of `client` for as long as it is available.
     ///
     /// # Errors
-    /// When none can be had.
-    pub async fn open(client: &Client, prefix: &str, began: Instant) -> Result<Self, Error> {
+    /// Fails if the stream cannot be opened.
+    pub async fn open(client: &Client, prefix: &str, started: Instant) -> Result<Self, Error> {
         let options = WatchOptions { prefix: prefix.to_owned(), ..WatchOptions::default() };
         let mut watch = client.watch(options);
         loop {
-            if let Step::Opened { endpoint, .. } = watch.next().await? {
-                return Ok(Self { endpoint, watch, prefix: prefix.to_owned(), began });
+            if let WatchUpdate::Opened { endpoint, .. } = watch.next().await? {
+                return Ok(Self { endpoint, watch, prefix: prefix.to_owned(), started });
             }
         }
     }
 
-    /// All changes until [`Key::End`] is set. `None` when the stream broke, and no node remembers where it was: one that starts
-    /// again knows no history from before its last checkpoint.
+    /// Reads all changes until [`Key::End`] is written. Returns `None` if the stream was interrupted and no node can resume it. A restarted node has no history from before its last checkpoint.
     ///
     /// # Errors
-    /// When the stream cannot be resumed otherwise, or has something that no client wrote.
+    /// Fails if the stream cannot be resumed for any other reason, or contains a change that no client made.
     pub async fn read(mut self) -> Result<Option<Vec<Change>>, String> {
         let mut changes = Vec::new();
         loop {
@@ -46,9 +45,9 @@ impl Stream {
                 Err(Error::Compacted { .. }) => return Ok(None),
                 Err(error) => return Err(error.to_string()),
             };
-            let arrived = self.began.elapsed();
-            let change = change(&event, &self.prefix, arrived).ok_or_else(|| {
-                format!("a change that nobody made: {} at revision {}", event.key, event.revision)
+            let arrived = self.started.elapsed();
+            let change = parse_change(&event, &self.prefix, arrived).ok_or_else(|| {
+                format!("unexpected change that no client made: {} at revision {}", event.key, event.revision)
             })?;
             if change.key == Key::End {
                 return Ok(Some(changes));
@@ -58,9 +57,9 @@ impl Stream {
     }
 }
 
-fn change(event: &watch::Event, prefix: &str, arrived: Duration) -> Option<Change> {
+fn parse_change(event: &watch::Event, prefix: &str, arrived: Duration) -> Option<Change> {
     let value = match &event.change {
-        watch::Change::Put(set) => Some(number(set.value.as_ref()?)?),
+        watch::Change::Put(set) => Some(parse_number(set.value.as_ref()?)?),
         watch::Change::Delete | watch::Change::Expire => None,
     };
     Some(Change {
@@ -72,22 +71,22 @@ fn change(event: &watch::Event, prefix: &str, arrived: Duration) -> Option<Chang
     })
 }
 
-/// The value of a key that is a number.
-pub(super) fn number(bytes: &[u8]) -> Option<i64> {
+/// Parses a key's value as a number.
+pub(super) fn parse_number(bytes: &[u8]) -> Option<i64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// Where two streams tell different things: one has left out, doubled or moved a change. `None`: nowhere.
-pub fn difference(one: &[Change], other: &[Change]) -> Option<String> {
-    let told = |change: &Change| (change.revision, change.key, change.value, change.is_expiry);
-    let common = one.iter().zip(other).take_while(|(one, other)| told(one) == told(other)).count();
+/// Describes the first point at which two streams differ because of a missing, duplicated or reordered change. Returns `None` if they match.
+pub fn difference(left: &[Change], right: &[Change]) -> Option<String> {
+    let fields = |change: &Change| (change.revision, change.key, change.value, change.is_expiry);
+    let common = left.iter().zip(right).take_while(|(left, right)| fields(left) == fields(right)).count();
     let next = |stream: &[Change]| match stream.get(common) {
         Some(Change { revision, key, value: Some(value), .. }) => {
             format!("{key} = {value} at revision {revision}")
         }
-        Some(Change { revision, key, .. }) => format!("{key} gone at revision {revision}"),
-        None => "nothing more".to_owned(),
+        Some(Change { revision, key, .. }) => format!("{key} removed at revision {revision}"),
+        None => "no more changes".to_owned(),
     };
-    (one.len().max(other.len()) > common)
-        .then(|| format!("behind {common} changes one has {}, the other {}", next(one), next(other)))
+    (left.len().max(right.len()) > common)
+        .then(|| format!("after {common} changes, the first has {} and the second has {}", next(left), next(right)))
 }

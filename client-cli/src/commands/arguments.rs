@@ -1,4 +1,4 @@
-//! Flags that several commands have.
+//! Flags shared by several commands.
 
 use std::time::Duration;
 
@@ -11,62 +11,61 @@ use crate::fence::Fence;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::{Condition, Consistency};
 
-/// How fresh a read is.
+/// Read consistency options.
 #[derive(Debug, Args)]
-pub struct Freshness {
-    /// How fresh the answer must be
+pub struct ConsistencyArgs {
+    /// Read consistency level
     #[arg(long, value_enum, default_value_t)]
-    pub consistency: Level,
-    /// Take what the asked node has when that lacks no write older than this: 500ms, 2s
+    pub consistency: ConsistencyLevel,
+    /// Read the node's local state if it is at most this stale, e.g. 500ms or 2s
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "consistency")]
     pub max_staleness: Option<Duration>,
 }
 
-/// What [`Freshness`] chooses from.
+/// Consistency levels accepted by [`ConsistencyArgs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum Level {
-    /// Never older than any write that was acknowledged before the read began.
+pub enum ConsistencyLevel {
+    /// Include every write that was acknowledged before the read started.
     #[default]
     Linearizable,
-    /// What the asked node has, at once; it may be behind.
+    /// Read the node's local state immediately. The result may be stale.
     Local,
 }
 
-impl Freshness {
+impl ConsistencyArgs {
     pub(crate) fn consistency(&self) -> Consistency {
         match (self.max_staleness, self.consistency) {
             (Some(time), _) => Consistency::MaxStaleness(time),
-            (None, Level::Linearizable) => Consistency::Linearizable,
-            (None, Level::Local) => Consistency::Local,
+            (None, ConsistencyLevel::Linearizable) => Consistency::Linearizable,
+            (None, ConsistencyLevel::Local) => Consistency::Local,
         }
     }
 }
 
-/// What makes a write safe to send again.
+/// Options that make a write safe to retry.
 #[derive(Debug, Args)]
-pub struct Idempotency {
-    /// Names this write: repeated with the same key within ten minutes, it is applied once [default: a new
-    /// key for each run, so that a lost answer is asked for again safely]
+pub struct IdempotencyArgs {
+    /// Idempotency key. Writes repeated with the same key within ten minutes are applied only once [default: a random key per invocation, which makes automatic retries safe]
     #[arg(long, value_name = "KEY")]
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
-impl Idempotency {
-    /// The key that was given, or a new one.
+impl IdempotencyArgs {
+    /// Returns the given key, or a random one.
     pub(crate) fn key(&self) -> IdempotencyKey {
         self.idempotency_key.clone().unwrap_or_else(IdempotencyKey::random)
     }
 }
 
-/// The lock that a write depends on.
+/// Options that make a write conditional on holding a lock.
 #[derive(Debug, Args)]
-pub struct Fencing {
+pub struct FenceArgs {
     /// Write only while this lock is held with this fencing token [default: HEARTH_FENCE, set by `hearth lock`]
     #[arg(long, value_name = "LOCK/TOKEN")]
     pub fence: Option<Fence>,
 }
 
-impl Fencing {
+impl FenceArgs {
     /// Returns `client` with the fence, if any. An empty variable means no fence, whereas an empty flag is an error.
     pub(crate) fn apply(&self, client: &Client) -> Result<Client, Failure> {
         let fence = match (&self.fence, std::env::var_os("HEARTH_FENCE")) {
@@ -80,7 +79,7 @@ impl Fencing {
     }
 }
 
-/// Reads `7`, `"7"` as in an ETag, and `*`.
+/// Parses an `If-Match` value: `7`, `"7"` as in an ETag, or `*`.
 pub(crate) fn if_match(text: &str) -> Result<Condition, String> {
     if text == "*" {
         return Ok(Condition::Exists);
@@ -88,17 +87,17 @@ pub(crate) fn if_match(text: &str) -> Result<Condition, String> {
     let digits = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
     match digits.parse() {
         Ok(revision) if revision > 0 => Ok(Condition::Revision(revision)),
-        _ => Err("expected a revision, or * for any".to_owned()),
+        _ => Err("expected a revision, or * to match any revision".to_owned()),
     }
 }
 
-/// The name of a node, a token or a context, by the same rule as the nodes have it.
+/// Validates the name of a node, token or context, using the same rule as the server.
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    if (1..=64).contains(&text.len()) && text.chars().all(fits) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    if (1..=64).contains(&text.len()) && text.chars().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err("must be 1 to 64 letters, digits, dots, dashes and underscores".to_owned())
+    Err("must be 1 to 64 letters, digits, dots, dashes or underscores".to_owned())
 }
 
 #[cfg(test)]
@@ -107,22 +106,22 @@ mod tests {
     use crate::kv::Condition;
 
     #[test]
-    fn revisions_are_numbers_in_quotes_or_not() {
+    fn parses_quoted_and_unquoted_revisions() {
         assert_eq!(if_match("7"), Ok(Condition::Revision(7)));
         assert_eq!(if_match("\"7\""), Ok(Condition::Revision(7)));
         assert_eq!(if_match("*"), Ok(Condition::Exists));
-        for wrong in ["", "0", "x", "\"7", "-1", "**"] {
-            assert!(if_match(wrong).is_err(), "{wrong}");
+        for invalid in ["", "0", "x", "\"7", "-1", "**"] {
+            assert!(if_match(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn names_fit_into_lists_and_file_names() {
-        for good in ["a", "n1", "node-1.example_x", &"a".repeat(64)] {
-            assert_eq!(name(good).unwrap(), good);
+    fn validates_names() {
+        for valid in ["a", "n1", "node-1.example_x", &"a".repeat(64)] {
+            assert_eq!(name(valid).unwrap(), valid);
         }
-        for wrong in ["", "a b", "a/b", "é", &"a".repeat(65)] {
-            assert!(name(wrong).is_err(), "{wrong}");
+        for invalid in ["", "a b", "a/b", "é", &"a".repeat(65)] {
+            assert!(name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -5,19 +5,16 @@ use clap_complete::Shell;
 use super::failure::Failure;
 use super::output::Output;
 
-/// Writes the completions of a shell to stdout.
+/// Prints a shell completion script to stdout.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For bash: hearth completions bash > ~/.local/share/bash-completion/completions/hearth
-For zsh:  hearth completions zsh > a directory of $fpath, as _hearth
-For fish: hearth completions fish > ~/.config/fish/completions/hearth.fish")]
+#[command(after_help = "For bash: hearth completions bash > ~/.local/share/bash-completion/completions/hearth\nFor zsh:  hearth completions zsh > DIR/_hearth, where DIR is in $fpath\nFor fish: hearth completions fish > ~/.config/fish/completions/hearth.fish")]
 pub struct Completions {
-    /// The shell
+    /// Shell to generate completions for
     pub shell: Shell,
 }
 
 impl Completions {
-    /// Writes those of the command line that `parser` reads.
+    /// Prints the completion script for `parser`.
     pub fn run(self, mut parser: clap::Command, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut parser, "hearth", &mut script);

@@ -1,6 +1,6 @@
-//! How the cluster is reached: what is typed goes over variables, these over the context, and that over the defaults.
+//! Connection options. In order of precedence: flags, environment variables, the context, defaults.
 //!
-//! A context that is typed goes over the variables as well: who names a cluster means all of it.
+//! A context selected with `--context` also overrides environment variables, because naming a cluster selects all of its settings.
 
 use std::fs::File;
 use std::io::Read;
@@ -22,16 +22,15 @@ use crate::endpoint::{Endpoint, is_loopback};
 use crate::options::{Options, Token};
 use crate::tls::{Identity, Tls};
 
-/// Where the nodes of `hearthd dev` answer.
-const PORTS: [u16; 3] = [8080, 8081, 8082];
-/// More than any token has. Who names another file by mistake gets an error, not all of it in a header.
+/// Client ports of the `hearthd dev` nodes.
+const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];
+/// Maximum size of a token file. Prevents an unrelated file from being sent in a header by mistake.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// How the cluster is reached.
+/// Options for connecting to the cluster.
 #[derive(Debug, Default, Args)]
-pub struct Connection {
-    /// Nodes to ask, host:port or https://host:port each; the next one is tried when one is down [default: those of the
-    /// context, else 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082]
+pub struct ConnectionArgs {
+    /// Node endpoints, each host:port or https://host:port. The client fails over to the next one if a node is down [default: the context's endpoints, or 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082]
     #[arg(
         long,
         global = true,
@@ -41,17 +40,17 @@ pub struct Connection {
         value_name = "HOST:PORT,…"
     )]
     pub endpoints: Vec<Endpoint>,
-    /// The cluster to ask, by the name that `hearth context add` gave it [default: the one of `hearth context use`]
+    /// Context to use, as created by `hearth context add` [default: the context selected by `hearth context use`]
     #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
-    /// For https://: PEM file with the CA of the nodes [default: the CAs that this system trusts]
+    /// PEM file with the CA certificate used to verify https:// endpoints [default: the system's trusted CAs]
     #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// PEM file with a client certificate to authenticate with, in place of a token
+    /// PEM file with a client certificate to authenticate with, instead of a token
     #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
-    /// PEM file with the key of that certificate
-    // Commands have a KEY of their own.
+    /// PEM file with the private key of the client certificate
+    // Needs a distinct ID because several subcommands have their own `key` argument.
     #[arg(
         id = "client_key",
         long = "key",
@@ -61,13 +60,13 @@ pub struct Connection {
         value_name = "FILE"
     )]
     pub key: Option<PathBuf>,
-    /// File with the token to authenticate with
+    /// File containing the API token
     #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// The token itself; better in the variable, or in a file: others on this machine can see arguments
+    /// API token. Prefer HEARTH_TOKEN or --token-file, because other local users can see command-line arguments
     #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_TOKEN", hide_env_values = true)]
     pub token: Option<Token>,
-    /// How long a request may take, all nodes together: 500ms, 10s, 2m [default: 10s; 30s to change the members]
+    /// Total timeout for a request across all endpoints, e.g. 500ms, 10s or 2m [default: 10s; 30s for membership changes]
     #[arg(
         long,
         global = true,
@@ -77,52 +76,52 @@ pub struct Connection {
         value_parser = duration::parse
     )]
     pub timeout: Option<Duration>,
-    /// The trace that the requests belong to, as programs that are traced tell those that they start
+    /// W3C trace context for all requests, as passed down by a traced parent process
     #[arg(long, global = true, env = "TRACEPARENT", hide = true)]
     pub traceparent: Option<HeaderValue>,
-    /// Whether the token is an argument, which others can see.
+    /// Whether the token was passed as a flag, where other local users can see it.
     #[arg(skip)]
-    pub token_is_typed: bool,
-    /// The file of contexts; `None`: there are none, as for a program that brings its own endpoints.
+    pub token_from_flag: bool,
+    /// Path of the contexts file, or `None` to ignore contexts, as for a caller that supplies its own endpoints.
     #[arg(skip)]
     pub contexts: Option<PathBuf>,
 }
 
-impl Connection {
-    /// Has what is typed go over variables, also where two options stand for the same thing.
-    pub(super) fn prefer_typed(&mut self, matches: &ArgMatches) {
-        let is_typed = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
-        self.token_is_typed = is_typed("token");
-        if is_typed("token_file") && !self.token_is_typed {
+impl ConnectionArgs {
+    /// Gives flags precedence over environment variables, even when they set the same thing through different options.
+    pub(super) fn prefer_flags(&mut self, matches: &ArgMatches) {
+        let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        self.token_from_flag = is_flag("token");
+        if is_flag("token_file") && !self.token_from_flag {
             self.token = None;
         }
-        if !is_typed("context") {
+        if !is_flag("context") {
             return;
         }
-        if !is_typed("endpoints") {
+        if !is_flag("endpoints") {
             self.endpoints.clear();
         }
-        if !self.token_is_typed {
+        if !self.token_from_flag {
             self.token = None;
         }
         let Self { ca, cert, key, token_file, .. } = self;
         for (file, id) in [(ca, "ca"), (cert, "cert"), (key, "client_key"), (token_file, "token_file")] {
-            file.take_if(|_| !is_typed(id));
+            file.take_if(|_| !is_flag(id));
         }
     }
 
-    /// A client for it. Remarks what is not safe.
+    /// Creates a client from these options, and warns about insecure settings.
     ///
-    /// [`Failure::Usage`] when there is no such context, and when a file cannot be used.
+    /// Returns [`Failure::Usage`] if the context does not exist or a file cannot be loaded.
     pub fn client(mut self, output: &mut Output<'_>) -> Result<Client, Failure> {
-        if self.token_is_typed {
-            output.note("others on this machine can see --token: HEARTH_TOKEN or --token-file hides it");
+        if self.token_from_flag {
+            output.note("--token is visible to other users on this machine: use HEARTH_TOKEN or --token-file instead");
         }
-        // What a context knows is for its own nodes: others must not get its token.
+        // Do not apply the current context to explicit endpoints, which must not receive its token.
         if (self.endpoints.is_empty() || self.context.is_some())
-            && let Some(context) = self.chosen_context()?
+            && let Some(context) = self.selected_context()?
         {
-            self.fill_in(context);
+            self.apply_context(context);
         }
         let token = match (self.token.take().filter(|token| !token.is_empty()), &self.token_file) {
             (None, Some(file)) => Some(read_token(file, output)?),
@@ -140,32 +139,32 @@ impl Connection {
         };
         if self.endpoints.is_empty() {
             let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
-            self.endpoints = PORTS.map(local).into();
+            self.endpoints = DEFAULT_PORTS.map(local).into();
         }
         let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
         if let Some(endpoint) = self.endpoints.iter().find(is_exposed).filter(|_| options.token.is_some()) {
-            output.note(&format!("the token goes to {endpoint} in the clear: https://{endpoint} hides it"));
+            output.note(&format!("the token is sent to {endpoint} unencrypted: use https://{endpoint} instead"));
         }
         Ok(Client::new(self.endpoints, options)?)
     }
 
-    /// The context that is named here, else the current one; `None` when neither is.
-    fn chosen_context(&self) -> Result<Option<Context>, Failure> {
+    /// Returns the named context, or else the current one, if any.
+    fn selected_context(&self) -> Result<Option<Context>, Failure> {
         match (&self.contexts, &self.context) {
             (None, None) => Ok(None),
-            (None, Some(name)) => Err(Failure::Usage(format!("there is no context {name:?}"))),
+            (None, Some(name)) => Err(Failure::Usage(format!("context {name:?} not found"))),
             (Some(file), name) => Contexts::read(file)?.take(name.as_deref()),
         }
     }
 
-    /// What the context says, where nothing else is said.
-    fn fill_in(&mut self, context: Context) {
+    /// Fills in unset options from the context.
+    fn apply_context(&mut self, context: Context) {
         if self.endpoints.is_empty() {
             self.endpoints = context.endpoints;
         }
         self.ca = self.ca.take().or(context.ca);
         let Self { cert, key, token, token_file, .. } = self;
-        // Who says who asks means that one alone.
+        // Any explicit credential replaces all of the context's credentials.
         if cert.is_none() && key.is_none() && token.is_none() && token_file.is_none() {
             (*cert, *key, *token_file) = (context.cert, context.key, context.token_file);
         }
@@ -175,34 +174,34 @@ impl Connection {
         let identity = match (self.cert.clone(), self.key.clone()) {
             (Some(cert), Some(key)) => Some(Identity { cert, key }),
             (None, None) => None,
-            (Some(_), None) => return Err(Failure::Usage("--cert needs its key: --key FILE".to_owned())),
+            (Some(_), None) => return Err(Failure::Usage("--cert requires --key FILE".to_owned())),
             (None, Some(_)) => {
-                return Err(Failure::Usage("--key needs its certificate: --cert FILE".to_owned()));
+                return Err(Failure::Usage("--key requires --cert FILE".to_owned()));
             }
         };
         Ok(Tls { ca: self.ca.clone(), identity })
     }
 }
 
-/// The token in a file. Remarks when others may read it.
+/// Reads a token from a file. Warns if other users can read the file.
 fn read_token(path: &Path, output: &mut Output<'_>) -> Result<Token, Failure> {
     let file = path.display();
-    let unreadable = |error| Failure::Usage(format!("cannot read the token in {file}: {error}"));
-    let opened = File::open(path).map_err(unreadable)?;
-    let about = opened.metadata().map_err(unreadable)?;
-    // Of a pipe, as the shell makes it for `<(…)`, the mode means nothing.
-    if about.is_file() && about.permissions().mode() & 0o077 != 0 {
-        output.note(&format!("others may read the token in {file}: chmod 600 {file}"));
+    let read_error = |error| Failure::Usage(format!("cannot read token file {file}: {error}"));
+    let opened = File::open(path).map_err(read_error)?;
+    let metadata = opened.metadata().map_err(read_error)?;
+    // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
+    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
+        output.note(&format!("token file {file} is accessible to other users: run chmod 600 {file}"));
     }
     let mut text = String::new();
-    let read = opened.take(TOKEN_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
+    let read = opened.take(TOKEN_BYTES_MAX + 1).read_to_string(&mut text).map_err(read_error)?;
     if read as u64 > TOKEN_BYTES_MAX {
         return Err(Failure::Usage(format!(
-            "{file} holds no token: it has more than {TOKEN_BYTES_MAX} bytes"
+            "invalid token file {file}: larger than {TOKEN_BYTES_MAX} bytes"
         )));
     }
     match text.trim() {
-        "" => Err(Failure::Usage(format!("{file} holds no token: it is empty"))),
+        "" => Err(Failure::Usage(format!("token file {file} is empty"))),
         token => Ok(Token::new(token)),
     }
 }

@@ -12,19 +12,14 @@ use serde::Serialize;
 
 use super::failure::Failure;
 use super::output::{Format, Output};
-use super::text::{printable, size};
+use super::text::{printable, format_size};
 use crate::client::Client;
 use crate::diagnosis::Diagnosis;
 use crate::error::Error;
 
-/// Asks one node for what every member says of itself, and writes it to one archive: status, configuration without
-/// secrets, metrics, the newest log lines, versions, and what machine and disk are like.
+/// Collects diagnostics from every member, through one node, into an archive: status, configuration without secrets, metrics, recent log lines, versions, and machine and disk details.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-The archive has a folder for each node, and in summary.txt whoever was not reached, with the reason.
-It holds no secrets of the configuration; log lines name clients' addresses.
-Without a cluster that answers, every endpoint is asked for itself. Fails when no node said anything.
-With -o json: {\"file\",\"bytes\",\"nodes\":[{\"node\",\"files\",\"error\"}]}")]
+#[command(after_help = "The archive has one directory per node. summary.txt lists the nodes that could not be reached, and why.\nSecrets are removed from the configuration, but log lines contain client addresses.\nIf the cluster is unavailable, each endpoint is queried directly. Fails if no node responds.\nWith -o json: {\"file\",\"bytes\",\"nodes\":[{\"node\",\"files\",\"error\"}]}")]
 pub struct Diagnose {
     /// Write the archive to this file, which must not exist [default: hearth-diagnosis-TIME.tar.gz]
     #[arg(long, value_name = "FILE")]
@@ -32,45 +27,45 @@ pub struct Diagnose {
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct DiagnoseOutput<'a> {
     file: String,
     bytes: u64,
-    nodes: Vec<ShownNode<'a>>,
+    nodes: Vec<NodeOutput<'a>>,
 }
 
 #[derive(Serialize)]
-struct ShownNode<'a> {
+struct NodeOutput<'a> {
     node: &'a str,
     files: usize,
     error: Option<&'a str>,
 }
 
-impl<'a> ShownNode<'a> {
-    fn of(one: &'a Diagnosis) -> Self {
-        Self { node: &one.node, files: one.files.len(), error: one.error.as_deref() }
+impl<'a> NodeOutput<'a> {
+    fn new(diagnosis: &'a Diagnosis) -> Self {
+        Self { node: &diagnosis.node, files: diagnosis.files.len(), error: diagnosis.error.as_deref() }
     }
 }
 
 impl Diagnose {
-    /// Collects, and writes the archive.
+    /// Collects the diagnostics and writes the archive.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let now = SystemTime::now();
         let time = humantime::format_rfc3339_seconds(now).to_string().replace(':', "");
-        let folder = format!("hearth-diagnosis-{time}");
-        let path = self.out_file.unwrap_or_else(|| format!("{folder}.tar.gz").into());
+        let directory = format!("hearth-diagnosis-{time}");
+        let path = self.out_file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         let failed = |error: io::Error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
-        // Before anybody is asked.
+        // Create the file first, so that an invalid path fails before any request is sent.
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
 
-        let all = collect(client).await;
-        let written = if all.iter().any(|one| one.error.is_none()) {
-            archive(file, &folder, now, &all).map_err(failed)
+        let diagnoses = collect(client).await;
+        let written = if diagnoses.iter().any(|diagnosis| diagnosis.error.is_none()) {
+            write_archive(file, &directory, now, &diagnoses).map_err(failed)
         } else {
-            let reasons: Vec<String> = all.iter().map(summary).collect();
-            Err(Failure::Failed(format!("no node said anything: {}", reasons.join("; "))))
+            let reasons: Vec<String> = diagnoses.iter().map(summary).collect();
+            Err(Failure::Failed(format!("no node returned diagnostics: {}", reasons.join("; "))))
         };
         if let Err(error) = written {
-            // What is half there helps nobody; that it cannot be removed is less than what is told.
+            // Remove the incomplete archive. The original error matters more than a failure to remove it.
             drop(fs::remove_file(&path));
             return Err(error);
         }
@@ -78,77 +73,77 @@ impl Diagnose {
         let file = path.display().to_string();
         match output.format {
             Format::Json => {
-                output.json(&Shown { file, bytes, nodes: all.iter().map(ShownNode::of).collect() })
+                output.json(&DiagnoseOutput { file, bytes, nodes: diagnoses.iter().map(NodeOutput::new).collect() })
             }
             Format::Table => {
-                all.iter().try_for_each(|one| output.line(&printable(&summary(one))))?;
-                output.line(&format!("wrote {file}, {}", size(bytes)))
+                diagnoses.iter().try_for_each(|diagnosis| output.line(&printable(&summary(diagnosis))))?;
+                output.line(&format!("wrote {file}, {}", format_size(bytes)))
             }
         }
     }
 }
 
-/// What every member says, asked for through one node; without a cluster, what each endpoint says.
+/// Collects every member's diagnostics through one node. If the cluster is unavailable, queries each endpoint directly.
 async fn collect(client: &Client) -> Vec<Diagnosis> {
-    let silent = |node: String, error: Error| Diagnosis {
+    let unreachable = |node: String, error: Error| Diagnosis {
         node,
         files: Default::default(),
         error: Some(error.to_string()),
     };
-    let mut all = Vec::new();
+    let mut diagnoses = Vec::new();
     match client.cluster().await {
         Ok(cluster) => {
             for member in cluster.members {
                 let diagnosis = client.diagnose(&member.name).await;
-                all.push(diagnosis.unwrap_or_else(|error| silent(member.name, error)));
+                diagnoses.push(diagnosis.unwrap_or_else(|error| unreachable(member.name, error)));
             }
         }
         Err(_) => {
             for endpoint in client.endpoints() {
                 let diagnosis = client.diagnose_at(endpoint).await;
-                all.push(diagnosis.unwrap_or_else(|error| silent(endpoint.to_string(), error)));
+                diagnoses.push(diagnosis.unwrap_or_else(|error| unreachable(endpoint.to_string(), error)));
             }
         }
     }
-    all
+    diagnoses
 }
 
-/// `n1: 8 files, 1.2 MiB`, or `n1: not reached: why`.
-fn summary(one: &Diagnosis) -> String {
-    match &one.error {
-        Some(error) => format!("{}: not reached: {error}", one.node),
+/// Formats a line such as `n1: 8 files, 1.2 MiB` or `n1: unreachable: <reason>`.
+fn summary(diagnosis: &Diagnosis) -> String {
+    match &diagnosis.error {
+        Some(error) => format!("{}: unreachable: {error}", diagnosis.node),
         None => {
-            let bytes = one.files.values().map(|text| text.len() as u64).sum();
-            format!("{}: {} files, {}", one.node, one.files.len(), size(bytes))
+            let bytes = diagnosis.files.values().map(|text| text.len() as u64).sum();
+            format!("{}: {} files, {}", diagnosis.node, diagnosis.files.len(), format_size(bytes))
         }
     }
 }
 
-fn archive(file: File, folder: &str, now: SystemTime, all: &[Diagnosis]) -> io::Result<()> {
+fn write_archive(file: File, directory: &str, now: SystemTime, diagnoses: &[Diagnosis]) -> io::Result<()> {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut add = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
-        // For whoever collected it alone.
+        // Accessible only to the owner.
         header.set_mode(0o600);
         header.set_mtime(seconds);
-        archive.append_data(&mut header, Path::new(folder).join(name), text.as_bytes())
+        archive.append_data(&mut header, Path::new(directory).join(name), text.as_bytes())
     };
-    let summary: String = all.iter().map(|one| summary(one) + "\n").collect();
+    let summary: String = diagnoses.iter().map(|diagnosis| summary(diagnosis) + "\n").collect();
     let version = env!("CARGO_PKG_VERSION");
     let time = humantime::format_rfc3339_seconds(now);
     add("summary.txt", &format!("collected at {time} by hearth {version}\n{summary}"))?;
-    for one in all {
-        for (name, text) in &one.files {
-            add(&format!("{}/{}", plain(&one.node), plain(name)), text)?;
+    for diagnosis in diagnoses {
+        for (name, text) in &diagnosis.files {
+            add(&format!("{}/{}", sanitize_component(&diagnosis.node), sanitize_component(name)), text)?;
         }
     }
     archive.into_inner()?.finish()?.flush()
 }
 
-/// `name` as one part of a path, whoever gave it.
-fn plain(name: &str) -> String {
+/// Turns an untrusted name into a safe path component.
+fn sanitize_component(name: &str) -> String {
     let part = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
     if part.starts_with('.') { format!("_{part}") } else { part }
 }
@@ -160,52 +155,52 @@ mod tests {
     use flate2::read::GzDecoder;
 
     use crate::commands::tests::hearth;
-    use crate::responder::{Responder, closed_endpoint, json, problem};
+    use crate::responder::{MockServer, closed_endpoint, json, problem};
 
     const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
         {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
         {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
-    const SAID: &str =
+    const N1_DIAGNOSIS: &str =
         r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
-    const SILENT: &str = r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;
+    const N2_UNREACHABLE: &str = r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;
 
-    /// The files of an archive, but for the folder that they are in, and their texts.
-    fn unpacked(path: &str) -> Vec<(String, String)> {
+    /// Returns the name and contents of each file in an archive, without the top-level directory.
+    fn unpack(path: &str) -> Vec<(String, String)> {
         let mut archive = tar::Archive::new(GzDecoder::new(std::fs::File::open(path).unwrap()));
         let read = |entry: std::io::Result<tar::Entry<'_, _>>| {
             let mut entry = entry.unwrap();
             let path = entry.path().unwrap().into_owned();
             let mut text = String::new();
             entry.read_to_string(&mut text).unwrap();
-            let (folder, name) = path.to_str().unwrap().split_once('/').unwrap();
-            assert!(folder.starts_with("hearth-diagnosis-20"), "{folder}");
+            let (directory, name) = path.to_str().unwrap().split_once('/').unwrap();
+            assert!(directory.starts_with("hearth-diagnosis-20"), "{directory}");
             (name.to_owned(), text)
         };
         archive.entries().unwrap().map(read).collect()
     }
 
     #[tokio::test]
-    async fn an_archive_has_what_every_member_says_and_names_who_is_silent() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("d.tar.gz");
+    async fn archive_has_all_diagnostics_and_lists_unreachable_members() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
-        let server = Responder::start(vec![json(CLUSTER), json(SAID), json(SILENT)]).await;
+        let server = MockServer::start(vec![json(CLUSTER), json(N1_DIAGNOSIS), json(N2_UNREACHABLE)]).await;
         let (text, result) = hearth(&server.endpoint.to_string(), &["diagnose", "--out-file", file]).await;
         result.unwrap();
         let bytes = path.metadata().unwrap().len();
         let expected = format!(
-            "n1: 2 files, 13 B\nn2: not reached: not sent: b:1: connection refused\nwrote {file}, {bytes} B\n"
+            "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\nwrote {file}, {bytes} B\n"
         );
         assert_eq!(text, expected);
         assert_eq!(
             server.lines(),
             ["GET /v1/cluster", "GET /v1/diagnose?node=n1", "GET /v1/diagnose?node=n2"]
         );
-        let mut files = unpacked(file);
+        let mut files = unpack(file);
         let (name, summary) = files.remove(0);
         let (_, summary) = summary.split_once('\n').unwrap();
         assert_eq!(name, "summary.txt");
-        assert_eq!(summary, "n1: 2 files, 13 B\nn2: not reached: not sent: b:1: connection refused\n");
+        assert_eq!(summary, "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n");
         let expected = [("n1/_.._evil", "x"), ("n1/config.toml", "name = \"n1\"\n")];
         assert_eq!(files, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
 
@@ -215,30 +210,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_cluster_each_endpoint_is_asked_for_itself() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("d.tar.gz");
+    async fn queries_endpoints_directly_without_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
         let starting = problem("503 Service Unavailable", "no_leader", false, "not_applied");
-        let (server, closed) = (Responder::start(vec![starting, json(SAID)]).await, closed_endpoint().await);
+        let (server, closed) = (MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await, closed_endpoint().await);
         let endpoints = format!("{},{closed}", server.endpoint);
         let args = ["diagnose", "--out-file", file, "-o", "json"];
         let (text, result) = hearth(&endpoints, &args).await;
         result.unwrap();
-        let shown: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let output: serde_json::Value = serde_json::from_str(&text).unwrap();
         let expected = serde_json::json!([
             {"node": "n1", "files": 2, "error": null},
             {"node": closed.to_string(), "files": 0,
-                "error": format!("no endpoint answered: {closed} (connection refused)")},
+                "error": format!("no endpoint is reachable: {closed} (connection refused)")},
         ]);
-        assert_eq!(shown["nodes"], expected);
+        assert_eq!(output["nodes"], expected);
         std::fs::remove_file(&path).unwrap();
 
         let (text, result) = hearth(&closed.to_string(), &args).await;
         let expected = format!(
-            "no node said anything: {closed}: not reached: no endpoint answered: {closed} (connection refused)"
+            "no node returned diagnostics: {closed}: unreachable: no endpoint is reachable: {closed} (connection refused)"
         );
         assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", expected));
-        assert!(!path.exists(), "an archive of nothing is not left behind");
+        assert!(!path.exists(), "an empty archive was left behind");
     }
 }

@@ -4,13 +4,11 @@ use std::time::Duration;
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Reads durations such as `500ms`, `10s`, `1h30m` and `7d`. A number alone is seconds here. The server refuses one, and
-/// is sent every duration with its unit. Zero is refused, and what is more than a year: what is added to a clock must not
-/// overflow it.
+/// Parses a duration such as `500ms`, `10s`, `1h30m` or `7d`. A bare number means seconds. The server rejects bare numbers, so durations are always sent with a unit. Rejects zero, and anything over a year so that adding the duration to a clock cannot overflow.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     match parse_long(text)? {
         duration if duration <= 365 * DAY => Ok(duration),
-        _ => Err("must be at most a year".to_owned()),
+        _ => Err("must be at most one year".to_owned()),
     }
 }
 
@@ -20,12 +18,12 @@ pub(crate) fn parse_or_zero(text: &str) -> Result<Duration, String> {
     if is_zero { Ok(Duration::ZERO) } else { parse(text) }
 }
 
-/// Like [`parse`], but up to a hundred years, which is as long as a key may live.
+/// Like [`parse`], but accepts up to 100 years, the maximum TTL of a key.
 pub(crate) fn parse_long(text: &str) -> Result<Duration, String> {
     let seconds = || text.trim().parse().ok().map(Duration::from_secs);
     match humantime::parse_duration(text).ok().or_else(seconds) {
         None => Err("expected a duration such as 500ms, 10s or 1h30m".to_owned()),
-        Some(Duration::ZERO) => Err("must be more than zero".to_owned()),
+        Some(Duration::ZERO) => Err("must be greater than zero".to_owned()),
         Some(duration) if duration <= 100 * 366 * DAY => Ok(duration),
         Some(_) => Err("must be at most 100 years".to_owned()),
     }
@@ -36,7 +34,7 @@ mod tests {
     use super::{parse, parse_long};
 
     #[test]
-    fn durations_are_those_of_the_server_or_seconds() {
+    fn parses_durations_and_bare_seconds() {
         for (text, ms) in [
             ("500ms", Some(500)),
             ("10s", Some(10_000)),
@@ -60,9 +58,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_live_a_hundred_years() {
+    fn long_durations_are_limited_to_100_years() {
         assert_eq!(parse_long("36600d").unwrap().as_secs(), 36_600 * 24 * 3600);
         assert_eq!(parse_long("36601d").unwrap_err(), "must be at most 100 years");
-        assert_eq!(parse("366d").unwrap_err(), "must be at most a year");
+        assert_eq!(parse("366d").unwrap_err(), "must be at most one year");
     }
 }

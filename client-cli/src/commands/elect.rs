@@ -4,33 +4,30 @@ use std::ffi::OsString;
 
 use crate::client::Client;
 use crate::commands::failure::Failure;
-use crate::commands::holding::{HoldOptions, Holding};
+use crate::commands::holding::{HoldOptions, LockedCommand};
 use crate::commands::output::Output;
-use crate::locks::Wanted;
+use crate::locks::LockRequest;
 
-/// Runs a command while it leads, and tells everybody who asks a value: where it is, for instance.
+/// Campaigns in an election and runs a command while it is the leader. Publishes a value, such as its address, to observers.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For instance: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler
-Others ask GET /v1/elections/scheduler who leads, and with ?watch=true are told of each change.
-All else is as for `hearth lock`: who leads the election `scheduler` holds the lock `scheduler`.")]
+#[command(after_help = "Example: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler\nOther clients can read the leader with GET /v1/elections/scheduler, and follow changes with ?watch=true.\nOtherwise this behaves like `hearth lock`: the leader of the election `scheduler` holds the lock `scheduler`.")]
 pub struct Elect {
-    /// The election
+    /// Name of the election
     pub name: String,
-    /// What to announce, up to 4,096 bytes
+    /// Value to publish while leading, up to 4,096 bytes
     pub value: String,
     #[command(flatten)]
     options: HoldOptions,
-    /// What to run
+    /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
 
 impl Elect {
-    /// Stands for election, and runs the command.
+    /// Campaigns for leadership and runs the command.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let Self { name, value, options, command } = self;
-        let wanted = Wanted { permits: 1, value: Some(value) };
-        Holding::new(client, name, wanted, options, command)?.run(output).await
+        let request = LockRequest { permits: 1, value: Some(value) };
+        LockedCommand::new(client, name, request, options, command)?.run(output).await
     }
 }

@@ -1,5 +1,4 @@
-//! How the end of a command is told: one line on stderr that says what happened, one that says what to do, and the
-//! exit code. With `-o json`, one line of JSON.
+//! Reports how a command ended: an error line and a hint on stderr, and the exit code. With `-o json`, the error is a single line of JSON.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -8,25 +7,25 @@ use serde::Serialize;
 
 use super::Cli;
 use super::failure::{EXIT_NO_LOCK, Failure};
-use super::output::{Colour, Format, painted, shows_colours};
+use super::output::{Colour, Format, colourize, colours_enabled};
 use crate::error::{Error, Outcome};
 
-/// The exit code when there is no such key.
+/// Exit code when the key does not exist.
 const EXIT_NO_KEY: u8 = 3;
-/// The exit code when a write may have been applied.
+/// Exit code when a write may or may not have been applied.
 const EXIT_UNKNOWN: u8 = 4;
 
-/// How the end of a command is told.
+/// Turns the result of a command into an error message and an exit code.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Ending {
+pub struct ExitReport {
     format: Format,
-    /// Whether the command changes something: only then can its outcome be in question.
+    /// Whether the command is a write. Only a write can have an unknown outcome.
     is_write: bool,
 }
 
-/// A failure for programs.
+/// JSON output for a failure.
 #[derive(Default, Serialize)]
-struct Shown<'a> {
+struct ErrorOutput<'a> {
     code: &'a str,
     message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,36 +42,36 @@ struct Shown<'a> {
     retryable: Option<bool>,
 }
 
-impl Ending {
-    /// For this command line.
-    pub fn of(cli: &Cli) -> Self {
+impl ExitReport {
+    /// Creates the report settings for a command line.
+    pub fn new(cli: &Cli) -> Self {
         Self { format: cli.output, is_write: cli.command.is_write() }
     }
 
-    /// The exit code for how the command ended, after saying on stderr why it failed.
+    /// Prints the failure, if any, to stderr and returns the exit code.
     pub fn exit_code(self, result: Result<(), Failure>) -> ExitCode {
         let Err(failure) = result else { return ExitCode::SUCCESS };
         if failure.is_broken_pipe() {
             return ExitCode::SUCCESS;
         }
         if !matches!(failure, Failure::Reported | Failure::Exit(_)) {
-            complain(&self.text(&failure));
+            print_error(&self.text(&failure));
         }
         self.code(&failure).into()
     }
 
-    /// What stderr gets.
+    /// Formats a failure for stderr.
     pub(super) fn text(self, failure: &Failure) -> String {
         match self.format {
             Format::Json => self.json(failure),
-            Format::Table => message(&failure.to_string(), failure.hint().as_deref()),
+            Format::Table => format_error(&failure.to_string(), failure.hint().as_deref()),
         }
     }
 
     pub(super) fn code(self, failure: &Failure) -> u8 {
         match failure {
             Failure::Usage(_) | Failure::Client(Error::Usage(_)) => 2,
-            Failure::NoKey(_) => EXIT_NO_KEY,
+            Failure::KeyNotFound(_) => EXIT_NO_KEY,
             Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_NO_LOCK,
             Failure::Exit(status) => *status,
             _ if self.outcome(failure) == Some(Outcome::Unknown) => EXIT_UNKNOWN,
@@ -80,11 +79,11 @@ impl Ending {
         }
     }
 
-    /// What became of the write, if it is one.
+    /// Returns the outcome of a failed write, or `None` if it does not apply.
     fn outcome(self, failure: &Failure) -> Option<Outcome> {
         match failure {
             Failure::Client(error) if self.is_write => Some(error.outcome()),
-            Failure::NoKey(_) | Failure::KeyExists { .. } if self.is_write => Some(Outcome::NotApplied),
+            Failure::KeyNotFound(_) | Failure::KeyExists { .. } if self.is_write => Some(Outcome::NotApplied),
             _ => None,
         }
     }
@@ -98,7 +97,7 @@ impl Ending {
             Failure::Client(Error::OutcomeUnknown { idempotency_key, .. }) => idempotency_key.as_ref(),
             _ => None,
         };
-        let shown = Shown {
+        let output = ErrorOutput {
             code: failure.code(),
             message: failure.to_string(),
             hint: failure.hint(),
@@ -111,52 +110,52 @@ impl Ending {
             request_id: problem.map(|problem| problem.request_id.as_str()).filter(|id| !id.is_empty()),
             retryable: problem.map(|problem| problem.retryable),
         };
-        line_of_json(&shown)
+        json_line(&output)
     }
 }
 
-/// What is wrong with the command line, told as the failure of a command would be.
-pub(super) fn wrong_usage(format: Format, what: &str, hint: &str) {
+/// Prints a command-line usage error in the same format as a command failure.
+pub(super) fn print_usage_error(format: Format, error: &str, hint: &str) {
     match format {
-        Format::Table => complain(&message(what, Some(hint))),
+        Format::Table => print_error(&format_error(error, Some(hint))),
         Format::Json => {
-            let (message, hint) = (what.to_owned(), Some(hint.to_owned()));
-            complain(&line_of_json(&Shown { code: "usage", message, hint, ..Shown::default() }));
+            let (message, hint) = (error.to_owned(), Some(hint.to_owned()));
+            print_error(&json_line(&ErrorOutput { code: "usage", message, hint, ..ErrorOutput::default() }));
         }
     }
 }
 
-fn line_of_json(value: &impl Serialize) -> String {
-    // Texts and numbers always serialise.
+fn json_line(value: &impl Serialize) -> String {
+    // Serializing strings and numbers cannot fail.
     serde_json::to_string(value).unwrap_or_default() + "\n"
 }
 
-fn complain(text: &str) {
+fn print_error(text: &str) {
     let mut stderr = io::stderr().lock();
     let text = match text.strip_prefix(NAME) {
-        Some(rest) if shows_colours(&stderr) => painted(Colour::Red, NAME) + rest,
+        Some(rest) if colours_enabled(&stderr) => colourize(Colour::Red, NAME) + rest,
         _ => text.to_owned(),
     };
-    // A closed stderr leaves nowhere to complain to.
+    // If stderr is closed, there is nowhere to report the error.
     let _ = stderr.write_all(text.as_bytes());
 }
 
 const NAME: &str = "hearth:";
 
-/// What stderr gets. Texts from a server or the user keep to their line and cannot steer the terminal.
-fn message(what: &str, hint: Option<&str>) -> String {
-    let what: String = what.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+/// Formats an error and its hint. Replaces control characters, so that text from a server or the user stays on one line and cannot inject terminal escape sequences.
+fn format_error(error: &str, hint: Option<&str>) -> String {
+    let error: String = error.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     match hint {
-        Some(hint) => format!("{NAME} {what}\n  hint: {hint}\n"),
-        None => format!("{NAME} {what}\n"),
+        Some(hint) => format!("{NAME} {error}\n  hint: {hint}\n"),
+        None => format!("{NAME} {error}\n"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Ending, Failure, message};
+    use super::{ExitReport, Failure, format_error};
     use crate::commands::output::Format;
-    use crate::error::{Error, Outcome, Problem, Tried};
+    use crate::error::{Error, Outcome, Problem, EndpointFailure};
 
     fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome) -> Failure {
         Failure::Client(Error::Api(Box::new(Problem {
@@ -175,39 +174,36 @@ mod tests {
     }
 
     #[test]
-    fn each_failure_is_one_line_and_a_hint() {
+    fn formats_failure_as_one_line_with_hint() {
         let endpoint = || "127.0.0.1:8080".parse().unwrap();
         for (failure, expected) in [
             (
                 Failure::Client(Error::Unreachable {
                     tried: vec![
-                        Tried { endpoint: endpoint(), reason: "connection refused".into() },
-                        Tried {
+                        EndpointFailure { endpoint: endpoint(), reason: "connection refused".into() },
+                        EndpointFailure {
                             endpoint: "[::1]:8081".parse().unwrap(),
-                            reason: "no answer came in time".into(),
+                            reason: "the request timed out".into(),
                         },
                     ],
                 }),
-                "hearth: no endpoint answered: 127.0.0.1:8080 (connection refused), [::1]:8081 (no answer came \
-                 in time)\n  hint: start a cluster with `hearthd dev`, or name its nodes with --endpoints\n",
+                "hearth: no endpoint is reachable: 127.0.0.1:8080 (connection refused), [::1]:8081 (the request timed out)\n  hint: start a cluster with `hearthd dev`, or specify its nodes with --endpoints\n",
             ),
             (
                 Failure::Client(Error::OutcomeUnknown {
                     endpoint: endpoint(),
-                    reason: "no answer came in time".into(),
+                    reason: "the request timed out".into(),
                     idempotency_key: None,
                 }),
-                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then no answer came \
-                 in time\n  hint: it may have been applied: look before doing it again\n",
+                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then the request timed out\n  hint: the write may have been applied: check before retrying\n",
             ),
             (
                 Failure::Client(Error::OutcomeUnknown {
                     endpoint: endpoint(),
-                    reason: "no answer came in time".into(),
+                    reason: "the request timed out".into(),
                     idempotency_key: Some("k1".parse().unwrap()),
                 }),
-                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then no answer came \
-                 in time\n  hint: repeat it with --idempotency-key k1, and it is applied once in all\n",
+                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then the request timed out\n  hint: retry with --idempotency-key k1 to apply the write exactly once\n",
             ),
             (
                 problem(503, "no_leader", true, Outcome::NotApplied),
@@ -215,28 +211,27 @@ mod tests {
             ),
             (
                 problem(401, "unauthorized", false, Outcome::NotApplied),
-                "hearth: Title: two lines (status 401, unauthorized, request r7)\n  hint: name a file with a token by \
-                 --token-file, or set HEARTH_TOKEN\n",
+                "hearth: Title: two lines (status 401, unauthorized, request r7)\n  hint: pass a token with --token-file, or set HEARTH_TOKEN\n",
             ),
             (
                 problem(413, "value_too_large", false, Outcome::NotApplied),
                 "hearth: Title: two lines (status 413, value_too_large, request r7)\n",
             ),
             (Failure::Usage("no value".into()), "hearth: no value\n  hint: see --help\n"),
-            (Failure::NoKey("a\u{1b}".into()), "hearth: there is no key \"a\\u{1b}\"\n"),
+            (Failure::KeyNotFound("a\u{1b}".into()), "hearth: key \"a\\u{1b}\" not found\n"),
         ] {
-            assert_eq!(message(&failure.to_string(), failure.hint().as_deref()), expected);
+            assert_eq!(format_error(&failure.to_string(), failure.hint().as_deref()), expected);
         }
     }
 
     #[test]
-    fn programs_get_a_code_and_what_became_of_the_write() {
+    fn json_output_has_code_and_write_outcome() {
         let unknown = |idempotency_key| {
-            let (endpoint, reason) = ("a:1".parse().unwrap(), "no answer came in time".into());
+            let (endpoint, reason) = ("a:1".parse().unwrap(), "the request timed out".into());
             Failure::Client(Error::OutcomeUnknown { endpoint, reason, idempotency_key })
         };
         let protocol = || {
-            let (endpoint, reason) = ("a:1".parse().unwrap(), "no JSON".into());
+            let (endpoint, reason) = ("a:1".parse().unwrap(), "invalid JSON".into());
             Failure::Client(Error::Protocol { endpoint, reason })
         };
         for (failure, is_write, code, expected) in [
@@ -244,7 +239,7 @@ mod tests {
                 unknown(Some("k1".parse().unwrap())),
                 true,
                 4,
-                r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then no answer came in time","hint":"repeat it with --idempotency-key k1, and it is applied once in all","outcome":"unknown","idempotency_key":"k1"}"#,
+                r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then the request timed out","hint":"retry with --idempotency-key k1 to apply the write exactly once","outcome":"unknown","idempotency_key":"k1"}"#,
             ),
             (
                 problem(503, "no_leader", true, Outcome::NotApplied),
@@ -256,22 +251,22 @@ mod tests {
             (protocol(), false, 1, ""),
             (problem(502, "", false, Outcome::Unknown), false, 1, ""),
             (
-                Failure::NoKey("k".into()),
+                Failure::KeyNotFound("k".into()),
                 false,
                 3,
-                r#"{"code":"key_not_found","message":"there is no key \"k\""}"#,
+                r#"{"code":"key_not_found","message":"key \"k\" not found"}"#,
             ),
             (
                 Failure::KeyExists { key: "k".into(), revision: Some(6) },
                 true,
                 1,
-                r#"{"code":"precondition_failed","message":"there is already a key \"k\" (revision 6)","outcome":"not_applied"}"#,
+                r#"{"code":"precondition_failed","message":"key \"k\" already exists (revision 6)","outcome":"not_applied"}"#,
             ),
             (Failure::Usage("no".into()), true, 2, r#"{"code":"usage","message":"no","hint":"see --help"}"#),
         ] {
-            let ending = Ending { format: Format::Json, is_write };
-            assert_eq!(ending.code(&failure), code, "{failure:?}");
-            let json = ending.json(&failure);
+            let report = ExitReport { format: Format::Json, is_write };
+            assert_eq!(report.code(&failure), code, "{failure:?}");
+            let json = report.json(&failure);
             assert!(expected.is_empty() || json == format!("{expected}\n"), "{json}");
         }
     }

@@ -1,4 +1,4 @@
-//! `hearth health`: is each endpoint ready.
+//! `hearth health`: checks whether each endpoint is ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,41 +14,39 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::health;
 
-/// Asks every endpoint at the same time, and fails if any is not ready or they belong to different clusters.
+/// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different clusters.
 ///
-/// A line per endpoint, in the order given. An endpoint that does not answer fails the check `answer`.
+/// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named `answer`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-With -o json: [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}], without took_ms where \
-no answer came.")]
+#[command(after_help = "With -o json: [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. took_ms is omitted if there was no response.")]
 pub struct Health {}
 
-/// The check that an endpoint fails by its silence.
-const ANSWER: &str = "answer";
+/// Name of the check that an unreachable endpoint fails.
+const REACHABILITY_CHECK: &str = "answer";
 
-/// What became of one endpoint.
+/// The probe result for one endpoint.
 #[derive(Serialize)]
-struct Line {
+struct EndpointHealth {
     endpoint: String,
     healthy: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
-    /// How long the answer took; absent without one.
+    /// Response time. Omitted if there was no response.
     #[serde(skip_serializing_if = "Option::is_none")]
     took_ms: Option<f64>,
-    failing: Vec<Failing>,
+    failing: Vec<FailedCheck>,
 }
 
 #[derive(Serialize)]
-struct Failing {
+struct FailedCheck {
     name: String,
     reason: String,
 }
 
 impl Health {
-    /// Asks and writes; [`Failure::Reported`] when any endpoint is not ready.
+    /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint is not ready.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let lines = asked(client, Duration::MAX).await;
+        let lines = probe_all(client, Duration::MAX).await;
         if output.format == Format::Json {
             output.json(&lines)?;
         } else {
@@ -66,10 +64,10 @@ pub(super) async fn compare_clusters(client: &Client, timeout: Duration) -> Resu
     if client.endpoints().count() == 1 {
         return Ok(());
     }
-    check_one_cluster(&asked(client, timeout).await)
+    check_one_cluster(&probe_all(client, timeout).await)
 }
 
-fn check_one_cluster(lines: &[Line]) -> Result<(), Failure> {
+fn check_one_cluster(lines: &[EndpointHealth]) -> Result<(), Failure> {
     let mut clusters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for line in lines {
         if let Some(id) = &line.cluster_id {
@@ -88,61 +86,61 @@ fn check_one_cluster(lines: &[Line]) -> Result<(), Failure> {
 }
 
 /// Probes all endpoints, and returns the results that arrive within `timeout` in the endpoints' order.
-async fn asked(client: &Client, timeout: Duration) -> Vec<Line> {
-    let mut asking = JoinSet::new();
+async fn probe_all(client: &Client, timeout: Duration) -> Vec<EndpointHealth> {
+    let mut probes = JoinSet::new();
     for (index, endpoint) in client.endpoints().cloned().enumerate() {
         let client = client.clone();
-        asking.spawn(async move {
-            let answer = tokio::time::timeout(timeout, client.ready(&endpoint)).await.ok()?;
-            Some((index, Line::new(&endpoint, answer)))
+        probes.spawn(async move {
+            let result = tokio::time::timeout(timeout, client.ready(&endpoint)).await.ok()?;
+            Some((index, EndpointHealth::new(&endpoint, result)))
         });
     }
-    let mut lines: Vec<_> = asking.join_all().await.into_iter().flatten().collect();
+    let mut lines: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
     lines.sort_by_key(|(index, _)| *index);
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
-impl Line {
-    fn new(endpoint: &Endpoint, answer: Result<health::Health, Error>) -> Self {
+impl EndpointHealth {
+    fn new(endpoint: &Endpoint, result: Result<health::Health, Error>) -> Self {
         let endpoint = endpoint.to_string();
-        match answer {
+        match result {
             Ok(health) => Self {
                 endpoint,
                 healthy: health.healthy,
                 cluster_id: health.cluster_id.clone(),
-                took_ms: Some(health.took.as_secs_f64() * 1e3),
+                took_ms: Some(health.latency.as_secs_f64() * 1e3),
                 failing: health
                     .failing()
-                    .map(|(name, reason)| Failing { name: name.to_owned(), reason: reason.to_owned() })
+                    .map(|(name, reason)| FailedCheck { name: name.to_owned(), reason: reason.to_owned() })
                     .collect(),
             },
             Err(error) => {
                 let (name, reason) = match error {
-                    // The endpoint is named already.
+                    // The output already names the endpoint.
                     Error::Unreachable { tried } => {
-                        (ANSWER, tried.into_iter().map(|tried| tried.reason).collect::<Vec<_>>().join(", "))
+                        (REACHABILITY_CHECK, tried.into_iter().map(|tried| tried.reason).collect::<Vec<_>>().join(", "))
                     }
                     other => ("ready", other.to_string()),
                 };
-                let failing = vec![Failing { name: name.to_owned(), reason }];
+                let failing = vec![FailedCheck { name: name.to_owned(), reason }];
                 Self { endpoint, healthy: false, cluster_id: None, took_ms: None, failing }
             }
         }
     }
 
-    /// `127.0.0.1:8080 is healthy (2 ms)`, or `127.0.0.1:8080 does not answer: connection refused`
+    /// Formats a line such as `127.0.0.1:8080 is healthy (2 ms)` or `127.0.0.1:8080 is unreachable: connection refused`.
     fn text(&self, output: &Output<'_>) -> String {
         let endpoint = printable(&self.endpoint);
         let took = self.took_ms.map(|ms| format!(" ({:.0} ms)", ms.ceil())).unwrap_or_default();
         if self.healthy {
             return format!("{endpoint} is {}{took}", output.paint(Colour::Green, "healthy"));
         }
-        if let [Failing { name, reason }] = &self.failing[..]
-            && name == ANSWER
+        if let [FailedCheck { name, reason }] = &self.failing[..]
+            && name == REACHABILITY_CHECK
         {
             return format!(
                 "{endpoint} {}: {}",
-                output.paint(Colour::Red, "does not answer"),
+                output.paint(Colour::Red, "is unreachable"),
                 printable(reason)
             );
         }

@@ -1,4 +1,4 @@
-//! What only `hearthd` can do: it knows how a node's data lies on disk.
+//! Delegates to `hearthd` for commands that need to know the on-disk format.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -7,15 +7,15 @@ use std::process::Command;
 
 use super::failure::Failure;
 
-/// Becomes `hearthd ARGS`, which says and asks everything itself. Comes back only when it cannot be started.
-pub(super) fn become_hearthd(args: impl IntoIterator<Item = OsString>) -> Failure {
-    let program = program();
+/// Replaces this process with `hearthd ARGS`, which handles all output and prompts. Returns only if it cannot be started.
+pub(super) fn exec_hearthd(args: impl IntoIterator<Item = OsString>) -> Failure {
+    let program = hearthd_path();
     let error = Command::new(&program).args(args).exec();
-    Failure::Failed(format!("cannot run {}, which does this: {error}", program.display()))
+    Failure::Failed(format!("cannot run {}, which this command requires: {error}", program.display()))
 }
 
-/// The one beside this program, else the one that the system finds.
-pub(super) fn program() -> PathBuf {
-    let beside = std::env::current_exe().map(|program| program.with_file_name("hearthd"));
-    beside.ok().filter(|program| program.is_file()).unwrap_or_else(|| PathBuf::from("hearthd"))
+/// Returns the path of the `hearthd` next to this executable, or the bare name for a PATH lookup.
+pub(super) fn hearthd_path() -> PathBuf {
+    let sibling = std::env::current_exe().map(|program| program.with_file_name("hearthd"));
+    sibling.ok().filter(|program| program.is_file()).unwrap_or_else(|| PathBuf::from("hearthd"))
 }

@@ -18,12 +18,12 @@ use super::output::Output;
 use super::supervisor::{Deadlines, Job, Report, Request, Supervisor};
 use crate::client::Client;
 use crate::error::Error;
-use crate::locks::{Held, Wanted};
+use crate::locks::{HeldLock, LockRequest};
 use crate::retry;
-use crate::sessions::{NewSession, Session, default_notice};
+use crate::sessions::{NewSession, Session, default_grace_period};
 use crate::sys::process::monotonic_time;
 use crate::sys::signals::{Received, Signals, raise_default};
-use crate::watch::ElectionStep;
+use crate::watch::ElectionUpdate;
 
 /// Shell conventions for exit codes.
 const EXIT_SIGNAL_BASE: i32 = 128;
@@ -42,13 +42,13 @@ const HANDOVER_DELAY: Duration = Duration::from_millis(250);
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Time in the queue before a progress message is printed.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-/// Maximum time spent on ending the session of an abandoned wait or a lost lock.
+/// Maximum time spent closing the session after an abandoned wait or a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options shared by `hearth lock` and `hearth elect`.
 #[derive(Debug, clap::Args)]
 pub(super) struct HoldOptions {
-    /// How long the lock stays held if this machine dies: 1s to 1d
+    /// Session TTL: how long the lock stays held if this machine fails, from 1s to 1d
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl, requires = "command")]
     ttl: Duration,
     /// Maximum time to wait for the lock; 0 tries once [default: no limit, even during an outage]
@@ -76,7 +76,7 @@ impl HoldOptions {
 
     /// Time between SIGTERM and the earliest expiry of the session. Half of the TTL is reserved for renewals.
     fn notice(&self) -> Duration {
-        (self.grace.unwrap_or_default() + self.kill_margin()).clamp(default_notice(self.ttl), self.ttl / 2)
+        (self.grace.unwrap_or_default() + self.kill_margin()).clamp(default_grace_period(self.ttl), self.ttl / 2)
     }
 
     fn deadlines(&self, expiry: Instant) -> Deadlines {
@@ -96,10 +96,10 @@ impl HoldOptions {
 }
 
 /// A lock, and the command to run while holding it.
-pub(super) struct Holding<'a> {
+pub(super) struct LockedCommand<'a> {
     client: &'a Client,
     name: String,
-    wanted: Wanted,
+    request: LockRequest,
     options: HoldOptions,
     program: OsString,
     arguments: Vec<OsString>,
@@ -107,7 +107,7 @@ pub(super) struct Holding<'a> {
     session_id: Option<u64>,
 }
 
-/// How a run ended. None of the command's processes is left.
+/// The way a run ended. None of the command's processes is still running.
 enum Completion {
     /// The command exited, or failed to start, with this exit code.
     Exited(u8),
@@ -116,23 +116,23 @@ enum Completion {
     Failed(Failure),
 }
 
-impl<'a> Holding<'a> {
+impl<'a> LockedCommand<'a> {
     /// Fails if the name or the command is empty.
     pub(super) fn new(
         client: &'a Client,
         name: String,
-        wanted: Wanted,
+        request: LockRequest,
         options: HoldOptions,
         command: Vec<OsString>,
     ) -> Result<Self, Failure> {
         if name.is_empty() {
-            return Err(Failure::Usage("the name of the lock is missing".to_owned()));
+            return Err(Failure::Usage("the lock name must not be empty".to_owned()));
         }
         let mut command = command.into_iter();
         let Some(program) = command.next().filter(|program| !program.is_empty()) else {
             return Err(Failure::Usage("the command after -- is empty".to_owned()));
         };
-        Ok(Self { client, name, wanted, options, program, arguments: command.collect(), session_id: None })
+        Ok(Self { client, name, request, options, program, arguments: command.collect(), session_id: None })
     }
 
     /// Acquires the lock, runs the command, and releases the lock after the command's last descendant has exited.
@@ -177,7 +177,7 @@ impl<'a> Holding<'a> {
     }
 
     /// Waits for the lock through outages and lost sessions, until `--wait` has elapsed.
-    async fn acquire(&mut self, output: &mut Output<'_>) -> Result<(Session, Held), Failure> {
+    async fn acquire(&mut self, output: &mut Output<'_>) -> Result<(Session, HeldLock), Failure> {
         let deadline = self.options.wait.map(|wait| Instant::now() + wait);
         let mut result = self.try_acquire(deadline, output).await;
         let mut failures = 0_u32;
@@ -188,7 +188,7 @@ impl<'a> Holding<'a> {
             };
             failures = failures.saturating_add(1);
             let retry = async {
-                sleep(retry::pause(failures, rand::random())).await;
+                sleep(retry::backoff_delay(failures, rand::random())).await;
                 if failures.is_power_of_two() {
                     self.options.progress(output, &format!("still waiting for {}: {failure}", self.name));
                 }
@@ -197,7 +197,7 @@ impl<'a> Holding<'a> {
             result = tokio::select! {
                 biased;
                 result = retry => result,
-                () = reached(deadline) => return Err(match self.session_id {
+                () = wait_for_deadline(deadline) => return Err(match self.session_id {
                     Some(_) => Failure::LockLost(format!("{} was not acquired within --wait: {failure}", self.name)),
                     None => failure,
                 }),
@@ -209,7 +209,7 @@ impl<'a> Holding<'a> {
         &mut self,
         deadline: Option<Instant>,
         output: &mut Output<'_>,
-    ) -> Result<(Session, Held), Failure> {
+    ) -> Result<(Session, HeldLock), Failure> {
         let session = self.session().await?;
         let held = tokio::select! {
             biased;
@@ -234,15 +234,15 @@ impl<'a> Holding<'a> {
         session.ok_or_else(|| Failure::LockLost("the session expired before its first renewal".to_owned()))
     }
 
-    /// Returns `None` if the lock is still taken at `deadline`. Ending the session then leaves the queue.
+    /// Returns `None` if the lock is still taken at `deadline`. Closing the session then removes it from the queue.
     async fn lock(
         &self,
         session: &Session,
         deadline: Option<Instant>,
         output: &mut Output<'_>,
-    ) -> Result<Option<Held>, Error> {
-        let Self { client, name, wanted, options, .. } = self;
-        let held = client.take_lock(name, session.id(), wanted, Duration::ZERO).await?;
+    ) -> Result<Option<HeldLock>, Error> {
+        let Self { client, name, request, options, .. } = self;
+        let held = client.acquire_lock(name, session.id(), request, Duration::ZERO).await?;
         if held.is_some() || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Ok(held);
         }
@@ -254,8 +254,8 @@ impl<'a> Holding<'a> {
         let queued = async {
             loop {
                 let held = tokio::select! {
-                    held = session.lock(name, wanted, None) => held?,
-                    () = reached(deadline) => None,
+                    held = session.lock(name, request, None) => held?,
+                    () = wait_for_deadline(deadline) => None,
                 };
                 let Some(held) = held else { return Ok(None) };
                 sleep(HANDOVER_DELAY).await;
@@ -274,7 +274,7 @@ impl<'a> Holding<'a> {
     async fn hold(
         &self,
         session: &Session,
-        held: &Held,
+        held: &HeldLock,
         signals: &mut Signals,
         output: &mut Output<'_>,
     ) -> io::Result<Completion> {
@@ -282,7 +282,7 @@ impl<'a> Holding<'a> {
         options.progress(output, &format!("acquired lock '{name}' (fencing token {})", held.token));
         let mut expiry = session.expiry();
         let mut supervisor = self.start(session, held).await?;
-        let (mut released, mut is_released) = (pin!(self.released(held)), false);
+        let (mut released, mut is_released) = (pin!(self.wait_until_released(held)), false);
         let mut forwarded = Vec::new();
         let report = loop {
             tokio::select! {
@@ -329,7 +329,7 @@ impl<'a> Holding<'a> {
                 let reason = match timeout(Duration::ZERO, session.lost()).await {
                     Ok((reason, _)) => reason,
                     Err(_) if is_released => {
-                        "another client released the lock or ended its session".to_owned()
+                        "another client released the lock or closed its session".to_owned()
                     }
                     Err(_) => "the session was not renewed in time".to_owned(),
                 };
@@ -343,7 +343,7 @@ impl<'a> Holding<'a> {
         })
     }
 
-    async fn start(&self, session: &Session, held: &Held) -> io::Result<Supervisor> {
+    async fn start(&self, session: &Session, held: &HeldLock) -> io::Result<Supervisor> {
         let job = Job {
             program: self.program.clone(),
             arguments: self.arguments.clone(),
@@ -361,16 +361,16 @@ impl<'a> Holding<'a> {
 
     /// Waits until the cluster confirms that the lock is no longer held. Errors prove nothing and are retried: if
     /// the cluster stays unavailable, the session's deadline stops the command.
-    async fn released(&self, held: &Held) {
+    async fn wait_until_released(&self, held: &HeldLock) {
         let interval = VERIFY_INTERVAL_MAX.min(self.options.ttl / 3);
         let streamed = async {
             let mut election = self.client.watch_election(&held.name);
             loop {
                 match election.next().await {
                     // The leader is the holder with the lowest token.
-                    Ok(ElectionStep::Leader(Some(leader))) if leader.token <= held.token => {}
-                    Ok(ElectionStep::Leader(_)) => return,
-                    Ok(ElectionStep::Lost { .. }) => {}
+                    Ok(ElectionUpdate::Leader(Some(leader))) if leader.token <= held.token => {}
+                    Ok(ElectionUpdate::Leader(_)) => return,
+                    Ok(ElectionUpdate::Disconnected { .. }) => {}
                     Err(_) => sleep(interval).await,
                 }
             }
@@ -390,12 +390,12 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// Ends the session. A failure does not change the exit status, because the session expires anyway.
+    /// Closes the session. A failure does not change the exit status, because the session expires anyway.
     async fn release(&self, completion: &Completion, output: &mut Output<'_>) {
         let Some(id) = self.session_id else { return };
         let limit =
             if matches!(completion, Completion::Exited(_)) { self.options.ttl } else { ABANDON_TIMEOUT };
-        let reason = match timeout(limit, self.client.end_session(id)).await {
+        let reason = match timeout(limit, self.client.close_session(id)).await {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {limit:?}"),
@@ -405,17 +405,17 @@ impl<'a> Holding<'a> {
             Completion::Exited(_) => {
                 format!("failed to release lock '{name}', which expires within {ttl:?}: {reason}")
             }
-            _ => format!("cannot end session {id}, which expires after {ttl:?}: {reason}"),
+            _ => format!("cannot close session {id}, which expires after {ttl:?}: {reason}"),
         };
         self.options.progress(output, &message);
     }
 }
 
-async fn is_held(client: &Client, held: &Held) -> Result<bool, Error> {
+async fn is_held(client: &Client, held: &HeldLock) -> Result<bool, Error> {
     Ok(client.lock(&held.name).await?.holders.iter().any(|holder| holder.token == held.token))
 }
 
-async fn reached(deadline: Option<Instant>) {
+async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
@@ -442,7 +442,7 @@ fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// Names the program, the process and the host. The program is shortened first.
+/// Builds a session name from the program, process ID and host. If it is too long, the program name is truncated first.
 fn session_name(program: &OsStr) -> String {
     let uname = rustix::system::uname();
     let mut origin = format!(" (process {} on {})", std::process::id(), uname.nodename().to_string_lossy());

@@ -1,15 +1,15 @@
-//! `hearth local-program`: one run of the local program.
+//! `hearth local-program`: runs a node's local program once.
 
 use super::failure::Failure;
 use super::output::Output;
 use crate::client::Client;
 
-/// Has a node run its local program, and writes the exit code of that, in either format.
+/// Runs a node's local program and prints its exit code, in either output format.
 #[derive(Debug, clap::Args)]
 pub struct LocalProgram {}
 
 impl LocalProgram {
-    /// Asks and writes the exit code; it is the result, and not that of `hearth`.
+    /// Prints the program's exit code as the result. It does not become the exit code of `hearth`.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         output.json(&client.local_program().await?)
     }

@@ -4,14 +4,14 @@ use std::ffi::OsString;
 
 use crate::client::Client;
 use crate::commands::failure::Failure;
-use crate::commands::holding::{HoldOptions, Holding};
+use crate::commands::holding::{HoldOptions, LockedCommand};
 use crate::commands::output::{Format, Output};
-use crate::locks::{Party, Wanted};
+use crate::locks::{Contender, LockRequest};
 
-/// Runs a command while it holds a lock. Without a command, shows who holds it; without a name, all locks that are held.
+/// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a name, lists all held locks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For instance: hearth lock nightly-backup -- ./backup.sh
+Example: hearth lock nightly-backup -- ./backup.sh
 Waiters are served in arrival order. The exit code is that of the command, or 75 if the lock was not \
 available or was lost. Other errors exit with 1.
 The command receives HEARTH_LOCK, HEARTH_LOCK_TOKEN, HEARTH_SESSION and HEARTH_FENCE. Writes by \
@@ -19,14 +19,14 @@ The command receives HEARTH_LOCK, HEARTH_LOCK_TOKEN, HEARTH_SESSION and HEARTH_F
 Signals are forwarded. If the command exits, the lock is lost or hearth is killed, all remaining \
 processes of the command get SIGTERM, then SIGKILL.")]
 pub struct Lock {
-    /// The lock
+    /// Name of the lock
     pub name: Option<String>,
     #[command(flatten)]
     options: HoldOptions,
-    /// How many may hold it at once; all who want it say the same
+    /// Maximum number of concurrent holders. All contenders must specify the same value
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000), requires = "command")]
     pub permits: u32,
-    /// What to run
+    /// Command to run, with its arguments
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
     /// Whether `--` was given, which clap does not report if nothing follows it.
@@ -35,12 +35,12 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Runs the command, or writes the table.
+    /// Runs the command under the lock, or lists holders and waiters.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let Self { name, options, permits, command, has_separator } = self;
         if has_separator || !command.is_empty() {
-            let wanted = Wanted { permits, value: None };
-            return Holding::new(client, name.unwrap_or_default(), wanted, options, command)?
+            let request = LockRequest { permits, value: None };
+            return LockedCommand::new(client, name.unwrap_or_default(), request, options, command)?
                 .run(output)
                 .await;
         }
@@ -52,17 +52,17 @@ impl Lock {
             Format::Json => locks.iter().try_for_each(|lock| output.json(lock)),
             Format::Table => {
                 let rows = locks.into_iter().flat_map(|lock| {
-                    let row = |state: &str, party: Party| {
-                        let Party { session, token, value } = party;
+                    let row = |state: &str, contender: Contender| {
+                        let Contender { session, token, value } = contender;
                         let value = value.unwrap_or_default();
                         [lock.name.clone(), state.to_owned(), token.to_string(), session.to_string(), value]
                     };
-                    let held = lock.holders.into_iter().map(|party| row("held", party));
-                    held.chain(lock.waiting.into_iter().map(|party| row("waits", party))).collect::<Vec<_>>()
+                    let held = lock.holders.into_iter().map(|contender| row("held", contender));
+                    held.chain(lock.waiting.into_iter().map(|contender| row("waiting", contender))).collect::<Vec<_>>()
                 });
                 let rows: Vec<_> = rows.collect();
                 if let (Some(name), true) = (&name, rows.is_empty()) {
-                    output.note(&format!("nobody holds {name}"));
+                    output.note(&format!("lock '{name}' is not held"));
                     return Ok(());
                 }
                 output.table(["LOCK", "STATE", "TOKEN", "SESSION", "VALUE"], rows)

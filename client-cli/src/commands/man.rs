@@ -4,17 +4,16 @@ use std::path::PathBuf;
 
 use super::failure::Failure;
 
-/// Writes the manual to a directory: a page for `hearth` and one for each command.
+/// Writes man pages to a directory: one for `hearth` and one for each command.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For all users: hearth man /usr/local/share/man/man1")]
+#[command(after_help = "To install for all users: hearth man /usr/local/share/man/man1")]
 pub struct Man {
-    /// The directory; it is made when it is not there
+    /// Output directory. Created if it does not exist
     pub directory: PathBuf,
 }
 
 impl Man {
-    /// Writes the pages of the command line that `parser` reads.
+    /// Writes the man pages for `parser`.
     pub fn run(self, parser: clap::Command) -> Result<(), Failure> {
         let directory = self.directory;
         std::fs::create_dir_all(&directory)

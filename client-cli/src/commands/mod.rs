@@ -1,10 +1,10 @@
-//! The commands of `hearth`: one command, one file.
+//! The commands of `hearth`, one per file.
 
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use connection::Connection;
+use connection::ConnectionArgs;
 use failure::Failure;
 use output::{Format, Output};
 
@@ -43,23 +43,18 @@ mod text;
 pub mod token;
 pub mod usage;
 
-/// How long a change of the members may take, unless told otherwise: it waits for the one before it, and for another leader.
-/// Given up too early, it is made all the same.
+/// Default timeout for membership changes, which may have to wait for a previous change and for a new leader. A change can still be applied after the client has timed out.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The command line for a Hearth cluster
+/// Command-line client for a Hearth cluster
 #[derive(Debug, Parser)]
 #[command(name = "hearth", version, max_term_width = 100)]
-#[command(after_help = "\
-Every write is sent with an idempotency key: when its answer is lost, it is sent again, and applied once.
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 there is no such key, 4 the write may have been applied.
-With -o json an error is a line of JSON on stderr: {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\
-\"status\",\"request_id\",\"retryable\"}, without what is not known.")]
+#[command(after_help = "Every write is sent with an idempotency key, so it is retried if its response is lost and is applied only once.\nExit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have been applied.\nWith -o json, an error is one line of JSON on stderr: {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\"retryable\"}. Fields that do not apply are omitted.")]
 pub struct Cli {
-    /// Where the cluster is.
+    /// Connection options.
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to write results: for people, or JSON for programs
+    pub connection: ConnectionArgs,
+    /// Output format
     #[arg(
         short,
         long,
@@ -70,101 +65,101 @@ pub struct Cli {
         value_name = "FORMAT"
     )]
     pub output: Format,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show every member of the cluster, its leader and its quorum
+    /// Show the cluster's members, leader and quorum
     Status(status::Status),
-    /// Ask each endpoint whether it is ready; fails when any is not
+    /// Check that every endpoint is ready
     Health(health::Health),
-    /// Add, remove and replace members, and hand leadership over
+    /// Manage cluster membership and leadership
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Show the log lines of all nodes, in the order of time
+    /// Show the logs of all nodes, merged by time
     Logs(logs::Logs),
-    /// Collect what every node says of itself in one archive
+    /// Collect diagnostics from every node into an archive
     Diagnose(diagnose::Diagnose),
     /// Read, write, list and watch keys
     #[command(subcommand)]
     Kv(kv::Kv),
-    /// Show changes of keys as they happen: the same as `kv watch`
+    /// Stream changes to keys as they happen (same as `kv watch`)
     Watch(kv::watch::Watch),
     /// Read and write ages
     #[command(subcommand)]
     Age(age::Age),
-    /// Run a command while it holds a lock, or show who holds one
+    /// Run a command while holding a lock, or show lock holders
     Lock(lock::Lock),
-    /// Run a command while it leads, and announce where it is
+    /// Campaign in an election and run a command while leading
     Elect(elect::Elect),
-    /// List and end sessions, to which keys and locks belong
+    /// List and close sessions, which own keys and locks
     #[command(subcommand)]
     Session(session::Session),
-    /// Have a node add up 100,000 random numbers
+    /// Ask a node to add up 100,000 random numbers
     Cpu(cpu::Cpu),
-    /// Have a node run its local program, and show the exit code
+    /// Run a node's local program and print its exit code
     LocalProgram(local_program::LocalProgram),
-    /// Save the whole store to a file, look at it, and make a new cluster of it
+    /// Save, inspect and restore backups
     #[command(subcommand)]
     Backup(backup::Backup),
-    /// Load the cluster, and measure how fast it answers
+    /// Measure the cluster's throughput and latency
     #[command(subcommand)]
     Bench(bench::Bench),
-    /// Load the cluster, and prove that it keeps its promises
+    /// Verify the cluster's consistency guarantees under load
     Check(check::Check),
-    /// Make, list and revoke tokens, which say who may do what
+    /// Create, list and revoke API tokens
     #[command(subcommand)]
     Token(token::Token),
-    /// Make certificates, secrets and configurations for a cluster that listens on a network
+    /// Generate certificates, secrets and configuration files for a networked cluster
     #[command(subcommand)]
     Security(security::Security),
-    /// Keep where clusters are, and how to get in, under names
+    /// Manage named connection profiles (endpoints and credentials)
     #[command(subcommand)]
     Context(context::Context),
-    /// Write the completions of a shell
+    /// Generate shell completions
     Completions(completions::Completions),
-    /// Write the manual pages
+    /// Generate man pages
     Man(man::Man),
 }
 
-/// Does what the command line asks for, and writes the result to `output`.
+/// Runs the parsed command and writes its result to `output`.
 pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
-    let mut to = cli.connection;
+    let mut connection = cli.connection;
     if matches!(&cli.command, Command::Cluster(command) if command.is_write()) {
-        to.timeout.get_or_insert(CHANGE_TIMEOUT);
+        connection.timeout.get_or_insert(CHANGE_TIMEOUT);
     }
-    // A client is made only for what asks a cluster: the others must work also where none can be reached.
+    // Create a client only for commands that need one, so that the others work without a reachable cluster.
     match cli.command {
-        Command::Status(command) => command.run(&to.client(output)?, output).await,
-        Command::Health(command) => command.run(&to.client(output)?, output).await,
-        Command::Logs(command) => command.run(&to.client(output)?, output).await,
-        Command::Diagnose(command) => command.run(&to.client(output)?, output).await,
-        Command::Cluster(command) => command.run(to, output).await,
-        Command::Kv(command) => command.run(&to.client(output)?, output).await,
-        Command::Watch(command) => command.run(&to.client(output)?, output).await,
-        Command::Age(command) => command.run(&to.client(output)?, output).await,
-        Command::Lock(command) => command.run(&to.client(output)?, output).await,
-        Command::Elect(command) => command.run(&to.client(output)?, output).await,
-        Command::Session(command) => command.run(&to.client(output)?, output).await,
-        Command::Cpu(command) => command.run(&to.client(output)?, output).await,
-        Command::LocalProgram(command) => command.run(&to.client(output)?, output).await,
-        Command::Backup(command) => command.run(to, output).await,
-        Command::Token(command) => command.run(&to.client(output)?, output).await,
-        Command::Bench(command) => command.run(to, output).await,
-        Command::Check(command) => command.run(to, output).await,
+        Command::Status(command) => command.run(&connection.client(output)?, output).await,
+        Command::Health(command) => command.run(&connection.client(output)?, output).await,
+        Command::Logs(command) => command.run(&connection.client(output)?, output).await,
+        Command::Diagnose(command) => command.run(&connection.client(output)?, output).await,
+        Command::Cluster(command) => command.run(connection, output).await,
+        Command::Kv(command) => command.run(&connection.client(output)?, output).await,
+        Command::Watch(command) => command.run(&connection.client(output)?, output).await,
+        Command::Age(command) => command.run(&connection.client(output)?, output).await,
+        Command::Lock(command) => command.run(&connection.client(output)?, output).await,
+        Command::Elect(command) => command.run(&connection.client(output)?, output).await,
+        Command::Session(command) => command.run(&connection.client(output)?, output).await,
+        Command::Cpu(command) => command.run(&connection.client(output)?, output).await,
+        Command::LocalProgram(command) => command.run(&connection.client(output)?, output).await,
+        Command::Backup(command) => command.run(connection, output).await,
+        Command::Token(command) => command.run(&connection.client(output)?, output).await,
+        Command::Bench(command) => command.run(connection, output).await,
+        Command::Check(command) => command.run(connection, output).await,
         Command::Security(command) => command.run(output),
-        Command::Context(command) => command.run(to, output),
+        Command::Context(command) => command.run(connection, output),
         Command::Completions(command) => command.run(Cli::command(), output),
         Command::Man(command) => command.run(Cli::command()),
     }
 }
 
 impl Command {
-    /// Whether it changes something in the cluster, so that a lost answer leaves a question.
+    /// Returns whether the command may modify the cluster, in which case a lost response leaves the outcome unknown.
     fn is_write(&self) -> bool {
         match self {
             Self::Cluster(command) => command.is_write(),

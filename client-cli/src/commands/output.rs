@@ -1,4 +1,4 @@
-//! Results on stdout: tables for people, JSON for programs.
+//! Command output on stdout, as human-readable tables or as JSON.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
@@ -7,17 +7,17 @@ use serde::Serialize;
 use super::failure::Failure;
 use super::text::printable;
 
-/// How results are written.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
-    /// Tables and sentences.
+    /// Human-readable tables and text.
     #[default]
     Table,
-    /// JSON: one value on one line, or one line for each key or change.
+    /// JSON: a single value on one line, or one line per key or change.
     Json,
 }
 
-/// What stands out where colours are shown.
+/// An ANSI foreground colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Colour {
     Red = 31,
@@ -31,48 +31,46 @@ pub(crate) enum Colour {
     BrightCyan = 96,
 }
 
-/// Where results go. Buffered: [`Output::finish`] must be called at the end.
+/// The destination of command output. Buffered, so [`Output::finish`] must be called at the end.
 pub struct Output<'a> {
-    /// The format that was asked for.
+    /// The requested format.
     pub format: Format,
-    /// Whether a person watches: lines may be completed, and nothing may steer the terminal.
+    /// Whether the output is a terminal. If so, a missing final newline is added and control characters are never printed.
     terminal: bool,
-    /// Whether words may be coloured.
+    /// Whether colours are enabled.
     coloured: bool,
     sink: Box<dyn Write + 'a>,
-    /// Where remarks go that are no result.
+    /// Destination of diagnostic messages, which are not part of the result.
     notes: Box<dyn Write + 'a>,
 }
 
-/// A table that is written part by part: columns only get wider. Laid out by hand, because its rows are written as they
-/// come, and libraries for tables need all of them first.
+/// A table that is written incrementally, with columns that only ever grow. Implemented by hand because table libraries need all rows in advance.
 pub struct Columns<const N: usize> {
     header: [&'static str; N],
-    /// In characters.
+    /// Column widths, in characters.
     widths: [usize; N],
-    /// How many columns are shown.
-    shown: usize,
+    /// Number of visible columns.
+    visible: usize,
     header_written: bool,
 }
 
 impl Output<'_> {
-    /// To the standard output of this process.
+    /// Creates an output that writes to stdout.
     pub fn to_stdout(format: Format) -> Output<'static> {
         let stdout = io::stdout();
         let sink = Box::new(BufWriter::new(io::stdout()));
-        let coloured = shows_colours(&stdout);
+        let coloured = colours_enabled(&stdout);
         Output { format, terminal: stdout.is_terminal(), coloured, sink, notes: Box::new(io::stderr()) }
     }
 
-    /// To writers that are no terminals, the second one for remarks.
+    /// Creates an output that writes results to `sink` and diagnostics to `notes`. Neither is treated as a terminal.
     pub fn to_writers<'a>(format: Format, sink: impl Write + 'a, notes: impl Write + 'a) -> Output<'a> {
         Output { format, terminal: false, coloured: false, sink: Box::new(sink), notes: Box::new(notes) }
     }
 
-    /// Tells a person something that is no result: on stderr, on a line of its own. Results that are to come
-    /// before it must have been handed to the system: see [`Output::finish`].
+    /// Prints a diagnostic line to stderr. Call [`Output::finish`] first if earlier results must appear before it.
     pub fn note(&mut self, text: &str) {
-        // A closed stderr leaves nowhere to tell it.
+        // If stderr is closed, there is nowhere to report the error.
         let _ = writeln!(self.notes, "hearth: {}", printable(text));
     }
 
@@ -84,13 +82,13 @@ impl Output<'_> {
 
     /// Writes a value as one line of JSON.
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
-        // serde_json hides an I/O error in its own: serialise first, so that a broken pipe stays one.
+        // serde_json wraps I/O errors in its own error type. Serialize first, so that a broken pipe is still recognized.
         let text = serde_json::to_string(value)
-            .map_err(|error| Failure::Failed(format!("the result is no JSON: {error}")))?;
+            .map_err(|error| Failure::Failed(format!("cannot encode the result as JSON: {error}")))?;
         self.line(&text)
     }
 
-    /// Writes a value as it is. To a terminal only text, whose last line is completed: anything else might steer it.
+    /// Writes a value verbatim. On a terminal, adds a missing final newline and rejects anything but plain text, which could contain escape sequences.
     pub fn value(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         if self.terminal && !is_plain_text(bytes) {
             return Err(Failure::NotText { bytes: bytes.len() as u64 });
@@ -102,23 +100,22 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Writes bytes as they are, wherever they go.
+    /// Writes raw bytes, even to a terminal.
     pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         Ok(self.sink.write_all(bytes)?)
     }
 
-    /// Writes a key alone on its line: as it is for programs, and so that it cannot steer a terminal.
+    /// Writes a key on its own line. Control characters are escaped only on a terminal.
     pub fn key(&mut self, key: &str) -> Result<(), Failure> {
         if self.terminal { self.line(&printable(key)) } else { self.line(key) }
     }
 
-    /// `text`, in a colour where those are shown.
+    /// Returns `text` in the given colour, if colours are enabled.
     pub(crate) fn paint(&self, colour: Colour, text: &str) -> String {
-        if self.coloured { painted(colour, text) } else { text.to_owned() }
+        if self.coloured { colourize(colour, text) } else { text.to_owned() }
     }
 
-    /// Writes a whole table. Lines that are too long run over: a cell is never broken, so that an address can be read
-    /// and copied.
+    /// Writes a complete table. Cells are never wrapped, even if a line gets too long, so that addresses can be copied.
     pub fn table<const N: usize>(
         &mut self,
         header: [&'static str; N],
@@ -127,32 +124,32 @@ impl Output<'_> {
         Columns::new(header).write(rows, self)
     }
 
-    /// Hands everything to the system.
+    /// Flushes the output.
     pub fn finish(&mut self) -> Result<(), Failure> {
         Ok(self.sink.flush()?)
     }
 }
 
 impl<const N: usize> Columns<N> {
-    /// Each column as wide as its header, at first.
+    /// Creates a table whose columns are initially as wide as their headers.
     pub fn new(header: [&'static str; N]) -> Self {
-        Self { header, widths: header.map(str::len), shown: N, header_written: false }
+        Self { header, widths: header.map(str::len), visible: N, header_written: false }
     }
 
-    /// Each column this wide from the beginning, for rows that come one at a time.
-    pub fn at_least(mut self, widths: [usize; N]) -> Self {
-        for (width, least) in self.widths.iter_mut().zip(widths) {
-            *width = (*width).max(least);
+    /// Sets minimum column widths, for rows that arrive one at a time.
+    pub fn with_min_widths(mut self, widths: [usize; N]) -> Self {
+        for (width, min_width) in self.widths.iter_mut().zip(widths) {
+            *width = (*width).max(min_width);
         }
         self
     }
 
-    /// Leaves out the last column.
+    /// Hides the last column.
     pub fn hide_last(&mut self) {
-        self.shown = self.shown.saturating_sub(1);
+        self.visible = self.visible.saturating_sub(1);
     }
 
-    /// Writes rows, and before the first of them the header; two spaces between columns.
+    /// Writes rows, preceded by the header on the first call. Columns are separated by two spaces.
     pub fn write(&mut self, rows: Vec<[String; N]>, output: &mut Output<'_>) -> Result<(), Failure> {
         let rows: Vec<_> = rows.into_iter().map(|row| row.map(|cell| printable(&cell))).collect();
         for row in &rows {
@@ -168,22 +165,22 @@ impl<const N: usize> Columns<N> {
     }
 
     fn line<'a>(&self, cells: impl Iterator<Item = &'a str>) -> String {
-        let padded = cells.zip(self.widths).take(self.shown).map(|(cell, width)| format!("{cell:width$}  "));
+        let padded = cells.zip(self.widths).take(self.visible).map(|(cell, width)| format!("{cell:width$}  "));
         padded.collect::<String>().trim_end().to_owned()
     }
 }
 
-/// Whether colours belong there: on a terminal that has them, unless `NO_COLOR` is set.
-pub(crate) fn shows_colours(stream: &impl IsTerminal) -> bool {
-    let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    stream.is_terminal() && !is_refused && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+/// Returns whether to use colours: `stream` is a terminal that supports them, and `NO_COLOR` is not set.
+pub(crate) fn colours_enabled(stream: &impl IsTerminal) -> bool {
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    stream.is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
 
-pub(crate) fn painted(colour: Colour, text: &str) -> String {
+pub(crate) fn colourize(colour: Colour, text: &str) -> String {
     format!("\x1b[{}m{text}\x1b[0m", colour as u8)
 }
 
-/// Text that a terminal shows and does not act on.
+/// Returns whether `bytes` is UTF-8 text without control characters that a terminal would interpret.
 fn is_plain_text(bytes: &[u8]) -> bool {
     let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
     std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_plain))
@@ -194,7 +191,7 @@ mod tests {
     use super::{Colour, Columns, Format, Output};
 
     #[test]
-    fn tables_align_and_have_no_trailing_blanks() {
+    fn tables_are_aligned_without_trailing_spaces() {
         let mut written = Vec::new();
         let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
         let rows = vec![["n1".to_owned(), "leader".to_owned()], ["long\nname".to_owned(), String::new()]];
@@ -207,8 +204,8 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_gets_only_text_and_colours() {
-        for (bytes, shown) in [
+    fn terminal_accepts_only_plain_text_and_supports_colours() {
+        for (bytes, expected) in [
             (&b"text"[..], Some("text\n")),
             ("é\t\n".as_bytes(), Some("é\t\n")),
             (b"\xff", None),
@@ -218,9 +215,9 @@ mod tests {
             let mut written = Vec::new();
             let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
             output.terminal = true;
-            assert_eq!(output.value(bytes).is_ok(), shown.is_some(), "{bytes:?}");
+            assert_eq!(output.value(bytes).is_ok(), expected.is_some(), "{bytes:?}");
             drop(output);
-            assert_eq!(String::from_utf8(written).unwrap(), shown.unwrap_or_default());
+            assert_eq!(String::from_utf8(written).unwrap(), expected.unwrap_or_default());
         }
         let mut output = Output::to_writers(Format::Table, std::io::sink(), std::io::sink());
         assert_eq!(output.paint(Colour::Red, "x"), "x");

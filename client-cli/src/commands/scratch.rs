@@ -1,4 +1,4 @@
-//! For commands that write to a cluster for themselves: who answers, keys that nobody else has, and their removal.
+//! Helpers for commands that write temporary data: finding reachable endpoints, choosing a unique key prefix, and cleaning up.
 
 use std::time::Duration;
 
@@ -6,59 +6,59 @@ use tokio::time::timeout;
 
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Tried};
+use crate::error::{Error, EndpointFailure};
 use crate::idempotency::IdempotencyKey;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 
 use super::failure::Failure;
 use super::output::Output;
 
-/// How long a node may take to say that it is alive.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// Timeout of a liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the names of such keys are made of, behind their prefix.
-const CHARACTERS: &str = "0123456789/abcdefghijklmnopqrstuvwxyz";
+/// The characters that can follow the prefix in a temporary key.
+const KEY_ALPHABET: &str = "0123456789/abcdefghijklmnopqrstuvwxyz";
 
-/// The endpoints that answer; remarks the others.
-pub(super) async fn reachable(client: &Client, output: &mut Output<'_>) -> Result<Vec<Endpoint>, Failure> {
-    let (mut found, mut last) = (Vec::new(), None);
+/// Returns the reachable endpoints, and prints a note for each unreachable one.
+pub(super) async fn reachable_endpoints(client: &Client, output: &mut Output<'_>) -> Result<Vec<Endpoint>, Failure> {
+    let (mut endpoints, mut last_error) = (Vec::new(), None);
     for endpoint in client.endpoints() {
-        let call = Call::get(Kind::Read, "/livez");
-        let answer = timeout(ANSWER_MAX, client.ask(endpoint, &call)).await.unwrap_or_else(|_| {
-            let reason = "it does not say that it is alive".to_owned();
-            Err(Error::Unreachable { tried: vec![Tried { endpoint: endpoint.clone(), reason }] })
+        let call = Call::get(RequestKind::Read, "/livez");
+        let result = timeout(PROBE_TIMEOUT, client.send_to(endpoint, &call)).await.unwrap_or_else(|_| {
+            let reason = "the liveness probe timed out".to_owned();
+            Err(Error::Unreachable { tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }] })
         });
-        match answer {
-            Ok(_) => found.push(endpoint.clone()),
+        match result {
+            Ok(_) => endpoints.push(endpoint.clone()),
             Err(error) => {
-                output.note(&format!("going on without {endpoint}: {error}"));
-                last = Some(error);
+                output.note(&format!("skipping {endpoint}: {error}"));
+                last_error = Some(error);
             }
         }
     }
-    match last {
-        Some(error) if found.is_empty() => Err(error.into()),
-        _ => Ok(found),
+    match last_error {
+        Some(error) if endpoints.is_empty() => Err(error.into()),
+        _ => Ok(endpoints),
     }
 }
 
-/// What the keys of one run begin with: no other run has the same.
-pub(super) fn prefix_of_run(prefix: &str) -> String {
+/// Returns a key prefix that is unique to this run.
+pub(super) fn unique_prefix(prefix: &str) -> String {
     format!("{prefix}{:08x}/", rand::random::<u32>())
 }
 
-/// Removes all keys that begin with `prefix`, however many there are.
+/// Deletes all keys with `prefix`, however many there are.
 pub(super) async fn remove(client: &Client, prefix: &str) -> Result<(), Failure> {
-    let mut left = vec![prefix.to_owned()];
-    while let Some(part) = left.pop() {
-        match client.kv_delete_prefix(&part, Some(&IdempotencyKey::random())).await {
+    let mut pending = vec![prefix.to_owned()];
+    while let Some(subprefix) = pending.pop() {
+        match client.kv_delete_prefix(&subprefix, Some(&IdempotencyKey::random())).await {
             Ok(_) => {}
-            // A node removes so many at once, and no more.
+            // A node limits the number of keys deleted at once, so split the prefix.
             Err(error) if error.has_code("prefix_too_large") => {
-                left.extend(CHARACTERS.chars().map(|next| format!("{part}{next}")));
+                pending.extend(KEY_ALPHABET.chars().map(|next| format!("{subprefix}{next}")));
             }
             Err(error) => {
-                return Err(Failure::Failed(format!("its keys are still there, below {prefix}: {error}")));
+                return Err(Failure::Failed(format!("cannot delete the temporary keys under {prefix}: {error}")));
             }
         }
     }

@@ -1,49 +1,35 @@
-//! `hearth status`: every member, and one line about the whole.
+//! `hearth status`: lists the members and summarizes the cluster.
 
 use std::time::Duration;
 
 use super::failure::Failure;
 use super::health::compare_clusters;
 use super::output::{Colour, Format, Output};
-use super::text::{printable, size};
+use super::text::{printable, format_size};
 use crate::client::Client;
 use crate::cluster::{ClusterStatus, Member, Role, State};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Shows the cluster as the node that answers sees it.
+/// Shows the cluster status as seen by the responding node.
 ///
-/// A table with one row per member and a summary, or the server's JSON.
+/// Prints a table with one row per member and a summary, or the server's JSON response.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-ROLE   voter: writes wait for a majority of them
-       learner: it has all data and no vote
-       spare: a learner that gets its vote once the voters are odd in number with it
-STATE  leader, follower, learner, or candidate: it stands for election
-       unreachable: the node that was asked gets no answer from it
-       awaited: its place is made, and it has not come yet
-HTTP   where it answers clients
-LAG    how many changes it has still to apply
-
-With --wide also PEER, where the other nodes reach it; LOG and APPLIED, the last entry in its log and in its data.
-The level is what all members can do; `hearth cluster upgrade` raises it after an upgrade.
-
-Exit code 1 without a quorum, if the node was removed, or if the endpoints belong to different clusters.
-With -o json: the answer of GET /v1/cluster.")]
+#[command(after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: replicates all data but does not vote\n       standby: a learner that is promoted once that gives an odd number of voters\nSTATE  leader, follower, learner, or candidate (campaigning for leadership)\n       unreachable: the queried node cannot reach the member\n       reserved: the member was added but has not joined yet\nHTTP   client address\nLAG    number of log entries that the member has yet to apply\n\n--wide adds more columns, including PEER (peer address), LOG (last log index) and APPLIED (last applied index).\nThe level is the feature level that all members support. Raise it with `hearth cluster upgrade` after an upgrade.\n\nExits with code 1 if there is no quorum, the node was removed, or the endpoints belong to different clusters.\nWith -o json: the response of GET /v1/cluster.")]
 pub struct Status {
-    /// Show all that is known of each member
+    /// Show all available columns
     #[arg(long)]
     pub wide: bool,
 }
 
 impl Status {
-    /// Asks the cluster and writes the table, or the JSON.
+    /// Fetches and prints the cluster status.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let cluster = client.cluster().await?;
         match output.format {
             Format::Json => output.json(&cluster)?,
-            Format::Table => self.show(&cluster, output)?,
+            Format::Table => self.print_table(&cluster, output)?,
         }
         output.finish()?;
         compare_clusters(client, COMPARE_TIMEOUT).await?;
@@ -51,7 +37,7 @@ impl Status {
         if is_available { Ok(()) } else { Err(Failure::Reported) }
     }
 
-    fn show(&self, cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
+    fn print_table(&self, cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.wide {
             output.table(WIDE_HEADER, cluster.members.iter().map(wide_row).collect())?;
         } else {
@@ -59,19 +45,19 @@ impl Status {
         }
         for member in cluster.members.iter().filter(|member| !member.awaited) {
             if let Some(error) = &member.error {
-                output.line(&printable(&silence(member, error)))?;
+                output.line(&printable(&unreachable_line(member, error)))?;
             }
         }
         output.line("")?;
-        if let Some(why) = &cluster.removed {
-            let what = format!("{} IS NO MEMBER ANY MORE: ", printable(&cluster.node));
-            return output.line(&(output.paint(Colour::Red, &what) + &printable(why)));
+        if let Some(reason) = &cluster.removed {
+            let heading = format!("{} IS NO LONGER A MEMBER: ", printable(&cluster.node));
+            return output.line(&(output.paint(Colour::Red, &heading) + &printable(reason)));
         }
         let is_lost = cluster.voters_reachable() < cluster.quorum();
         let lost = if is_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
         output.line(&(lost + &summary(cluster)))?;
         if cluster.changing {
-            output.line("a change of the voters has begun and is not done")?;
+            output.line("a change to the voter set is in progress")?;
         }
         Ok(())
     }
@@ -100,7 +86,7 @@ fn row(member: &Member) -> [String; 5] {
     [
         member.name.clone(),
         role(member),
-        if member.awaited { "awaited" } else { state(member.state) }.to_owned(),
+        if member.awaited { "reserved" } else { state(member.state) }.to_owned(),
         member.http.clone().unwrap_or_else(unknown),
         number(member.lag),
     ]
@@ -121,8 +107,8 @@ fn wide_row(member: &Member) -> [String; 14] {
         number(member.applied_index),
         lag,
         number(member.keys),
-        member.data_bytes.map_or_else(unknown, size),
-        member.disk_free_bytes.map_or_else(unknown, size),
+        member.data_bytes.map_or_else(unknown, format_size),
+        member.disk_free_bytes.map_or_else(unknown, format_size),
     ]
 }
 
@@ -134,25 +120,24 @@ fn unknown() -> String {
     "-".to_owned()
 }
 
-/// `n4 does not answer at 127.0.0.1:7083: Connection refused`, from the error that the server gives for it:
-/// `not sent: 127.0.0.1:7083: Connection refused (os error 111)`.
-fn silence(member: &Member, error: &str) -> String {
+/// Formats a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error 111)` as `n4 is unreachable at 127.0.0.1:7083: Connection refused`.
+fn unreachable_line(member: &Member, error: &str) -> String {
     let Member { name, peer, .. } = member;
     let cause = error.trim_start_matches("not sent: ").trim_start_matches(&format!("{peer}: "));
     let cause = cause.split(" (os error ").next().unwrap_or(cause);
-    format!("{name} does not answer at {peer}: {cause}")
+    format!("{name} is unreachable at {peer}: {cause}")
 }
 
-/// `voter`, `learner`, or `spare` for a learner that gets a vote when it has caught up and one more is of use.
+/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and another voter is useful.
 fn role(member: &Member) -> String {
     let role = match (member.role, member.wanted_role) {
         (Role::Voter, _) => "voter",
-        (Role::Learner, Some(Role::Voter)) => "spare",
+        (Role::Learner, Some(Role::Voter)) => "standby",
         (Role::Learner, _) => "learner",
         (Role::Unknown, _) => "unknown",
     };
     match &member.replaces {
-        Some(old) => format!("{role}, for {old}"),
+        Some(old) => format!("{role}, replacing {old}"),
         None => role.to_owned(),
     }
 }
@@ -168,14 +153,13 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123; level 4 (as n1 sees it)`
+/// Formats a line such as `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123; level 4 (as seen by n1)`.
 fn summary(cluster: &ClusterStatus) -> String {
     let (voters, reachable, quorum) = (cluster.voters(), cluster.voters_reachable(), cluster.quorum());
     let leader =
         cluster.leader.as_deref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
     printable(&format!(
-        "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision {}; \
-         level {} (as {} sees it)",
+        "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision {}; level {} (as seen by {})",
         if reachable == 1 { "" } else { "s" },
         cluster.term,
         cluster.revision,

@@ -58,10 +58,10 @@ pub(super) struct Job {
     pub(super) grace: Duration,
 }
 
-/// A later message to the supervisor.
+/// A subsequent message to the supervisor.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Replaces the deadlines. A termination that has begun continues.
+    /// Replaces the deadlines. Does not cancel a termination that has already started.
     Deadlines(Deadlines),
     /// Forwards a signal.
     Signal { number: i32, from_keyboard: bool },
@@ -69,7 +69,7 @@ pub(super) enum Request {
     StartGrace,
 }
 
-/// The supervisor's only message. No descendant is left when it is sent.
+/// The supervisor's only message. Sent after all descendants have exited.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     /// The command ended with this raw wait status while the lock was held.
@@ -80,7 +80,7 @@ pub(super) enum Report {
     NotStarted { not_found: bool, reason: String },
 }
 
-/// Lines of JSON over a socket.
+/// A socket that carries JSON lines.
 struct Channel(Lines<BufReader<UnixStream>>);
 
 impl Channel {
@@ -89,7 +89,7 @@ impl Channel {
         Ok(Self(BufReader::new(UnixStream::from_std(socket)?).lines()))
     }
 
-    /// Succeeds if the peer has exited, which `receive` reports.
+    /// Sends a message. Succeeds even if the peer has exited, because `receive` reports that.
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         let line = serde_json::to_string(message)? + "\n";
         match self.0.get_mut().write_all(line.as_bytes()).await {
@@ -155,7 +155,7 @@ pub async fn run_if_requested() -> Option<ExitCode> {
     arguments.next().filter(|first| first == MODE)?;
     let descriptor = arguments.next()?.to_str()?.parse().ok()?;
     let Err(error) = run(descriptor).await else { return Some(ExitCode::SUCCESS) };
-    // A closed stderr leaves nowhere to report the error.
+    // If stderr is closed, there is nowhere to report the error.
     let _ = writeln!(io::stderr(), "hearth: {NAME} failed: {error}");
     Some(ExitCode::FAILURE)
 }
@@ -187,7 +187,7 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
             return Ok(Report::NotStarted { not_found, reason: error.to_string() });
         }
     };
-    let (mut report, mut connected, mut grace_ends) = (None, true, Duration::MAX);
+    let (mut report, mut connected, mut grace_deadline) = (None, true, Duration::MAX);
     let (mut terminate_at, mut signalled, mut terminated, mut left_behind) =
         (Duration::MAX, false, false, false);
     loop {
@@ -205,12 +205,12 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
         {
             (terminated, left_behind) = (true, has_descendants && now >= terminate_at);
             report.get_or_insert(Report::Expired);
-            grace_ends = grace_ends.min(now + grace);
+            grace_deadline = grace_deadline.min(now + grace);
             tree.terminate()?;
         }
         if let Some(report) = report.take_if(|_| !has_descendants) {
             if left_behind {
-                // Only now, because a write to stderr may block. A closed stderr leaves nowhere to report to.
+                // Printed last, because a write to stderr may block. A write error cannot be reported.
                 let _ = writeln!(
                     io::stderr(),
                     "hearth: stopped processes that outlived the command by {grace:?}; wait for them or raise --grace"
@@ -218,7 +218,7 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
             }
             return Ok(report);
         }
-        let kill_at = grace_ends.min(deadlines.kill);
+        let kill_at = grace_deadline.min(deadlines.kill);
         let pause = if now >= kill_at {
             tree.signal(Signal::KILL, |_| true)?;
             (now - kill_at).max(KILL_INTERVAL)
@@ -235,7 +235,7 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
                     signalled |= [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
                     tree.forward(Received { signal, from_keyboard })?;
                 }
-                Some(Request::StartGrace) => grace_ends = grace_ends.min(monotonic_time() + grace),
+                Some(Request::StartGrace) => grace_deadline = grace_deadline.min(monotonic_time() + grace),
                 None => connected = false,
             },
             // Without adoption, each scan runs `ps`, whose exit would trigger the next scan.

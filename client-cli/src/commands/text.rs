@@ -1,28 +1,27 @@
-//! Texts and numbers for people.
+//! Human-readable formatting of text, sizes and durations.
 
 use std::time::Duration;
 
-/// `text` without characters that would break a line or steer a terminal: line ends and tabs as `\n`, `\r` and `\t`,
-/// each other one as `�`.
+/// Escapes characters that would break a line or control a terminal. Line breaks and tabs become `\n`, `\r` and `\t`, and other control characters become `�`.
 pub(crate) fn printable(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\n' | '\r' | '\t' => shown.extend(c.escape_default()),
-            c if c.is_control() => shown.push(char::REPLACEMENT_CHARACTER),
-            c => shown.push(c),
+            '\n' | '\r' | '\t' => escaped.extend(c.escape_default()),
+            c if c.is_control() => escaped.push(char::REPLACEMENT_CHARACTER),
+            c => escaped.push(c),
         }
     }
-    shown
+    escaped
 }
 
-/// A number of bytes in the largest binary unit below it: `0 B`, `1.5 KiB`, `40.1 GiB`.
-pub(crate) fn size(bytes: u64) -> String {
+/// Formats a byte count in the largest binary unit that fits: `0 B`, `1.5 KiB`, `40.1 GiB`.
+pub(crate) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    // In tenths, rounded down: no float, and never "1024.0 KiB".
+    // Integer tenths, rounded down, so that the result is never "1024.0 KiB".
     let mut tenths = u128::from(bytes) * 10 / 1024;
     let mut unit = UNITS.iter();
     let mut name = unit.next();
@@ -34,8 +33,8 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{}.{} {}", tenths / 10, tenths % 10, name.copied().unwrap_or_default())
 }
 
-/// A time in a table, in the unit that fits it: `29.5 s`, `60 min`, `7 d`; nothing for what stays.
-pub(crate) fn time_left(time: Option<Duration>) -> String {
+/// Formats a TTL in a suitable unit: `29.5 s`, `60 min`, `7 d`. Returns an empty string for `None`.
+pub(crate) fn format_ttl(time: Option<Duration>) -> String {
     const MINUTE: f64 = 60.0;
     const HOUR: f64 = 60.0 * MINUTE;
     const DAY: f64 = 24.0 * HOUR;
@@ -48,8 +47,8 @@ pub(crate) fn time_left(time: Option<Duration>) -> String {
     }
 }
 
-/// `text` as one word of a command that is to be copied into a shell.
-pub(crate) fn shell_word(text: &str) -> String {
+/// Quotes `text`, if necessary, for use as a single shell word.
+pub(crate) fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
@@ -61,11 +60,11 @@ pub(crate) fn shell_word(text: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{shell_word, size, time_left};
+    use super::{shell_quote, format_size, format_ttl};
 
     #[test]
-    fn times_are_in_the_unit_that_fits() {
-        for (ms, shown) in [
+    fn formats_ttl_in_suitable_unit() {
+        for (ms, expected) in [
             (400, "0.4 s"),
             (29_512, "29.5 s"),
             (119_000, "119.0 s"),
@@ -74,13 +73,13 @@ mod tests {
             (86_399_900, "24 h"),
             (604_799_900, "7 d"),
         ] {
-            assert_eq!(time_left(Some(Duration::from_millis(ms))), shown, "{ms}");
+            assert_eq!(format_ttl(Some(Duration::from_millis(ms))), expected, "{ms}");
         }
-        assert_eq!(time_left(None), "");
+        assert_eq!(format_ttl(None), "");
     }
 
     #[test]
-    fn words_for_a_shell_are_quoted_when_they_must_be() {
+    fn quotes_shell_words_only_when_needed() {
         for (text, word) in [
             ("/a/b-c.crt", "/a/b-c.crt"),
             ("https://[::1]:8080", "'https://[::1]:8080'"),
@@ -89,13 +88,13 @@ mod tests {
             ("$(x)", "'$(x)'"),
             ("", "''"),
         ] {
-            assert_eq!(shell_word(text), word, "{text}");
+            assert_eq!(shell_quote(text), word, "{text}");
         }
     }
 
     #[test]
     fn sizes_have_one_decimal() {
-        for (bytes, shown) in [
+        for (bytes, expected) in [
             (0, "0 B"),
             (1023, "1023 B"),
             (1024, "1.0 KiB"),
@@ -105,7 +104,7 @@ mod tests {
             (43_056_000_000, "40.0 GiB"),
             (u64::MAX, "16383.9 PiB"),
         ] {
-            assert_eq!(size(bytes), shown, "{bytes}");
+            assert_eq!(format_size(bytes), expected, "{bytes}");
         }
     }
 }

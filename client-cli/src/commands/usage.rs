@@ -1,4 +1,4 @@
-//! The command line as it was typed, and what is said about a wrong one: a line, and a hint.
+//! Parses the command line and reports usage errors as one line plus a hint.
 
 use std::env;
 use std::ffi::OsString;
@@ -10,17 +10,16 @@ use clap::parser::ValueSource;
 use clap::{Command, CommandFactory, FromArgMatches};
 
 use super::Cli;
-use super::context::file::usual_place;
-use super::ending::{Ending, wrong_usage};
+use super::context::file::default_path;
+use super::ending::{ExitReport, print_usage_error};
 use super::kv::Kv;
 use super::output::Format;
 
-/// The command line of this process; else the exit code, after everything was said: the help on stdout, or
-/// what is wrong on stderr.
-pub fn parsed() -> Result<Cli, ExitCode> {
+/// Parses this process's command line. For help, version and usage errors, prints the message and returns the exit code instead.
+pub fn parse_process_args() -> Result<Cli, ExitCode> {
     let args: Vec<OsString> = env::args_os().collect();
     let parsed = parse(command(), &args).map(|mut cli| {
-        cli.connection.contexts = usual_place();
+        cli.connection.contexts = default_path();
         cli
     });
     parsed.map_err(|error| {
@@ -31,19 +30,19 @@ pub fn parsed() -> Result<Cli, ExitCode> {
                 if let Err(failed) = error.print()
                     && failed.kind() != io::ErrorKind::BrokenPipe
                 {
-                    return Ending::default().exit_code(Err(failed.into()));
+                    return ExitReport::default().exit_code(Err(failed.into()));
                 }
             }
             _ => {
-                let (what, hint) = message(&error, variable(&error, &args));
-                wrong_usage(format(&args), &what, &hint);
+                let (description, hint) = describe_error(&error, offending_variable(&error, &args));
+                print_usage_error(requested_format(&args), &description, &hint);
             }
         }
         u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)
     })
 }
 
-/// Reads `args`, and knows what of it is typed and what is from variables.
+/// Parses `args`, distinguishing flags from environment variables.
 pub(super) fn parse<T>(command: Command, args: impl IntoIterator<Item = T>) -> Result<Cli, Error>
 where
     T: Into<OsString> + Clone,
@@ -51,16 +50,16 @@ where
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let matches = command.try_get_matches_from(&args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
-    cli.connection.prefer_typed(&matches);
+    cli.connection.prefer_flags(&matches);
     if let super::Command::Lock(lock) = &mut cli.command {
         lock.has_separator = args.iter().any(|arg| arg == "--");
     }
-    // clap's own conflicts would also apply to variables, which are only defaults.
-    let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-    if is_typed("token") && is_typed("token_file") {
+    // Checked by hand because clap's conflicts would also apply to environment variables, which are only defaults.
+    let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    if is_flag("token") && is_flag("token_file") {
         return Err(conflict("--token", "--token-file"));
     }
-    if is_typed("output")
+    if is_flag("output")
         && cli.output == Format::Table
         && matches!(cli.command, super::Command::Kv(Kv::Export(_)))
     {
@@ -76,7 +75,7 @@ fn conflict(argument: &str, other: &str) -> Error {
     error
 }
 
-/// The parser. A variable that is empty counts as none.
+/// Returns the parser. Empty environment variables are treated as unset.
 fn command() -> Command {
     Cli::command().mut_args(|arg| {
         let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
@@ -84,35 +83,35 @@ fn command() -> Command {
     })
 }
 
-/// The variable that a wrong value is from: without variables the command line is fine.
-fn variable(error: &Error, args: &[OsString]) -> Option<String> {
+/// Returns the environment variable that supplied an invalid value, if the command line is valid without variables.
+fn offending_variable(error: &Error, args: &[OsString]) -> Option<String> {
     Cli::command().mut_args(|arg| arg.env(None::<&'static str>)).try_get_matches_from(args).ok()?;
-    let wrong = error.get(ContextKind::InvalidArg)?.to_string();
+    let invalid = error.get(ContextKind::InvalidArg)?.to_string();
     let mut command = Cli::command();
-    // Only then do arguments show as they do in errors.
+    // Arguments are formatted as in error messages only after `build`.
     command.build();
-    let arg = command.get_arguments().find(|arg| arg.to_string() == wrong)?;
+    let arg = command.get_arguments().find(|arg| arg.to_string() == invalid)?;
     Some(arg.get_env()?.to_string_lossy().into_owned())
 }
 
-/// The format that is asked for on a command line with something wrong in it.
-fn format(args: &[OsString]) -> Format {
+/// Extracts the requested output format from an invalid command line.
+fn requested_format(args: &[OsString]) -> Format {
     let matches = command().ignore_errors(true).try_get_matches_from(args).ok();
     matches.and_then(|matches| matches.try_get_one("output").ok()?.copied()).unwrap_or_default()
 }
 
-/// What the parser found wrong, and what to do about it. `variable` is where the value is from, if not from the line.
-fn message(error: &Error, variable: Option<String>) -> (String, String) {
+/// Returns the error message and the hint for a parse error. `variable` is the environment variable that supplied the value, if any.
+fn describe_error(error: &Error, variable: Option<String>) -> (String, String) {
     let context = |kind| error.get(kind).map(ToString::to_string).filter(|text| !text.is_empty());
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
     let named = variable.unwrap_or_else(|| format!("'{argument}'"));
     let value = context(ContextKind::InvalidValue).unwrap_or_default();
-    let what = match error.kind() {
+    let label = match error.kind() {
         ErrorKind::ValueValidation => {
             let cause = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
             format!("invalid value '{value}' for {named}: {cause}")
         }
-        ErrorKind::InvalidValue if value.is_empty() => format!("{named} needs a value"),
+        ErrorKind::InvalidValue if value.is_empty() => format!("{named} requires a value"),
         ErrorKind::InvalidValue => {
             let possible = context(ContextKind::ValidValue).unwrap_or_default();
             format!("invalid value '{value}' for {named} [possible values: {possible}]")
@@ -129,10 +128,10 @@ fn message(error: &Error, variable: Option<String>) -> (String, String) {
         }
         ErrorKind::ArgumentConflict => match context(ContextKind::PriorArg) {
             Some(prior) if prior != argument => format!("the argument {named} cannot be used with '{prior}'"),
-            _ => format!("the argument {named} is given more than once"),
+            _ => format!("the argument {named} was given more than once"),
         },
         kind => {
-            let reason = kind.as_str().unwrap_or("it is not understood");
+            let reason = kind.as_str().unwrap_or("invalid usage");
             if argument.is_empty() { reason.to_owned() } else { format!("{argument}: {reason}") }
         }
     };
@@ -141,18 +140,18 @@ fn message(error: &Error, variable: Option<String>) -> (String, String) {
         (ContextKind::SuggestedSubcommand, "subcommand"),
         (ContextKind::SuggestedValue, "value"),
     ];
-    let similar = similar.into_iter().find_map(|(kind, what)| Some((what, context(kind)?)));
+    let similar = similar.into_iter().find_map(|(kind, label)| Some((label, context(kind)?)));
     let hint = match (similar, context(ContextKind::Usage)) {
         (None, Some(usage)) if usage.contains("[-- <COMMAND>") && !argument.starts_with('-') => {
-            format!("a command goes behind --: -- {argument}")
+            format!("put the command after --: -- {argument}")
         }
-        (None, _) if error.kind() == ErrorKind::InvalidSubcommand && is_about_keys(error) => {
+        (None, _) if error.kind() == ErrorKind::InvalidSubcommand && is_kv_subcommand(error) => {
             let name = context(ContextKind::InvalidSubcommand).unwrap_or_default();
-            format!("it is about keys: `hearth kv {name}`")
+            format!("did you mean `hearth kv {name}`?")
         }
-        (Some((what, similar)), _) => {
-            // The most similar one is the last.
-            format!("a similar {what} exists: '{}'", similar.rsplit(", ").next().unwrap_or_default())
+        (Some((label, similar)), _) => {
+            // The best suggestion comes last.
+            format!("a similar {label} exists: '{}'", similar.rsplit(", ").next().unwrap_or_default())
         }
         (None, Some(usage)) => {
             // The words before the first placeholder.
@@ -162,11 +161,11 @@ fn message(error: &Error, variable: Option<String>) -> (String, String) {
         }
         (None, None) => "see --help".to_owned(),
     };
-    (what, hint)
+    (label, hint)
 }
 
-/// Whether the unknown command is one of `hearth kv`.
-fn is_about_keys(error: &Error) -> bool {
+/// Returns whether the unknown subcommand exists under `hearth kv`.
+fn is_kv_subcommand(error: &Error) -> bool {
     let name = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
     Cli::command().find_subcommand("kv").is_some_and(|kv| kv.find_subcommand(name).is_some())
 }
@@ -175,11 +174,11 @@ fn is_about_keys(error: &Error) -> bool {
 mod tests {
     use clap::Parser;
 
-    use super::message;
+    use super::describe_error;
     use crate::commands::Cli;
 
     #[test]
-    fn wrong_usage_is_one_line_and_a_hint() {
+    fn usage_error_is_one_line_with_hint() {
         for (line, expected) in [
             (
                 "kv put k",
@@ -206,10 +205,10 @@ mod tests {
             ),
             (
                 "age put Ann x",
-                "invalid value 'x' for '<AGE>': expected a whole number from 0 to 150\n  hint: see --help\n",
+                "invalid value 'x' for '<AGE>': expected an integer from 0 to 150\n  hint: see --help\n",
             ),
-            ("lock l echo", "unexpected argument 'echo' found\n  hint: a command goes behind --: -- echo\n"),
-            ("put k v", "unrecognized subcommand 'put'\n  hint: it is about keys: `hearth kv put`\n"),
+            ("lock l echo", "unexpected argument 'echo' found\n  hint: put the command after --: -- echo\n"),
+            ("put k v", "unrecognized subcommand 'put'\n  hint: did you mean `hearth kv put`?\n"),
             ("kv gett k", "unrecognized subcommand 'gett'\n  hint: a similar subcommand exists: 'get'\n"),
             (
                 "status -o xml",
@@ -218,8 +217,8 @@ mod tests {
             ),
         ] {
             let error = Cli::try_parse_from(["hearth"].into_iter().chain(line.split(' '))).unwrap_err();
-            let (what, hint) = message(&error, None);
-            assert_eq!(format!("{what}\n  hint: {hint}\n"), expected, "{line}");
+            let (description, hint) = describe_error(&error, None);
+            assert_eq!(format!("{description}\n  hint: {hint}\n"), expected, "{line}");
         }
     }
 }

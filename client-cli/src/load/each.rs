@@ -1,4 +1,4 @@
-//! One request for each key: what a load needs before it, and what removes what it leaves.
+//! Sends one request per key, to set up or clean up a benchmark.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,50 +10,49 @@ use tokio::time::{sleep, timeout};
 
 use crate::load::Requester;
 
-/// How long one may take: longer than any node lets a request take.
-const REQUEST_BOUND: Duration = Duration::from_secs(15);
-/// Attempts at a key.
-const TRIES: u32 = 50;
-/// Pause between two of them.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout of one request. Longer than any server-side request timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of attempts per key.
+const ATTEMPTS_MAX: u32 = 50;
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Has `requesters` send their first kind of request once for each of `keys`, in about ascending order, and again when that
-/// fails. `done` counts the keys.
+/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order, retrying on failure. `done` counts the completed keys.
 ///
 /// # Errors
-/// When a key cannot be done in several attempts: the reason of the last one.
-pub async fn ask_each<R: Requester + Send + 'static>(
+/// Returns the last error if all attempts for a key fail.
+pub async fn send_per_key<R: Requester + Send + 'static>(
     requesters: Vec<R>,
     keys: Range<u32>,
     done: &Arc<AtomicU32>,
 ) -> Result<(), String> {
     let step = requesters.len().max(1);
-    let mut asking = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for (mut requester, first) in requesters.into_iter().zip(keys.clone()) {
         let (keys, done) = ((first..keys.end).step_by(step), Arc::clone(done));
-        asking.spawn(async move {
+        tasks.spawn(async move {
             for key in keys {
-                ask(&mut requester, key).await?;
+                send_with_retry(&mut requester, key).await?;
                 done.fetch_add(1, Ordering::Relaxed);
             }
             Ok::<_, String>(())
         });
     }
-    while let Some(ended) = asking.join_next().await {
-        ended.map_err(|error| error.to_string())??;
+    while let Some(result) = tasks.join_next().await {
+        result.map_err(|error| error.to_string())??;
     }
     Ok(())
 }
 
-async fn ask(requester: &mut impl Requester, key: u32) -> Result<(), String> {
-    let mut last = String::new();
-    for _ in 0..TRIES {
-        match timeout(REQUEST_BOUND, requester.ask(0, key)).await {
+async fn send_with_retry(requester: &mut impl Requester, key: u32) -> Result<(), String> {
+    let mut last_error = String::new();
+    for _ in 0..ATTEMPTS_MAX {
+        match timeout(REQUEST_TIMEOUT, requester.ask(0, key)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(reason)) => last = reason,
-            Err(_) => last = "no answer in time".to_owned(),
+            Ok(Err(reason)) => last_error = reason,
+            Err(_) => last_error = "the request timed out".to_owned(),
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
-    Err(format!("key {key}, after {TRIES} attempts: {last}"))
+    Err(format!("key {key} failed after {ATTEMPTS_MAX} attempts: {last_error}"))
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 with one request in flight, and nothing but what a measurement needs to know of an answer.
+//! A minimal HTTP/1.1 client with one request in flight. Parses only what a benchmark needs from a response.
 
 use std::io;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use tokio_rustls::client::TlsStream;
 use crate::endpoint::Endpoint;
 use crate::tls;
 
-/// Room for one answer, in bytes; more is allocated when one is larger.
-const ANSWER_BYTES: usize = 4096;
-/// The largest answer that is read, in bytes.
-const ANSWER_BYTES_MAX: usize = 2 << 20;
+/// Initial capacity of the response buffer, in bytes.
+const RESPONSE_BUFFER_BYTES: usize = 4096;
+/// Maximum response size, in bytes.
+const RESPONSE_BYTES_MAX: usize = 2 << 20;
 
-/// A `GET` without headers of its own.
+/// Encodes a `GET` request without extra headers.
 pub fn get(path: &str) -> Vec<u8> {
     format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
 }
 
-/// A `PUT` of `body`.
+/// Encodes a `PUT` request with `body`.
 pub fn put(path: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
@@ -32,44 +32,44 @@ enum Stream {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// A kept-alive connection, or the next one when it is broken or was closed: [`Connection::ask`] opens it.
+/// A keep-alive connection. [`Connection::send`] reconnects if it has been closed or has failed.
 pub struct Connection {
     endpoint: Endpoint,
     connector: Option<TlsConnector>,
-    /// `None` when the last one is of no use any more.
+    /// `None` if there is no usable connection.
     stream: Option<Stream>,
-    /// What has arrived of the answer; empty before the first request.
-    answer: Vec<u8>,
-    /// Where its body begins.
-    body_at: usize,
+    /// The response bytes received so far. Empty before the first request.
+    response: Vec<u8>,
+    /// Offset of the body in the response.
+    body_offset: usize,
 }
 
 impl Connection {
-    /// To a node, over TLS if there is a connector. It is opened for the first request.
+    /// Creates a connection that is opened on the first request, over TLS if `connector` is given.
     pub fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
-        Self { endpoint, connector, stream: None, answer: Vec::with_capacity(ANSWER_BYTES), body_at: 0 }
+        Self { endpoint, connector, stream: None, response: Vec::with_capacity(RESPONSE_BUFFER_BYTES), body_offset: 0 }
     }
 
-    /// Connects to a node at once, without TLS.
+    /// Connects to a node immediately, without TLS.
     ///
     /// # Errors
-    /// When it cannot be reached.
+    /// Fails if the node is unreachable.
     pub async fn open(endpoint: impl Into<Endpoint>) -> io::Result<Self> {
         let mut connection = Self::new(endpoint.into(), None);
         connection.stream = Some(connect(&connection.endpoint, None).await?);
         Ok(connection)
     }
 
-    /// Sends `request`, which is whole, and waits for the whole answer.
+    /// Sends an encoded `request` and waits for the complete response.
     ///
     /// # Errors
-    /// When the connection breaks, or none comes about, or the answer is not HTTP with a length.
-    pub async fn ask(&mut self, request: &[u8]) -> io::Result<Head> {
+    /// Fails if the connection cannot be established or breaks, or if the response is not HTTP with a known length.
+    pub async fn send(&mut self, request: &[u8]) -> io::Result<ResponseHead> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => connect(&self.endpoint, self.connector.as_ref()).await?,
         };
-        // Put back only when it can be used again; also when this is not awaited to its end.
+        // The stream is put back only if it is reusable, so cancelling this future drops it.
         let head = self.exchange(&mut stream, request).await?;
         if !head.closes {
             self.stream = Some(stream);
@@ -77,7 +77,7 @@ impl Connection {
         Ok(head)
     }
 
-    async fn exchange(&mut self, stream: &mut Stream, request: &[u8]) -> io::Result<Head> {
+    async fn exchange(&mut self, stream: &mut Stream, request: &[u8]) -> io::Result<ResponseHead> {
         match stream {
             Stream::Plain(stream) => stream.write_all(request).await?,
             Stream::Tls(stream) => {
@@ -85,38 +85,38 @@ impl Connection {
                 stream.flush().await?;
             }
         }
-        self.answer.clear();
+        self.response.clear();
         let mut head = None;
         loop {
             let read = match stream {
-                Stream::Plain(stream) => stream.read_buf(&mut self.answer).await?,
-                Stream::Tls(stream) => stream.read_buf(&mut self.answer).await?,
+                Stream::Plain(stream) => stream.read_buf(&mut self.response).await?,
+                Stream::Tls(stream) => stream.read_buf(&mut self.response).await?,
             };
             if read == 0 {
-                return Err(io::Error::other("the connection closed before an answer"));
+                return Err(io::Error::other("the connection closed before a response arrived"));
             }
             if head.is_none() {
-                head = Head::parse(&self.answer)?;
+                head = ResponseHead::parse(&self.response)?;
             }
             if let Some(head) = head {
                 let expected = head.bytes + head.body_bytes;
-                if self.answer.len() == expected {
-                    self.body_at = head.bytes;
+                if self.response.len() == expected {
+                    self.body_offset = head.bytes;
                     return Ok(head);
                 }
-                if self.answer.len() > expected {
-                    return Err(io::Error::other("more bytes than the answer has"));
+                if self.response.len() > expected {
+                    return Err(io::Error::other("unexpected bytes after the response"));
                 }
             }
-            if self.answer.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other(format!("an answer of more than {ANSWER_BYTES_MAX} bytes")));
+            if self.response.len() > RESPONSE_BYTES_MAX {
+                return Err(io::Error::other(format!("the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes")));
             }
         }
     }
 
-    /// The body of the last answer.
+    /// Returns the body of the last response.
     pub fn body(&self) -> &[u8] {
-        self.answer.get(self.body_at..).unwrap_or_default()
+        self.response.get(self.body_offset..).unwrap_or_default()
     }
 }
 
@@ -126,33 +126,33 @@ async fn connect(endpoint: &Endpoint, connector: Option<&TlsConnector>) -> io::R
     Ok(match connector {
         None => Stream::Plain(stream),
         Some(connector) => {
-            let secured = tls::secured(connector, endpoint, stream).await;
+            let secured = tls::connect_tls(connector, endpoint, stream).await;
             Stream::Tls(Box::new(secured.map_err(io::Error::other)?))
         }
     })
 }
 
-/// What an answer's first lines say.
+/// The parsed status line and headers of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct ResponseHead {
     /// The HTTP status.
     pub status: u16,
     /// Length of the body, in bytes.
     pub body_bytes: usize,
-    /// How long to stay away, when the answer says so.
+    /// The `Retry-After` delay, if present.
     pub retry_after: Option<Duration>,
-    /// Whether it is the last answer on its connection.
+    /// Whether the server closes the connection after this response.
     pub closes: bool,
-    /// Length of the first lines, with the empty one, in bytes.
+    /// Length of the status line and headers, including the blank line, in bytes.
     bytes: usize,
 }
 
-impl Head {
-    /// Nothing while the head is incomplete. Only for answers with a `Content-Length`, or with 204 or 304.
-    fn parse(answer: &[u8]) -> io::Result<Option<Self>> {
+impl ResponseHead {
+    /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length` unless the status is 204 or 304.
+    fn parse(response: &[u8]) -> io::Result<Option<Self>> {
         let (mut bytes, mut status, mut length, mut retry_after, mut closes) = (0, None, None, None, false);
-        while let Some(end) = answer[bytes..].iter().position(|byte| *byte == b'\n') {
-            let line = &answer[bytes..bytes + end];
+        while let Some(end) = response[bytes..].iter().position(|byte| *byte == b'\n') {
+            let line = &response[bytes..bytes + end];
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             bytes += end + 1;
             let Some(status) = status else {
@@ -169,16 +169,16 @@ impl Head {
                 };
                 return Ok(Some(Self { status, body_bytes, retry_after, closes, bytes }));
             }
-            if let Some(value) = value(line, b"content-length:") {
-                length = number(value).filter(|length| *length <= ANSWER_BYTES_MAX);
+            if let Some(value) = header_value(line, b"content-length:") {
+                length = parse_number(value).filter(|length| *length <= RESPONSE_BYTES_MAX);
                 if length.is_none() {
                     let value = String::from_utf8_lossy(value);
-                    return Err(io::Error::other(format!("a length of {value:?}")));
+                    return Err(io::Error::other(format!("invalid Content-Length {value:?}")));
                 }
             }
-            closes |= value(line, b"connection:").is_some_and(|value| value.trim_ascii() == b"close");
-            if let Some(value) = value(line, b"retry-after:") {
-                retry_after = number(value).map(|seconds| Duration::from_secs(seconds as u64));
+            closes |= header_value(line, b"connection:").is_some_and(|value| value.trim_ascii() == b"close");
+            if let Some(value) = header_value(line, b"retry-after:") {
+                retry_after = parse_number(value).map(|seconds| Duration::from_secs(seconds as u64));
             }
         }
         Ok(None)
@@ -194,13 +194,13 @@ fn parse_status(line: &[u8]) -> io::Result<u16> {
     status.ok_or_else(|| io::Error::other(format!("not a status line: {:?}", String::from_utf8_lossy(line))))
 }
 
-/// What follows `name`, which is in lower case and ends with a colon, if the line begins with it.
-fn value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+/// Returns the header value if `line` starts with `name`, which must be lowercase and end with a colon.
+fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then_some(value)
 }
 
-fn number(text: &[u8]) -> Option<usize> {
+fn parse_number(text: &[u8]) -> Option<usize> {
     std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
@@ -208,40 +208,40 @@ fn number(text: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    const ANSWER: &[u8] = b"HTTP/1.1 201 Created\r\netag: \"7\"\r\ncontent-LENGTH: 12\r\nx: y\r\n\r\n";
+    const RESPONSE: &[u8] = b"HTTP/1.1 201 Created\r\netag: \"7\"\r\ncontent-LENGTH: 12\r\nx: y\r\n\r\n";
 
     #[test]
-    fn heads_in_any_number_of_pieces() {
-        let whole =
-            Head { status: 201, bytes: ANSWER.len(), body_bytes: 12, retry_after: None, closes: false };
-        for length in 0..ANSWER.len() {
-            assert_eq!(Head::parse(&ANSWER[..length]).unwrap(), None, "{length} bytes");
+    fn parses_headers_only_when_complete() {
+        let expected =
+            ResponseHead { status: 201, bytes: RESPONSE.len(), body_bytes: 12, retry_after: None, closes: false };
+        for length in 0..RESPONSE.len() {
+            assert_eq!(ResponseHead::parse(&RESPONSE[..length]).unwrap(), None, "{length} bytes");
         }
-        assert_eq!(Head::parse(ANSWER).unwrap(), Some(whole));
-        assert_eq!(Head::parse(&[ANSWER, b"hello world!"].concat()).unwrap(), Some(whole));
+        assert_eq!(ResponseHead::parse(RESPONSE).unwrap(), Some(expected));
+        assert_eq!(ResponseHead::parse(&[RESPONSE, b"hello world!"].concat()).unwrap(), Some(expected));
     }
 
     #[test]
-    fn answers_without_a_body() {
-        for (answer, status, closes) in [
+    fn parses_responses_without_body() {
+        for (response, status, closes) in [
             ("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n", 204, true),
             ("HTTP/1.1 200\r\ncontent-length: 0\r\n\r\n", 200, false),
         ] {
-            let head = Head { status, bytes: answer.len(), body_bytes: 0, retry_after: None, closes };
-            assert_eq!(Head::parse(answer.as_bytes()).unwrap(), Some(head), "{answer:?}");
+            let head = ResponseHead { status, bytes: response.len(), body_bytes: 0, retry_after: None, closes };
+            assert_eq!(ResponseHead::parse(response.as_bytes()).unwrap(), Some(head), "{response:?}");
         }
     }
 
     #[test]
-    fn when_to_come_again() {
-        let answer = b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
-        let head = Head::parse(answer).unwrap().unwrap();
+    fn parses_retry_after() {
+        let response = b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
+        let head = ResponseHead::parse(response).unwrap().unwrap();
         assert_eq!((head.status, head.retry_after), (429, Some(Duration::from_secs(3))));
     }
 
     #[test]
-    fn anything_else_is_an_error() {
-        for answer in [
+    fn rejects_invalid_responses() {
+        for response in [
             "SSH-2.0\r\n",
             "HTTP/1.1 2x0 OK\r\n",
             "HTTP/1.1 +20 OK\r\n",
@@ -251,7 +251,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\ncontent-length: many\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n",
         ] {
-            assert!(Head::parse(answer.as_bytes()).is_err(), "{answer:?}");
+            assert!(ResponseHead::parse(response.as_bytes()).is_err(), "{response:?}");
         }
     }
 }

@@ -1,14 +1,10 @@
-//! Load on servers, and what is measured of it: for `hearth bench`, and for programs that compare servers.
+//! A load generator, used by `hearth bench` and by the tools that compare servers.
 //!
-//! **Idea.** A [`Requester`] is one connection with one request in flight. [`drive`] has it ask until the time of its
-//! [`Plan`] is over, at its [`Pace`], and tells a [`Recorder`] what became of each request. [`Running`] does that with many
-//! of them on threads of their own. Requests are bytes that are laid out once ([`request`]), and answers are read no further
-//! than they must be ([`http1`]): often the servers are on the same machine, and lack what the load takes.
+//! **Design.** A [`Requester`] is one connection with one request in flight. [`drive`] sends requests on it at a [`Pace`] until its [`Plan`] ends, and reports each result to a [`Recorder`]. [`LoadRunner`] does this for many connections on dedicated threads. Requests are encoded once in advance ([`request`]) and responses are parsed minimally ([`http1`]), because the servers often share the machine and compete with the generator for CPU.
 //!
-//! **What counts.** Only what was answered as it should be is an answer; anything else is an error, with its reason. What is in
-//! flight at the end is waited for: its latency counts, or the slowest would be missing.
+//! **Accounting.** Only an expected response counts as a success. Anything else is an error, recorded with its reason. Requests still in flight at the end are awaited and their latencies recorded, because otherwise the slowest requests would be missing.
 //!
-//! Deliberately absent: several requests in flight on a connection. Whoever wants more opens more.
+//! Pipelining is deliberately unsupported. Open more connections for more concurrency.
 
 pub mod each;
 pub mod http1;
@@ -26,13 +22,13 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Sleep, sleep};
 
-pub use each::ask_each;
-pub use keys::Keys;
+pub use each::send_per_key;
+pub use keys::KeyDistribution;
 pub use pace::Pace;
-pub use recorder::{Recorder, Seen};
-pub use running::Running;
+pub use recorder::{Recorder, Samples};
+pub use running::LoadRunner;
 
-/// One connection, with one request in flight. It connects again by itself when it has to.
+/// A connection with one request in flight. Reconnects automatically.
 pub trait Requester {
     /// Pause after a failed request, so that a server that is down is not retried in a tight loop.
     const FAILURE_PAUSE: Duration = Duration::from_millis(10);
@@ -43,69 +39,68 @@ pub trait Requester {
         std::future::ready(Some(due))
     }
 
-    /// Sends a request of kind `operation` for `key`, and waits for the whole answer. Dropped half-way, it begins with a new
-    /// connection the next time.
+    /// Sends a request of type `operation` for `key` and waits for the complete response. If the future is cancelled, the next call uses a new connection.
     ///
     /// # Errors
-    /// Why the answer is not as it should be, in words that are the same for all errors of a kind.
+    /// Returns the reason for the failure. The text must be identical for all errors of the same kind.
     fn ask(&mut self, operation: usize, key: u32) -> impl Future<Output = Result<(), String>> + Send;
 }
 
-/// What all connections of a run have in common.
+/// The settings shared by all connections of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How often each kind of request is asked, in relation to the others.
-    pub shares: Vec<u32>,
-    /// What they are asked for.
-    pub keys: Keys,
-    /// How long a request may take.
+    /// Relative weight of each request type.
+    pub weights: Vec<u32>,
+    /// The key distribution.
+    pub keys: KeyDistribution,
+    /// Timeout of each request.
     pub timeout: Duration,
-    /// From when on answers count.
+    /// Start of the measurement. Earlier responses are not recorded.
     pub begin: Instant,
-    /// Until when requests are sent.
+    /// Time after which no more requests are sent.
     pub end: Instant,
 }
 
 impl Plan {
-    fn draw_operation(&self, random: &mut StdRng) -> usize {
-        if self.shares.len() < 2 {
+    fn sample_operation(&self, rng: &mut StdRng) -> usize {
+        if self.weights.len() < 2 {
             return 0;
         }
-        let mut left = random.random_range(0..self.shares.iter().sum::<u32>().max(1));
-        let is_it = |share: &u32| {
-            let found = left < *share;
-            left = left.saturating_sub(*share);
+        let mut remaining = rng.random_range(0..self.weights.iter().sum::<u32>().max(1));
+        let is_selected = |weight: &u32| {
+            let found = remaining < *weight;
+            remaining = remaining.saturating_sub(*weight);
             found
         };
-        self.shares.iter().position(is_it).unwrap_or_default()
+        self.weights.iter().position(is_selected).unwrap_or_default()
     }
 }
 
-/// Asks at `pace` until the time of `plan` is over and the last request is answered.
+/// Sends requests at `pace` until `plan` ends and the last request has completed.
 pub async fn drive<R: Requester>(
     mut requester: R,
     plan: Arc<Plan>,
     mut pace: Pace,
-    mut random: StdRng,
+    mut rng: StdRng,
     recorder: Arc<Recorder>,
 ) {
-    let mut limit = Limit { length: plan.timeout, timer: Box::pin(sleep(plan.timeout)) };
+    let mut limit = RequestTimer { timeout: plan.timeout, timer: Box::pin(sleep(plan.timeout)) };
     let mut now = Instant::now();
     while let Some(due) = pace.next(now, plan.end).await
         && let Some(due) = requester.ready(due).await
     {
-        let operation = plan.draw_operation(&mut random);
-        let asking = requester.ask(operation, plan.keys.draw(&mut random));
-        let answer = limit.within(asking, now.max(due)).await;
+        let operation = plan.sample_operation(&mut rng);
+        let request = requester.ask(operation, plan.keys.sample(&mut rng));
+        let result = limit.within(request, now.max(due)).await;
         now = Instant::now();
-        let counts = now >= plan.begin;
-        match answer {
-            Some(Ok(())) if counts => recorder.answered(operation, now - due, now >= plan.end),
+        let is_measured = now >= plan.begin;
+        match result {
+            Some(Ok(())) if is_measured => recorder.record_success(operation, now - due, now >= plan.end),
             Some(Ok(())) => {}
             failed => {
-                if counts {
+                if is_measured {
                     let reason = failed.and_then(Result::err);
-                    recorder.failed(reason.as_deref().unwrap_or("no answer in time"));
+                    recorder.record_failure(reason.as_deref().unwrap_or("the request timed out"));
                 }
                 if !R::FAILURE_PAUSE.is_zero() {
                     sleep(R::FAILURE_PAUSE).await;
@@ -116,25 +111,24 @@ pub async fn drive<R: Requester>(
     }
 }
 
-/// A time limit for one request after another. They share a timer, since making one for each would cost about as much as a
-/// system call.
-struct Limit {
-    length: Duration,
+/// A timeout for a sequence of requests. Reuses one timer, because creating one per request would cost about as much as a system call.
+struct RequestTimer {
+    timeout: Duration,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Limit {
-    /// What comes of `asking`, which began at `began`; `None` when it took too long.
-    async fn within<T>(&mut self, asking: impl Future<Output = T>, began: Instant) -> Option<T> {
-        let (mut asking, end) = (pin!(asking), began + self.length);
+impl RequestTimer {
+    /// Awaits `request`, which started at `started`. Returns `None` if it times out.
+    async fn within<T>(&mut self, request: impl Future<Output = T>, started: Instant) -> Option<T> {
+        let (mut request, end) = (pin!(request), started + self.timeout);
         loop {
             tokio::select! {
                 biased;
-                answer = &mut asking => return Some(answer),
+                result = &mut request => return Some(result),
                 () = &mut self.timer => {
-                    // Set for an earlier request, most often.
+                    // The timer was usually set for an earlier request.
                     let is_over = Instant::now() >= end;
-                    self.timer.as_mut().reset(if is_over { end + self.length } else { end }.into());
+                    self.timer.as_mut().reset(if is_over { end + self.timeout } else { end }.into());
                     if is_over {
                         return None;
                     }

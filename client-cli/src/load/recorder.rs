@@ -1,4 +1,4 @@
-//! What was answered, and how long that took.
+//! Records response latencies and errors.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -7,59 +7,59 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Latencies that are told apart, in ns: the smallest from 0, and the largest from what is longer.
+/// Lowest discernible and highest trackable latency, in nanoseconds.
 const LATENCY_NS: (u64, u64) = (100, 120_000_000_000);
 /// Significant digits of a latency.
 const LATENCY_DIGITS: u8 = 3;
-/// How many kinds of errors are counted each for itself.
+/// Maximum number of distinct error reasons that are counted separately.
 const ERRORS_MAX: usize = 20;
-/// What the others are counted as.
-const OTHERS: &str = "other errors";
+/// The reason under which all further errors are counted.
+const OTHER_ERRORS: &str = "other errors";
 
-/// What was seen in some time.
+/// The latencies and errors recorded during an interval.
 #[derive(Clone, Debug)]
-pub struct Seen {
-    /// For each kind of request, how long those took that were answered as they should be, in ns.
+pub struct Samples {
+    /// Latencies of successful requests, per request type, in nanoseconds.
     pub latency: Vec<Histogram<u64>>,
-    /// For each kind, how many of those answers came when the time was over: their latency counts, and they do not.
+    /// Number of responses per request type that arrived after the run ended. They count toward latency but not throughput.
     pub late: Vec<u64>,
-    /// How often requests were not answered as they should be, by reason.
+    /// Number of failed requests, by reason.
     pub errors: BTreeMap<String, u64>,
 }
 
-impl Seen {
-    /// Nothing yet of so many kinds of requests.
+impl Samples {
+    /// Creates empty samples for `operations` request types.
     pub fn new(operations: usize) -> Self {
         Self { latency: vec![histogram(); operations], late: vec![0; operations], errors: BTreeMap::new() }
     }
 
-    /// Adds what was seen in other time, or by others, of the same kinds of requests.
+    /// Merges samples of the same request types from another interval or thread.
     pub fn add(&mut self, other: &Self) {
         for (sum, latency) in self.latency.iter_mut().zip(&other.latency) {
-            // All have the same bounds.
+            // All histograms have the same bounds.
             *sum += latency;
         }
         self.late.iter_mut().zip(&other.late).for_each(|(sum, late)| *sum += late);
         other.errors.iter().for_each(|(reason, count)| self.add_errors(reason, *count));
     }
 
-    /// Requests that were answered as they should be, in time.
-    pub fn answers(&self) -> u64 {
-        (0..self.latency.len()).map(|operation| self.answers_to(operation)).sum()
+    /// Returns the number of successful requests that completed before the run ended.
+    pub fn successes(&self) -> u64 {
+        (0..self.latency.len()).map(|operation| self.successes_of(operation)).sum()
     }
 
-    /// The same for requests of one kind.
-    pub fn answers_to(&self, operation: usize) -> u64 {
-        let all = self.latency.get(operation).map_or(0, Histogram::len);
-        all.saturating_sub(self.late.get(operation).copied().unwrap_or_default())
+    /// Returns the number of successful requests of one type that completed before the run ended.
+    pub fn successes_of(&self, operation: usize) -> u64 {
+        let total = self.latency.get(operation).map_or(0, Histogram::len);
+        total.saturating_sub(self.late.get(operation).copied().unwrap_or_default())
     }
 
-    /// Requests that were not.
+    /// Returns the number of failed requests.
     pub fn failures(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    /// The latencies of all kinds of requests together.
+    /// Returns the combined latencies of all request types.
     pub fn all_latencies(&self) -> Histogram<u64> {
         let mut all = histogram();
         self.latency.iter().for_each(|latency| all += latency);
@@ -71,58 +71,58 @@ impl Seen {
             *known += count;
             return;
         }
-        let reason = if self.errors.len() < ERRORS_MAX { reason } else { OTHERS };
+        let reason = if self.errors.len() < ERRORS_MAX { reason } else { OTHER_ERRORS };
         *self.errors.entry(reason.to_owned()).or_default() += count;
     }
 }
 
-/// Where connections tell what they see.
+/// Collects the results reported by connections.
 #[derive(Debug)]
 pub struct Recorder {
     operations: usize,
-    /// Hardly ever contended: each thread has one of its own.
-    seen: Mutex<Seen>,
+    /// Rarely contended, because each thread has its own recorder.
+    samples: Mutex<Samples>,
 }
 
 impl Recorder {
-    /// For so many kinds of requests.
+    /// Creates a recorder for `operations` request types.
     pub fn new(operations: usize) -> Self {
-        Self { operations, seen: Mutex::new(Seen::new(operations)) }
+        Self { operations, samples: Mutex::new(Samples::new(operations)) }
     }
 
-    /// Counts an answer to a request of kind `operation`; `is_late`: the time is over.
-    pub fn answered(&self, operation: usize, took: Duration, is_late: bool) {
-        self.with(|seen| {
+    /// Records a successful request of type `operation`. `is_late` means that it completed after the run ended.
+    pub fn record_success(&self, operation: usize, elapsed: Duration, is_late: bool) {
+        self.with(|samples| {
             if let (Some(latency), Some(late)) =
-                (seen.latency.get_mut(operation), seen.late.get_mut(operation))
+                (samples.latency.get_mut(operation), samples.late.get_mut(operation))
             {
-                latency.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+                latency.saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
                 *late += u64::from(is_late);
             }
         });
     }
 
-    /// Counts a request that was not answered as it should be.
-    pub fn failed(&self, reason: &str) {
-        self.with(|seen| seen.add_errors(reason, 1));
+    /// Records a failed request.
+    pub fn record_failure(&self, reason: &str) {
+        self.with(|samples| samples.add_errors(reason, 1));
     }
 
-    /// What was seen since this was asked last.
-    pub fn take(&self) -> Seen {
-        let next = Seen::new(self.operations);
-        self.with(|seen| mem::replace(seen, next))
+    /// Returns the samples recorded since the previous call.
+    pub fn take(&self) -> Samples {
+        let next = Samples::new(self.operations);
+        self.with(|samples| mem::replace(samples, next))
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut Seen) -> T) -> T {
-        // Numbers are whole whatever happens.
-        f(&mut self.seen.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, f: impl FnOnce(&mut Samples) -> T) -> T {
+        // A panic cannot leave the counters invalid.
+        f(&mut self.samples.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// An empty one for latencies in ns. All have the same bounds.
-#[allow(clippy::expect_used, reason = "the bounds are constants, which every test of this file tries")]
+/// Creates an empty latency histogram, in nanoseconds. All histograms have the same bounds.
+#[allow(clippy::expect_used, reason = "the bounds are constants, exercised by every test in this file")]
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(LATENCY_NS.0, LATENCY_NS.1, LATENCY_DIGITS).expect("bounds that go together")
+    Histogram::new_with_bounds(LATENCY_NS.0, LATENCY_NS.1, LATENCY_DIGITS).expect("the histogram bounds are valid")
 }
 
 #[cfg(test)]
@@ -130,17 +130,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_time_is_seen_once_and_adds_up() {
+    fn intervals_are_taken_once_and_merge() {
         let (recorder, ms) = (Recorder::new(2), Duration::from_millis(1));
-        recorder.answered(0, ms, false);
-        recorder.failed("no");
+        recorder.record_success(0, ms, false);
+        recorder.record_failure("no");
         let mut all = recorder.take();
-        recorder.answered(1, 3 * ms, false);
-        recorder.answered(1, 2 * ms, true);
-        recorder.failed("no");
+        recorder.record_success(1, 3 * ms, false);
+        recorder.record_success(1, 2 * ms, true);
+        recorder.record_failure("no");
         all.add(&recorder.take());
         all.add(&recorder.take());
-        assert_eq!((all.answers(), all.answers_to(1), all.failures()), (2, 1, 2));
+        assert_eq!((all.successes(), all.successes_of(1), all.failures()), (2, 1, 2));
         assert_eq!(all.errors, BTreeMap::from([("no".to_owned(), 2)]));
         assert_eq!(all.latency[1].len(), 2);
         let longest = all.all_latencies().max();
@@ -148,10 +148,10 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_errors_are_bounded_and_none_is_lost() {
+    fn error_reasons_are_bounded_without_losing_counts() {
         let recorder = Recorder::new(0);
-        (0..100).for_each(|number| recorder.failed(&number.to_string()));
-        let seen = recorder.take();
-        assert_eq!((seen.errors.len(), seen.errors[OTHERS], seen.failures()), (ERRORS_MAX + 1, 80, 100));
+        (0..100).for_each(|number| recorder.record_failure(&number.to_string()));
+        let samples = recorder.take();
+        assert_eq!((samples.errors.len(), samples.errors[OTHER_ERRORS], samples.failures()), (ERRORS_MAX + 1, 80, 100));
     }
 }

@@ -1,40 +1,40 @@
-//! What is sent, prepared: a request's bytes are laid out once, and only the key's digits change.
+//! Prepared requests. A request is serialized once, and only the digits of the key change between sends.
 
 use serde::Deserialize;
 
-use crate::connection::io_phrase;
+use crate::connection::describe_io_error;
 use crate::load::Requester;
-use crate::load::http1::{Connection, Head};
+use crate::load::http1::{Connection, ResponseHead};
 
-/// Digits of a key after its letter.
+/// Number of digits in a key, after its leading letter.
 const KEY_DIGITS: usize = 8;
-/// Stands where the key goes while a request is laid out. Nothing in it is encoded in a path.
-pub const KEY_PLACE: &str = "k--------";
-/// How many keys there can be: they have as many digits.
+/// Placeholder for the key in a serialized request. None of its characters needs percent-encoding in a path.
+pub const KEY_PLACEHOLDER: &str = "k--------";
+/// Maximum number of distinct keys, determined by the number of digits.
 pub const KEYS_MAX: u32 = 100_000_000;
 
-/// The bytes of a request with places for the key.
+/// A serialized request with placeholders for the key.
 #[derive(Clone, Debug)]
 pub struct Template {
     bytes: Vec<u8>,
-    /// Where the digits begin, each time.
-    digits_at: Vec<usize>,
+    /// Offset of the first digit of each occurrence of the key.
+    digit_offsets: Vec<usize>,
 }
 
 impl Template {
-    /// A request that names the key wherever `bytes` have [`KEY_PLACE`], which may be nowhere.
+    /// Creates a template that substitutes the key for every [`KEY_PLACEHOLDER`] in `bytes`. There may be none.
     pub fn new(bytes: Vec<u8>) -> Self {
-        let places = bytes.windows(KEY_PLACE.len()).enumerate();
-        let places = places.filter(|(_, window)| *window == KEY_PLACE.as_bytes());
-        let digits_at = places.map(|(at, _)| at + 1).collect();
-        Self { bytes, digits_at }
+        let placeholders = bytes.windows(KEY_PLACEHOLDER.len()).enumerate();
+        let placeholders = placeholders.filter(|(_, window)| *window == KEY_PLACEHOLDER.as_bytes());
+        let digits_at = placeholders.map(|(offset, _)| offset + 1).collect();
+        Self { bytes, digit_offsets: digits_at }
     }
 
-    /// The request for key number `key`, below [`KEYS_MAX`].
+    /// Returns the request for key number `key`, which must be less than [`KEYS_MAX`].
     pub fn for_key(&mut self, key: u32) -> &[u8] {
-        for at in &self.digits_at {
+        for offset in &self.digit_offsets {
             let mut rest = key;
-            for digit in self.bytes[*at..at + KEY_DIGITS].iter_mut().rev() {
+            for digit in self.bytes[*offset..offset + KEY_DIGITS].iter_mut().rev() {
                 *digit = b'0' + u8::try_from(rest % 10).unwrap_or(0);
                 rest /= 10;
             }
@@ -43,55 +43,55 @@ impl Template {
     }
 }
 
-/// A request, and which of its answers are right.
+/// A request and the criteria for a successful response.
 #[derive(Clone, Debug)]
 pub struct Request {
     template: Template,
-    /// Length of the body that an answer must have, in bytes.
+    /// Expected length of the response body, in bytes.
     body_bytes: Option<usize>,
-    /// What it must not contain.
-    without: Option<&'static str>,
+    /// Text that the response body must not contain.
+    forbidden_text: Option<&'static str>,
 }
 
 impl Request {
-    /// One that is right when its status is 200, 201 or 204, and its body has `body_bytes`, if that is known.
+    /// Creates a request that succeeds if the response has status 200, 201 or 204 and, if `body_bytes` is given, a body of that length.
     pub fn new(bytes: Vec<u8>, body_bytes: Option<usize>) -> Self {
-        Self { template: Template::new(bytes), body_bytes, without: None }
+        Self { template: Template::new(bytes), body_bytes, forbidden_text: None }
     }
 
-    /// Also, only an answer without this text is right.
+    /// Additionally requires that the response body does not contain `text`.
     #[must_use]
-    pub fn without(self, text: Option<&'static str>) -> Self {
-        Self { without: text, ..self }
+    pub fn with_forbidden_text(self, text: Option<&'static str>) -> Self {
+        Self { forbidden_text: text, ..self }
     }
 
-    /// Sends it for `key`, and waits for the whole answer.
+    /// Sends the request for `key` and waits for the complete response.
     ///
     /// # Errors
-    /// What was answered instead, or why nothing was, as a phrase that is the same for all of a kind.
-    pub async fn ask(&mut self, connection: &mut Connection, key: u32) -> Result<(), String> {
-        let answer = connection.ask(self.template.for_key(key)).await;
-        let head = answer.map_err(|error| io_phrase(&error))?;
-        let is_right = matches!(head.status, 200 | 201 | 204)
+    /// Returns a description of the unexpected response or I/O error. Failures of the same kind have the same description.
+    pub async fn send(&mut self, connection: &mut Connection, key: u32) -> Result<(), String> {
+        let response = connection.send(self.template.for_key(key)).await;
+        let head = response.map_err(|error| describe_io_error(&error))?;
+        let is_success = matches!(head.status, 200 | 201 | 204)
             && self.body_bytes.is_none_or(|body_bytes| body_bytes == head.body_bytes)
-            && self.without.is_none_or(|text| !contains(connection.body(), text.as_bytes()));
-        if is_right { Ok(()) } else { Err(refusal(&head, connection.body())) }
+            && self.forbidden_text.is_none_or(|text| !contains(connection.body(), text.as_bytes()));
+        if is_success { Ok(()) } else { Err(describe_failure(&head, connection.body())) }
     }
 }
 
-/// A connection, and the kinds of requests that are sent on it.
-pub struct Prepared {
-    /// Where they go.
+/// A connection and the kinds of request that are sent on it.
+pub struct PreparedRequester {
+    /// Connection on which the requests are sent.
     pub connection: Connection,
-    /// One for each share of the plan.
+    /// One request for each operation in the plan.
     pub requests: Vec<Request>,
 }
 
-impl Requester for Prepared {
+impl Requester for PreparedRequester {
     async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
         match self.requests.get_mut(operation) {
-            Some(request) => request.ask(&mut self.connection, key).await,
-            None => Err("there is no such request".to_owned()),
+            Some(request) => request.send(&mut self.connection, key).await,
+            None => Err("unknown operation".to_owned()),
         }
     }
 }
@@ -100,8 +100,8 @@ fn contains(body: &[u8], text: &[u8]) -> bool {
     body.windows(text.len()).any(|window| window == text)
 }
 
-/// The status of an answer, and the code of its problem or the length of its body.
-fn refusal(head: &Head, body: &[u8]) -> String {
+/// Describes an unexpected response by its status and either its error code or its body length.
+fn describe_failure(head: &ResponseHead, body: &[u8]) -> String {
     #[derive(Deserialize)]
     struct Problem {
         code: String,
@@ -117,8 +117,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_written_in_every_place() {
-        let mut template = Template::new(format!("GET /{KEY_PLACE} x {KEY_PLACE}").into_bytes());
+    fn substitutes_key_for_every_placeholder() {
+        let mut template = Template::new(format!("GET /{KEY_PLACEHOLDER} x {KEY_PLACEHOLDER}").into_bytes());
         for (key, expected) in [
             (0, "GET /k00000000 x k00000000"),
             (99_999, "GET /k00099999 x k00099999"),

@@ -1,4 +1,4 @@
-//! A load on threads of its own.
+//! Runs a workload on dedicated threads.
 
 use std::io;
 use std::sync::Arc;
@@ -11,25 +11,25 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::load::{Pace, Plan, Recorder, Requester, Seen, drive};
+use crate::load::{Pace, Plan, Recorder, Requester, Samples, drive};
 
-/// Connections that ask, until their time is over or this is dropped.
+/// A running workload. Its connections send requests until the plan ends or the runner is dropped.
 #[derive(Debug)]
-pub struct Running {
+pub struct LoadRunner {
     operations: usize,
-    /// One for each thread.
+    /// One recorder per thread.
     pub(super) recorders: Vec<Arc<Recorder>>,
-    /// From each thread that has ended, which part of its time it was busy.
-    ended: mpsc::UnboundedReceiver<f64>,
-    /// Dropped with this: then the threads end, whatever is in flight.
+    /// Receives the CPU utilization of each thread when it exits.
+    utilization_rx: mpsc::UnboundedReceiver<f64>,
+    /// Dropping this sender stops the threads, even if requests are in flight.
     _stop: watch::Sender<()>,
 }
 
-impl Running {
-    /// Begins to ask on `connections`, spread over `threads`. The same `seed` draws the same kinds of requests and keys.
+impl LoadRunner {
+    /// Starts sending requests on `connections`, distributed over `threads`. The same `seed` produces the same operations and keys.
     ///
     /// # Errors
-    /// When a thread cannot be had.
+    /// Fails if a thread cannot be started.
     pub fn start<R: Requester + Send + 'static>(
         plan: Plan,
         connections: Vec<(R, Pace)>,
@@ -38,27 +38,27 @@ impl Running {
     ) -> io::Result<Self> {
         let plan = Arc::new(plan);
         let (stop, stopped) = watch::channel(());
-        let (ending, ended) = mpsc::unbounded_channel();
+        let (utilization_tx, ended) = mpsc::unbounded_channel();
         let mut parts: Vec<Vec<_>> = (0..threads.max(1)).map(|_| Vec::new()).collect();
-        for (number, (requester, pace)) in connections.into_iter().enumerate() {
-            let random = StdRng::seed_from_u64(seed.wrapping_add(number as u64));
-            let part = number % parts.len();
-            parts[part].push((requester, pace, random));
+        for (index, (requester, pace)) in connections.into_iter().enumerate() {
+            let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
+            let part = index % parts.len();
+            parts[part].push((requester, pace, rng));
         }
         let mut recorders = Vec::new();
         for part in parts {
-            let recorder = Arc::new(Recorder::new(plan.shares.len()));
+            let recorder = Arc::new(Recorder::new(plan.weights.len()));
             recorders.push(Arc::clone(&recorder));
-            let (plan, mut stopped, ending) = (Arc::clone(&plan), stopped.clone(), ending.clone());
+            let (plan, mut stopped, utilization_tx) = (Arc::clone(&plan), stopped.clone(), utilization_tx.clone());
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let ask = async move {
-                let mut asking = JoinSet::new();
-                for (requester, pace, random) in part {
-                    asking.spawn(drive(requester, Arc::clone(&plan), pace, random, Arc::clone(&recorder)));
+            let workload = async move {
+                let mut tasks = JoinSet::new();
+                for (requester, pace, rng) in part {
+                    tasks.spawn(drive(requester, Arc::clone(&plan), pace, rng, Arc::clone(&recorder)));
                 }
                 let all = async {
-                    while let Some(ended) = asking.join_next().await {
-                        ended.unwrap_or_else(|error| recorder.failed(&format!("the load itself: {error}")));
+                    while let Some(result) = tasks.join_next().await {
+                        result.unwrap_or_else(|error| recorder.record_failure(&format!("load generator task failed: {error}")));
                     }
                 };
                 tokio::select! {
@@ -67,36 +67,35 @@ impl Running {
                 }
             };
             thread::Builder::new().name("load".to_owned()).spawn(move || {
-                let began = Instant::now();
-                runtime.block_on(ask);
-                // Nobody may want to know any more.
-                let _ = ending.send(cpu_time().as_secs_f64() / began.elapsed().as_secs_f64());
+                let started = Instant::now();
+                runtime.block_on(workload);
+                // The receiver may have been dropped.
+                let _ = utilization_tx.send(cpu_time().as_secs_f64() / started.elapsed().as_secs_f64());
             })?;
         }
-        Ok(Self { operations: plan.shares.len(), recorders, ended, _stop: stop })
+        Ok(Self { operations: plan.weights.len(), recorders, utilization_rx: ended, _stop: stop })
     }
 
-    /// What was seen since this was asked last.
-    pub fn take(&self) -> Seen {
-        let mut seen = Seen::new(self.operations);
-        self.recorders.iter().for_each(|recorder| seen.add(&recorder.take()));
-        seen
+    /// Returns the statistics recorded since the previous call.
+    pub fn take(&self) -> Samples {
+        let mut stats = Samples::new(self.operations);
+        self.recorders.iter().for_each(|recorder| stats.add(&recorder.take()));
+        stats
     }
 
-    /// Waits until all is answered, and gives which part of its time the busiest thread was busy: close to 1, it was the load
-    /// that was slow, and not the servers.
-    pub async fn ended(&mut self) -> f64 {
+    /// Waits for all requests to complete and returns the CPU utilization of the busiest thread. A value close to 1 means that the load generator was the bottleneck, not the servers.
+    pub async fn join(&mut self) -> f64 {
         let mut busiest: f64 = 0.0;
-        while let Some(busy) = self.ended.recv().await {
+        while let Some(busy) = self.utilization_rx.recv().await {
             busiest = busiest.max(busy);
         }
         busiest
     }
 }
 
-/// Processor time that this thread has used.
+/// Returns the CPU time used by the current thread.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    // Neither is ever negative.
+    // Neither field is ever negative.
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
 }

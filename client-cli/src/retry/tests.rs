@@ -1,37 +1,37 @@
-//! Every answer there is, and every way to get none, for each kind of request.
+//! Tests of the retry policy for every error code, transport failure and request kind.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Next::{Again, Elsewhere, Stop};
-use super::{Ended, Kind, Turns, pause};
+use super::RetryDecision::{Retry, Failover, Stop};
+use super::{FailureKind, RequestKind, EndpointBackoff, backoff_delay};
 use crate::error::{Outcome, Problem};
 
 const SECOND: Option<Duration> = Some(Duration::from_secs(1));
 
-/// Every code of the API, as `x-codes` in `/openapi.json` has them: `cluster/testing/tests/integration/error_codes.rs` compares them.
+/// All API error codes, as listed under `x-codes` in `/openapi.json`. `cluster/testing/tests/integration/error_codes.rs` checks that they match.
 const CODES: &str = include_str!("codes.json");
 
 #[derive(serde::Deserialize)]
-struct Described {
+struct CodeSpec {
     status: u16,
     retryable: bool,
     outcome: Outcome,
     retry_after: bool,
 }
 
-/// A problem for each code, and for one that a proxy may answer with.
+/// Returns a problem for each API error code, plus one that a proxy may return.
 fn problems() -> Vec<Problem> {
-    let mut codes: BTreeMap<String, Described> = serde_json::from_str(CODES).unwrap();
-    let refused =
-        Described { status: 401, retryable: false, outcome: Outcome::NotApplied, retry_after: false };
-    codes.insert("unauthorized".to_owned(), refused);
+    let mut codes: BTreeMap<String, CodeSpec> = serde_json::from_str(CODES).unwrap();
+    let unauthorized =
+        CodeSpec { status: 401, retryable: false, outcome: Outcome::NotApplied, retry_after: false };
+    codes.insert("unauthorized".to_owned(), unauthorized);
     assert!(codes.len() > 25);
     codes
         .iter()
-        .map(|(code, as_is)| problem(as_is.status, code, as_is.retryable, as_is.outcome, as_is.retry_after))
+        .map(|(code, spec)| problem(spec.status, code, spec.retryable, spec.outcome, spec.retry_after))
         .collect()
 }
 
@@ -52,16 +52,16 @@ fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome, retry_aft
 }
 
 #[test]
-fn every_refusal_and_every_kind_of_request() {
+fn retry_decision_for_every_code_and_request_kind() {
     for problem in problems() {
-        let next = |kind: Kind| kind.next(&Ended::Refused(&problem));
-        // The same for all, but for the one that leaves it open whether it was applied.
-        let (read, write, once) = match problem.code.as_str() {
+        let next = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
+        // The decision is the same for all kinds unless the outcome is unknown.
+        let (read, write, idempotent) = match problem.code.as_str() {
             "overloaded"
             | "idempotency_full"
             | "too_many_attempts"
             | "no_leader"
-            | "revision_not_reached" => (Again(SECOND), Again(SECOND), Again(SECOND)),
+            | "revision_not_reached" => (Retry(SECOND), Retry(SECOND), Retry(SECOND)),
             "client_timeout"
             | "program_not_started"
             | "state_damaged"
@@ -69,24 +69,24 @@ fn every_refusal_and_every_kind_of_request() {
             | "not_caught_up"
             | "member_unreachable"
             | "change_underway"
-            | "no_quorum" => (Elsewhere, Elsewhere, Elsewhere),
-            "outcome_unknown" | "program_failed" | "program_timeout" => (Stop, Stop, Again(None)),
-            "wait_interrupted" => (Again(SECOND), Stop, Again(SECOND)),
+            | "no_quorum" => (Failover, Failover, Failover),
+            "outcome_unknown" | "program_failed" | "program_timeout" => (Stop, Stop, Retry(None)),
+            "wait_interrupted" => (Retry(SECOND), Stop, Retry(SECOND)),
             _ => (Stop, Stop, Stop),
         };
-        let found = [Kind::Read, Kind::Compute, Kind::Write, Kind::WriteOnce].map(next);
-        assert_eq!(found, [read, read, write, once], "{problem:?}");
-        assert_eq!(next(Kind::Place), once, "{problem:?}");
-        // The leader has spoken, however retryable it calls that.
-        let change = if problem.code == "no_leader" { Again(SECOND) } else { Stop };
-        assert_eq!([Kind::Change, Kind::Plan].map(next), [change, change], "{problem:?}");
+        let actual = [RequestKind::Read, RequestKind::Compute, RequestKind::Write, RequestKind::IdempotentWrite].map(next);
+        assert_eq!(actual, [read, read, write, idempotent], "{problem:?}");
+        assert_eq!(next(RequestKind::AcquireLock), idempotent, "{problem:?}");
+        // A rejection by the leader is final, even if it is marked as retryable.
+        let change = if problem.code == "no_leader" { Retry(SECOND) } else { Stop };
+        assert_eq!([RequestKind::MembershipChange, RequestKind::DryRun].map(next), [change, change], "{problem:?}");
     }
 }
 
-/// After a lost attempt these tell what became of it; the others do not. A code that is in neither list is new.
+/// Some error codes determine the outcome of a write after a lost attempt, and the others do not. A new code must be added to one of the two lists.
 #[test]
-fn every_code_settles_a_write_or_does_not() {
-    let settling = [
+fn every_code_is_classified_as_conclusive_or_not() {
+    let expected_conclusive = [
         "body_too_large",
         "headers_too_large",
         "idempotency_key_reused",
@@ -112,7 +112,7 @@ fn every_code_settles_a_write_or_does_not() {
         "unsupported_media_type",
         "uri_too_long",
     ];
-    let open = [
+    let expected_inconclusive = [
         "address_taken",
         "change_underway",
         "client_timeout",
@@ -153,104 +153,104 @@ fn every_code_settles_a_write_or_does_not() {
         "unknown_transfer_coding",
         "wait_interrupted",
     ];
-    let (settle, leave): (Vec<Problem>, Vec<Problem>) = problems().into_iter().partition(Problem::settles);
+    let (conclusive, inconclusive): (Vec<Problem>, Vec<Problem>) = problems().into_iter().partition(Problem::is_definitive);
     let codes = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>();
-    assert_eq!(codes(settle), settling);
-    assert_eq!(codes(leave), open);
+    assert_eq!(codes(conclusive), expected_conclusive);
+    assert_eq!(codes(inconclusive), expected_inconclusive);
 }
 
 #[test]
-fn a_server_that_contradicts_itself_is_taken_at_its_worst() {
-    // Retryable and unknown: only where it is harmless.
+fn contradictory_problem_is_handled_conservatively() {
+    // An error that is retryable but has an unknown outcome is retried only where that is safe.
     let problem = problem(504, "new_code", true, Outcome::Unknown, true);
-    let next = |kind: Kind| kind.next(&Ended::Refused(&problem));
-    assert_eq!(next(Kind::Read), Again(SECOND));
-    assert_eq!(next(Kind::Write), Stop);
-    assert_eq!(next(Kind::WriteOnce), Again(SECOND));
+    let next = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
+    assert_eq!(next(RequestKind::Read), Retry(SECOND));
+    assert_eq!(next(RequestKind::Write), Stop);
+    assert_eq!(next(RequestKind::IdempotentWrite), Retry(SECOND));
 }
 
 #[test]
-fn without_an_answer_it_depends_on_whether_the_request_left() {
+fn retry_without_response_depends_on_whether_request_was_sent() {
     for (kind, lost) in [
-        (Kind::Read, Again(None)),
-        (Kind::Compute, Again(None)),
-        (Kind::Write, Stop),
-        (Kind::WriteOnce, Again(None)),
-        (Kind::Change, Stop),
-        (Kind::Plan, Again(None)),
+        (RequestKind::Read, Retry(None)),
+        (RequestKind::Compute, Retry(None)),
+        (RequestKind::Write, Stop),
+        (RequestKind::IdempotentWrite, Retry(None)),
+        (RequestKind::MembershipChange, Stop),
+        (RequestKind::DryRun, Retry(None)),
     ] {
-        assert_eq!(kind.next(&Ended::NotSent), Again(None), "{kind:?}");
-        assert_eq!(kind.next(&Ended::Lost), lost, "{kind:?}");
+        assert_eq!(kind.retry_decision(&FailureKind::NotSent), Retry(None), "{kind:?}");
+        assert_eq!(kind.retry_decision(&FailureKind::Lost), lost, "{kind:?}");
     }
 }
 
 #[test]
-fn pauses_double_up_to_a_second_and_vary_by_half() {
-    let ms = |failures, random| pause(failures, random).as_millis();
+fn backoff_doubles_up_to_one_second_with_jitter() {
+    let ms = |failures, jitter| backoff_delay(failures, jitter).as_millis();
     assert_eq!([1, 2, 3, 4, 5, 6, 40].map(|n| ms(n, 1.0)), [50, 100, 200, 400, 800, 1000, 1000]);
     assert_eq!([1, 5, 6].map(|n| ms(n, 0.0)), [25, 400, 500]);
     assert_eq!(ms(2, 0.5), 75);
 }
 
 #[test]
-fn each_endpoint_has_a_turn_at_once_and_then_after_its_pause() {
+fn tries_each_endpoint_immediately_then_after_backoff() {
     let now = Instant::now();
-    let mut turns = Turns::new(3, 1, now);
+    let mut backoff = EndpointBackoff::new(3, 1, now);
     for (step, expected) in [1, 2, 0].into_iter().enumerate() {
-        assert!(!turns.all_asked());
-        assert_eq!(turns.next(), Some((expected, now)));
-        // The server's wish goes over the pause; a wish that is shorter does not.
-        let wish = [Some(Duration::from_secs(2)), None, Some(Duration::from_millis(1))];
-        turns.again(expected, now, wish[step], 1.0);
+        assert!(!backoff.all_tried());
+        assert_eq!(backoff.next(), Some((expected, now)));
+        // `Retry-After` overrides the backoff only if it is longer.
+        let retry_after = [Some(Duration::from_secs(2)), None, Some(Duration::from_millis(1))];
+        backoff.schedule_retry(expected, now, retry_after[step], 1.0);
     }
-    assert!(turns.all_asked());
+    assert!(backoff.all_tried());
     let after = |ms| now + Duration::from_millis(ms);
-    assert_eq!(turns.next(), Some((2, after(50))));
-    turns.again(2, after(50), None, 1.0);
-    assert_eq!(turns.next(), Some((0, after(50))));
-    turns.never(0);
-    assert_eq!(turns.next(), Some((2, after(150))));
-    turns.never(2);
-    assert_eq!(turns.next(), Some((1, after(2000))));
-    turns.never(1);
-    assert_eq!(turns.next(), None);
+    assert_eq!(backoff.next(), Some((2, after(50))));
+    backoff.schedule_retry(2, after(50), None, 1.0);
+    assert_eq!(backoff.next(), Some((0, after(50))));
+    backoff.exclude(0);
+    assert_eq!(backoff.next(), Some((2, after(150))));
+    backoff.exclude(2);
+    assert_eq!(backoff.next(), Some((1, after(2000))));
+    backoff.exclude(1);
+    assert_eq!(backoff.next(), None);
 }
 
 #[test]
-fn a_wish_beyond_all_time_is_the_end_of_it() {
+fn overflowing_retry_after_excludes_endpoint() {
     let now = Instant::now();
-    let mut turns = Turns::new(1, 0, now);
-    turns.again(0, now, Some(Duration::MAX), 0.0);
-    assert_eq!(turns.next(), None);
+    let mut backoff = EndpointBackoff::new(1, 0, now);
+    backoff.schedule_retry(0, now, Some(Duration::MAX), 0.0);
+    assert_eq!(backoff.next(), None);
 }
 
 #[test]
-fn who_may_be_given_up_gets_a_share_of_the_time() {
+fn abandonable_attempt_gets_fraction_of_remaining_time() {
     let now = Instant::now();
     let after = |ms| now + Duration::from_millis(ms);
-    for kind in [Kind::Read, Kind::WriteOnce] {
-        assert_eq!(kind.share(now, after(10_000), 3), after(5500));
-        assert_eq!(kind.share(now, after(60_000), 3), after(6000));
-        assert_eq!(kind.share(now, after(10_000), 1), after(10_000));
-        assert_eq!(kind.share(now, after(150), 3), after(100));
-        assert_eq!(kind.share(now, after(5), 3), after(5));
-        assert_eq!(kind.share(after(10), after(5), 3), after(5));
+    for kind in [RequestKind::Read, RequestKind::IdempotentWrite] {
+        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 3), after(5500));
+        assert_eq!(kind.deadline_for_attempt(now, after(60_000), 3), after(6000));
+        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 1), after(10_000));
+        assert_eq!(kind.deadline_for_attempt(now, after(150), 3), after(100));
+        assert_eq!(kind.deadline_for_attempt(now, after(5), 3), after(5));
+        assert_eq!(kind.deadline_for_attempt(after(10), after(5), 3), after(5));
     }
-    assert_eq!(Kind::Plan.share(now, after(30_000), 3), after(12_000));
-    for kind in [Kind::Compute, Kind::Write, Kind::Change] {
-        assert_eq!(kind.share(now, after(9000), 3), after(9000));
+    assert_eq!(RequestKind::DryRun.deadline_for_attempt(now, after(30_000), 3), after(12_000));
+    for kind in [RequestKind::Compute, RequestKind::Write, RequestKind::MembershipChange] {
+        assert_eq!(kind.deadline_for_attempt(now, after(9000), 3), after(9000));
     }
 }
 
-/// A node says after 10 s that nobody leads. Cut off before, the last attempt would leave the outcome of a change open.
+/// A node reports after 10 s that there is no leader. If the last attempt timed out before that, the outcome of the change would be unknown.
 #[test]
-fn a_change_is_sent_again_only_when_there_is_time_for_an_answer() {
+fn membership_change_is_retried_only_with_time_for_response() {
     let now = Instant::now();
     let after = |seconds| now + Duration::from_secs(seconds);
-    let took = Duration::from_secs(10);
-    assert_eq!(Kind::Change.last(after(30), took), after(15));
-    assert_eq!(Kind::Change.last(after(30), Duration::ZERO), after(30));
-    for kind in [Kind::Read, Kind::Compute, Kind::Write, Kind::WriteOnce, Kind::Plan] {
-        assert_eq!(kind.last(after(30), took), after(30));
+    let previous_duration = Duration::from_secs(10);
+    assert_eq!(RequestKind::MembershipChange.latest_retry_time(after(30), previous_duration), after(15));
+    assert_eq!(RequestKind::MembershipChange.latest_retry_time(after(30), Duration::ZERO), after(30));
+    for kind in [RequestKind::Read, RequestKind::Compute, RequestKind::Write, RequestKind::IdempotentWrite, RequestKind::DryRun] {
+        assert_eq!(kind.latest_retry_time(after(30), previous_duration), after(30));
     }
 }

@@ -1,4 +1,4 @@
-//! Real TLS servers, good and bad, and what the client says of them.
+//! Tests of the client against real TLS servers, both valid and misconfigured.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome};
 use crate::kv::Put;
 use crate::options::Options;
-use crate::responder::{Responder, json};
+use crate::responder::{MockServer, json};
 
 const WRITTEN: &str = r#"{"key":"k","revision":7,"created":true}"#;
 
-/// A CA with its certificate in a file.
+/// A test CA whose certificate is stored in a file.
 struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Ca {
@@ -35,26 +35,26 @@ impl Ca {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "a CA");
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("ca.crt"), issuer.pem()).unwrap();
-        Self { issuer, folder }
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("ca.crt"), issuer.pem()).unwrap();
+        Self { issuer, dir }
     }
 
     fn file(&self) -> PathBuf {
-        self.folder.path().join("ca.crt")
+        self.dir.path().join("ca.crt")
     }
 
-    /// A certificate for `name` until the end of 2099, or of 2020, with its key.
-    fn sign(&self, name: &str, is_over: bool) -> (String, String) {
+    /// Returns a certificate for `name` and its key. It is valid until the end of 2099, or of 2020 if `is_expired` is set.
+    fn sign(&self, name: &str, is_expired: bool) -> (String, String) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
-        params.not_after = date_time_ymd(if is_over { 2021 } else { 2100 }, 1, 1);
+        params.not_after = date_time_ymd(if is_expired { 2021 } else { 2100 }, 1, 1);
         let key = KeyPair::generate().unwrap();
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 
-    /// A client certificate in files.
+    /// Writes a client certificate and its key to files.
     fn identity(&self) -> Identity {
-        let (cert, key) = (self.folder.path().join("me.crt"), self.folder.path().join("me.key"));
+        let (cert, key) = (self.dir.path().join("me.crt"), self.dir.path().join("me.key"));
         let (certificate, secret) = self.sign("me", false);
         std::fs::write(&cert, certificate).unwrap();
         std::fs::write(&key, secret).unwrap();
@@ -62,17 +62,17 @@ impl Ca {
     }
 }
 
-/// A server that shows this certificate, and asks for one of `clients` if that is given.
+/// Returns the configuration of a server that presents the given certificate and, if `client_ca` is set, requires a client certificate from that CA.
 fn server(
     (certificate, key): (String, String),
-    clients: Option<&Ca>,
+    client_ca: Option<&Ca>,
     version: &'static SupportedProtocolVersion,
 ) -> ServerConfig {
-    #[allow(deprecated, reason = "the provider of the client")]
+    #[allow(deprecated, reason = "must match the client's provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[version]).unwrap();
-    let builder = match clients {
+    let builder = match client_ca {
         None => builder.with_no_client_auth(),
         Some(ca) => {
             let mut roots = RootCertStore::empty();
@@ -92,73 +92,73 @@ fn client(endpoints: Vec<Endpoint>, ca: &Path, identity: Option<Identity>) -> Cl
 }
 
 #[tokio::test]
-async fn a_node_that_proves_who_it_is_is_asked_over_one_connection() {
+async fn reuses_one_connection_to_trusted_server() {
     let ca = Ca::new();
     let config = server(ca.sign("127.0.0.1", false), None, &TLS13);
-    let node = Responder::start_tls(config, vec![json("1"), json(WRITTEN)]).await;
+    let node = MockServer::start_tls(config, vec![json("1"), json(WRITTEN)]).await;
     let client = client(vec![node.endpoint.clone()], &ca.file(), None);
     assert_eq!(client.cpu().await.unwrap(), 1);
     client.kv_put("k", "v", &Put::default()).await.unwrap();
     let host = format!("host: 127.0.0.1:{}", node.endpoint.port());
-    for asked in node.asked() {
-        assert_eq!(asked.connection, 0);
-        assert!(asked.headers.contains(&host), "{asked:?}");
-        assert!(asked.headers.contains(&"authorization: Bearer s3cret".to_owned()), "{asked:?}");
+    for request in node.requests() {
+        assert_eq!(request.connection, 0);
+        assert!(request.headers.contains(&host), "{request:?}");
+        assert!(request.headers.contains(&"authorization: Bearer s3cret".to_owned()), "{request:?}");
     }
-    assert!(client.ready(&node.endpoint).await.is_err(), "there was no third answer");
+    assert!(client.ready(&node.endpoint).await.is_err(), "no third reply was scripted");
 }
 
-/// A write to `node` that must fail without being sent: why.
-async fn refused(node: &Responder, endpoint: &Endpoint, ca: &Path, identity: Option<Identity>) -> String {
+/// Attempts a write that must fail without reaching `node`, and returns the reason.
+async fn write_failure_reason(node: &MockServer, endpoint: &Endpoint, ca: &Path, identity: Option<Identity>) -> String {
     let error =
         client(vec![endpoint.clone()], ca, identity).kv_put("k", "v", &Put::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
-    assert!(node.asked().is_empty() && !error.to_string().contains("s3cret"));
+    assert!(node.requests().is_empty() && !error.to_string().contains("s3cret"));
     let Error::Unreachable { tried } = error else { panic!("{error:?}") };
     tried.into_iter().map(|tried| tried.reason).collect()
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_certificate_is_told_and_nothing_is_sent() {
+async fn reports_invalid_server_certificate_without_sending_request() {
     let (ca, other) = (Ca::new(), Ca::new());
     for (certificate, expected) in [
         (
             other.sign("127.0.0.1", false),
-            "its certificate is from a CA that is not trusted: name the cluster's with --ca FILE",
+            "the server certificate was issued by an untrusted CA: specify the cluster's CA with --ca FILE",
         ),
         (
             ca.sign("n1.example", false),
-            "its certificate is not for 127.0.0.1: write https:// and one of n1.example",
+            "the server certificate is not valid for 127.0.0.1: connect with https:// to one of n1.example",
         ),
         (
             ca.sign("127.0.0.1", true),
-            "its certificate ended at 2021-01-01T00:00:00Z: `hearth security issue` makes a new one",
+            "the server certificate expired at 2021-01-01T00:00:00Z: issue a new one with `hearth security issue`",
         ),
     ] {
-        let node = Responder::start_tls(server(certificate, None, &TLS13), vec![json(WRITTEN)]).await;
-        assert_eq!(refused(&node, &node.endpoint, &ca.file(), None).await, expected);
+        let node = MockServer::start_tls(server(certificate, None, &TLS13), vec![json(WRITTEN)]).await;
+        assert_eq!(write_failure_reason(&node, &node.endpoint, &ca.file(), None).await, expected);
     }
 }
 
 #[tokio::test]
-async fn a_node_may_ask_who_is_asking() {
+async fn server_can_require_client_certificate() {
     let (ca, other) = (Ca::new(), Ca::new());
     for version in [&TLS12, &TLS13] {
         let config = || server(ca.sign("127.0.0.1", false), Some(&ca), version);
-        let node = Responder::start_tls(config(), vec![json("5")]).await;
-        let reason = refused(&node, &node.endpoint, &ca.file(), None).await;
-        assert_eq!(reason, "it asks for a client certificate: --cert FILE --key FILE", "{version:?}");
-        let reason = refused(&node, &node.endpoint, &ca.file(), Some(other.identity())).await;
-        assert!(reason.starts_with("it does not take the client certificate ("), "{version:?}: {reason}");
+        let node = MockServer::start_tls(config(), vec![json("5")]).await;
+        let reason = write_failure_reason(&node, &node.endpoint, &ca.file(), None).await;
+        assert_eq!(reason, "the server requires a client certificate: specify --cert FILE --key FILE", "{version:?}");
+        let reason = write_failure_reason(&node, &node.endpoint, &ca.file(), Some(other.identity())).await;
+        assert!(reason.starts_with("the server rejected the client certificate ("), "{version:?}: {reason}");
         let client = client(vec![node.endpoint.clone()], &ca.file(), Some(ca.identity()));
         assert_eq!(client.cpu().await.unwrap(), 5, "{version:?}");
     }
 }
 
 #[tokio::test]
-async fn the_wrong_scheme_is_named_with_the_right_one() {
+async fn wrong_scheme_error_suggests_correct_scheme() {
     let ca = Ca::new();
-    // As a node without TLS answers what is no HTTP.
+    // Mimics the response of a plaintext node to input that is not HTTP.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let plain = Endpoint::from(listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -169,54 +169,54 @@ async fn the_wrong_scheme_is_named_with_the_right_one() {
     let client = client(vec![format!("https://{plain}").parse().unwrap()], &ca.file(), None);
     let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let expected = format!("no endpoint answered: https://{plain} (it speaks no TLS: write http://{plain})");
+    let expected = format!("no endpoint is reachable: https://{plain} (the server does not use TLS: use http://{plain})");
     assert_eq!(error.to_string(), expected);
 
-    let node = Responder::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
+    let node = MockServer::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
     let authority = node.endpoint.authority();
-    let reason = refused(&node, &authority.parse().unwrap(), &ca.file(), None).await;
-    assert_eq!(reason, format!("it speaks TLS: write https://{authority}"));
+    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca.file(), None).await;
+    assert_eq!(reason, format!("the endpoint requires TLS: use https://{authority}"));
 }
 
 #[tokio::test]
-async fn the_next_node_is_asked_when_one_cannot_be_trusted() {
+async fn fails_over_from_untrusted_server() {
     let (ca, other) = (Ca::new(), Ca::new());
-    let bad = Responder::start_tls(server(other.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
+    let bad = MockServer::start_tls(server(other.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
     let good =
-        Responder::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), vec![json(WRITTEN)]).await;
+        MockServer::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), vec![json(WRITTEN)]).await;
     let client = client(vec![bad.endpoint.clone(), good.endpoint.clone()], &ca.file(), None);
     client.kv_put("k", "v", &Put::default()).await.unwrap();
-    assert!(bad.asked().is_empty());
+    assert!(bad.requests().is_empty());
 }
 
 #[test]
-fn files_are_read_only_for_tls_and_the_wrong_one_is_named() {
+fn files_are_read_only_for_https_and_errors_name_the_file() {
     let (ca, other) = (Ca::new(), Ca::new());
     let identity = ca.identity();
     let Identity { cert, key } = other.identity();
-    let (ca_file, missing) = (ca.file(), ca.folder.path().join("missing"));
-    let shown = |path: &Path| path.display().to_string();
+    let (ca_file, missing) = (ca.file(), ca.dir.path().join("missing"));
+    let path_text = |path: &Path| path.display().to_string();
     for (ca, identity, expected) in [
-        (&missing, None, format!("cannot read {}: No such file or directory (os error 2)", shown(&missing))),
-        (&identity.key, None, format!("{} holds no certificate", shown(&identity.key))),
+        (&missing, None, format!("cannot read {}: No such file or directory (os error 2)", path_text(&missing))),
+        (&identity.key, None, format!("{} contains no certificate", path_text(&identity.key))),
         (
             &ca_file,
             Some(Identity { key: ca_file.clone(), ..identity.clone() }),
-            format!("{} holds no unencrypted key", shown(&ca_file)),
+            format!("{} contains no unencrypted private key", path_text(&ca_file)),
         ),
         (
             &ca_file,
             Some(Identity { cert: identity.cert.clone(), key: key.clone() }),
-            format!("{} and {} do not go together: ", shown(&identity.cert), shown(&key)),
+            format!("certificate {} does not match private key {}: ", path_text(&identity.cert), path_text(&key)),
         ),
         (&ca_file, Some(Identity { cert, key }), String::new()),
     ] {
-        let made = |endpoint: &str| {
+        let new_client = |endpoint: &str| {
             let tls = Tls { ca: Some(ca.clone()), identity: identity.clone() };
             Client::new(vec![endpoint.parse().unwrap()], Options { tls, ..Options::default() })
         };
-        assert!(made("localhost:1").is_ok());
-        match made("https://localhost:1") {
+        assert!(new_client("localhost:1").is_ok());
+        match new_client("https://localhost:1") {
             Ok(_) => assert_eq!(expected, ""),
             Err(Error::Usage(text)) => assert!(!expected.is_empty() && text.starts_with(&expected), "{text}"),
             Err(other) => panic!("{other:?}"),
@@ -225,7 +225,7 @@ fn files_are_read_only_for_tls_and_the_wrong_one_is_named() {
 }
 
 #[test]
-fn dates_are_those_of_certificates() {
-    assert_eq!(super::date(0), "1970-01-01T00:00:00Z");
-    assert_eq!(super::date(u64::MAX), "9999-12-31T23:59:59Z");
+fn formats_certificate_timestamps() {
+    assert_eq!(super::format_timestamp(0), "1970-01-01T00:00:00Z");
+    assert_eq!(super::format_timestamp(u64::MAX), "9999-12-31T23:59:59Z");
 }

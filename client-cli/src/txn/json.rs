@@ -1,4 +1,4 @@
-//! The JSON of a transaction, out of a file and over the wire.
+//! JSON representation of a transaction, used both in files and on the wire.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::wire::{Base64, ms_text};
+use crate::wire::{Base64, format_ms};
 
 /// A transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
@@ -19,7 +19,7 @@ pub(super) struct Txn {
     pub(super) or_else: Vec<Op>,
 }
 
-/// A condition: exactly one of the fields beside the key.
+/// A condition. Exactly one field other than `key` must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Condition {
@@ -38,7 +38,7 @@ pub(super) struct Condition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
 pub(super) enum Op {
-    /// Exactly one of `value` and `text`.
+    /// Exactly one of `value` and `text` must be set.
     Put {
         key: String,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,23 +70,22 @@ fn one() -> i64 {
 }
 
 impl Txn {
-    /// Reads one. Syntax errors come with line and column, others with the place: `then[2]: …`. Sizes and times are the
-    /// server's to judge.
+    /// Parses a transaction. Syntax errors include the line and column, and other errors include the element's path, such as `then[2]: …`. Sizes and durations are validated by the server.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let value: Value =
-            serde_json::from_slice(bytes).map_err(|error| format!("the transaction is not JSON: {error}"))?;
+            serde_json::from_slice(bytes).map_err(|error| format!("the transaction is not valid JSON: {error}"))?;
         let Value::Object(fields) = value else {
-            return Err("the transaction is not a JSON object with if, then and else".to_owned());
+            return Err("the transaction must be a JSON object with the fields if, then and else".to_owned());
         };
         let mut txn = Self::default();
         for (name, value) in fields {
             match name.as_str() {
-                "if" => txn.conditions = each("if", value, Condition::check)?,
-                "then" => txn.then = each("then", value, Op::check)?,
-                "else" => txn.or_else = each("else", value, Op::check)?,
+                "if" => txn.conditions = parse_array("if", value, Condition::check)?,
+                "then" => txn.then = parse_array("then", value, Op::check)?,
+                "else" => txn.or_else = parse_array("else", value, Op::check)?,
                 _ => {
                     return Err(format!(
-                        "the transaction has an unknown field {name:?}: it has if, then and else"
+                        "the transaction has an unknown field {name:?}: expected if, then or else"
                     ));
                 }
             }
@@ -96,17 +95,17 @@ impl Txn {
 }
 
 impl Condition {
-    /// One that says nothing yet.
+    /// Creates a condition on `key` with no comparison set.
     pub(super) fn new(key: String) -> Self {
         Self { key, exists: None, revision: None, value: None, text: None }
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        let given =
+        let present =
             [self.exists.is_some(), self.revision.is_some(), self.value.is_some(), self.text.is_some()];
-        match given.into_iter().filter(|given| *given).count() {
+        match present.into_iter().filter(|present| *present).count() {
             1 => Ok(()),
-            _ => Err("exactly one of exists, revision, value, text"),
+            _ => Err("specify exactly one of exists, revision, value, text"),
         }
     }
 }
@@ -119,34 +118,34 @@ impl Op {
         ttl: Option<Duration>,
         session: Option<u64>,
     ) -> Self {
-        let (value, ttl) = (Some(Base64(value)), ttl.map(ms_text));
+        let (value, ttl) = (Some(Base64(value)), ttl.map(format_ms));
         Self::Put { key, value, text: None, content_type, ttl, session }
     }
 
     fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Put { value, text, .. } if value.is_some() == text.is_some() => {
-                Err("exactly one of value, text")
+                Err("specify exactly one of value, text")
             }
-            Self::Put { ttl: Some(_), session: Some(_), .. } => Err("at most one of ttl, session"),
+            Self::Put { ttl: Some(_), session: Some(_), .. } => Err("specify at most one of ttl, session"),
             _ => Ok(()),
         }
     }
 }
 
-/// The elements of a list, each checked.
-fn each<T: DeserializeOwned>(
+/// Deserializes a JSON array and validates each element with `check`.
+fn parse_array<T: DeserializeOwned>(
     name: &str,
     value: Value,
     check: impl Fn(&T) -> Result<(), &'static str>,
 ) -> Result<Vec<T>, String> {
-    let Value::Array(elements) = value else { return Err(format!("{name}: not a list")) };
+    let Value::Array(elements) = value else { return Err(format!("{name}: expected an array")) };
     let numbered = elements.into_iter().enumerate();
     numbered
-        .map(|(at, element)| {
+        .map(|(index, element)| {
             let element =
-                serde_json::from_value(element).map_err(|error| format!("{name}[{at}]: {error}"))?;
-            check(&element).map_err(|error| format!("{name}[{at}]: {error}"))?;
+                serde_json::from_value(element).map_err(|error| format!("{name}[{index}]: {error}"))?;
+            check(&element).map_err(|error| format!("{name}[{index}]: {error}"))?;
             Ok(element)
         })
         .collect()
@@ -157,22 +156,22 @@ mod tests {
     use super::Txn;
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_identify_the_invalid_element() {
         for (text, expected) in [
-            ("", "the transaction is not JSON: EOF while parsing a value at line 1 column 0"),
-            ("{\n\"then\": [}", "the transaction is not JSON: expected value at line 2 column 10"),
-            ("[]", "the transaction is not a JSON object with if, then and else"),
-            (r#"{"els":[]}"#, r#"the transaction has an unknown field "els": it has if, then and else"#),
+            ("", "the transaction is not valid JSON: EOF while parsing a value at line 1 column 0"),
+            ("{\n\"then\": [}", "the transaction is not valid JSON: expected value at line 2 column 10"),
+            ("[]", "the transaction must be a JSON object with the fields if, then and else"),
+            (r#"{"els":[]}"#, r#"the transaction has an unknown field "els": expected if, then or else"#),
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","ttl":"1s","session":7}]}"#,
-                "then[0]: at most one of ttl, session",
+                "then[0]: specify at most one of ttl, session",
             ),
-            (r#"{"if":{}}"#, "if: not a list"),
+            (r#"{"if":{}}"#, "if: expected an array"),
             (r#"{"if":[{"exists":true}]}"#, "if[0]: missing field `key`"),
-            (r#"{"if":[{"key":"a"}]}"#, "if[0]: exactly one of exists, revision, value, text"),
+            (r#"{"if":[{"key":"a"}]}"#, "if[0]: specify exactly one of exists, revision, value, text"),
             (
                 r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#,
-                "if[0]: exactly one of exists, revision, value, text",
+                "if[0]: specify exactly one of exists, revision, value, text",
             ),
             (r#"{"if":[{"key":"a","revision":-1}]}"#, "if[0]: invalid value: integer `-1`, expected u64"),
             (
@@ -181,10 +180,10 @@ mod tests {
             ),
             (r#"{"then":[{"op":"get"}]}"#, "then[0]: missing field `key`"),
             (r#"{"else":[{"key":"a"}]}"#, "else[0]: missing field `op`"),
-            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: exactly one of value, text"),
+            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: specify exactly one of value, text"),
             (
                 r#"{"else":[{"op":"put","key":"a","text":"","value":""}]}"#,
-                "else[0]: exactly one of value, text",
+                "else[0]: specify exactly one of value, text",
             ),
             (
                 r#"{"then":[{"op":"add","key":"a","by":1.5}]}"#,

@@ -2,22 +2,22 @@
 
 use hyper::header::ACCEPT;
 
-use super::stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, Read, SILENCE_MAX, Stream};
+use super::stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, ReadOutcome, IDLE_TIMEOUT, EventStream};
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::locks::Party;
-use crate::opening::Opening;
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::locks::Contender;
+use crate::opening::StreamOpener;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 
 /// An update from an [`ElectionWatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ElectionStep {
+pub enum ElectionUpdate {
     /// The current leader, if any. Sent after each connection and each change.
-    Leader(Option<Party>),
-    /// The stream ended. The leader is unknown until the next step has reconnected.
-    Lost {
+    Leader(Option<Contender>),
+    /// The stream ended. The leader is unknown until the next call has reconnected.
+    Disconnected {
         /// The node that sent the stream.
         endpoint: Endpoint,
         /// A description of the error that ended the stream.
@@ -29,8 +29,8 @@ pub enum ElectionStep {
 pub struct ElectionWatch {
     client: Client,
     name: String,
-    stream: Option<Box<Stream>>,
-    opening: Opening,
+    stream: Option<Box<EventStream>>,
+    opener: StreamOpener,
 }
 
 impl Client {
@@ -40,7 +40,7 @@ impl Client {
             client: self.clone(),
             name: name.to_owned(),
             stream: None,
-            opening: Opening::first(self),
+            opener: StreamOpener::new(self),
         }
     }
 }
@@ -50,26 +50,26 @@ impl ElectionWatch {
     ///
     /// # Errors
     /// Fails if no endpoint provides a valid stream in time. A later call tries again.
-    pub async fn next(&mut self) -> Result<ElectionStep, Error> {
+    pub async fn next(&mut self) -> Result<ElectionUpdate, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
-                let path = Query::of(below("/v1/elections", "election", &self.name)?).with("watch", "true");
-                let call = Call::get(Kind::Read, path.finish()).header(ACCEPT, "text/event-stream")?;
+                let path = Query::new(resource_path("/v1/elections", "election", &self.name)?).with("watch", "true");
+                let call = Call::get(RequestKind::Read, path.finish()).header(ACCEPT, "text/event-stream")?;
                 let (index, endpoint, _, body) =
-                    self.opening.open(&self.client, &call, RECONNECT_TIMEOUT).await?;
-                self.stream = Some(Box::new(Stream::new(index, endpoint, body, EVENT_BYTES_MAX)));
+                    self.opener.open(&self.client, &call, RECONNECT_TIMEOUT).await?;
+                self.stream = Some(Box::new(EventStream::new(index, endpoint, body, EVENT_BYTES_MAX)));
                 continue;
             };
             let endpoint = stream.endpoint.clone();
-            let ended = match stream.read(SILENCE_MAX).await {
-                Read::Leader(leader) => return Ok(ElectionStep::Leader(leader)),
-                Read::Event(_) | Read::Nothing => continue,
-                Read::End(reason) | Read::Overflow(reason) => Ok(ElectionStep::Lost { endpoint, reason }),
-                Read::Broken(reason) => Err(Error::Protocol { endpoint, reason }),
+            let result = match stream.read(IDLE_TIMEOUT).await {
+                ReadOutcome::Leader(leader) => return Ok(ElectionUpdate::Leader(leader)),
+                ReadOutcome::Event(_) | ReadOutcome::Skipped => continue,
+                ReadOutcome::End(reason) | ReadOutcome::Overflow(reason) => Ok(ElectionUpdate::Disconnected { endpoint, reason }),
+                ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
             };
-            self.opening.resume(stream.index, stream.was(), RECONNECT_TIMEOUT);
+            self.opener.resume(stream.index, stream.quality(), RECONNECT_TIMEOUT);
             self.stream = None;
-            return ended;
+            return result;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Events as a node sends them.
+//! Watch events and their wire format.
 
 use std::time::Duration;
 
@@ -7,60 +7,60 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sse_core::MessageEvent;
 
-use crate::locks::Party;
+use crate::locks::Contender;
 use crate::wire::Base64;
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Where to resume to get what comes after this event. Not to be taken apart.
+    /// Opaque ID with which to resume after this event.
     pub id: String,
     /// The key.
     pub key: String,
-    /// The revision of the change; a transaction's changes have the same.
+    /// Revision of the change. All changes of a transaction share one revision.
     pub revision: u64,
-    /// What happened.
+    /// Kind of change.
     pub change: Change,
 }
 
-/// What happened to a key.
+/// The kind of change made to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It was set.
-    Put(Set),
-    /// It was deleted.
+    /// The key was set.
+    Put(PutEvent),
+    /// The key was deleted.
     Delete,
-    /// Its time was up.
+    /// The key expired.
     Expire,
 }
 
-/// What a key was set to.
+/// The value and metadata written by a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Set {
-    /// Whether it did not exist before.
+pub struct PutEvent {
+    /// Whether the key was newly created.
     pub created: bool,
-    /// The revision that created it.
+    /// Revision at which the key was created.
     pub created_revision: u64,
     /// The media type of the value.
     pub content_type: Option<String>,
     /// The size of the value in bytes.
     pub size: u64,
-    /// Until the key goes away by itself; `None`: it stays.
+    /// Time until the key expires, or `None` if it does not expire.
     pub expires_in: Option<Duration>,
-    /// The value; `None` when values were not asked for.
+    /// The value, or `None` if values were not requested.
     pub value: Option<Bytes>,
 }
 
-/// Anything that comes in a stream.
+/// A decoded message from an event stream.
 pub(super) enum Message {
     Event(Event),
     /// The leader of an election, if any.
-    Leader(Option<Party>),
-    /// The server is ending the stream because the reader is too slow.
+    Leader(Option<Contender>),
+    /// The server is closing the stream because the client is too slow.
     Overflow(String),
-    /// The server is ending the stream for this reason.
+    /// The server is closing the stream for the given reason.
     Error(String),
-    /// An event of a kind that this client does not know.
+    /// An event type that this client does not recognize.
     Unknown,
 }
 
@@ -91,16 +91,16 @@ struct ErrorData {
 }
 
 impl Message {
-    /// Reads an event; a phrase that says what is wrong when it cannot be one.
-    pub(super) fn of(message: &MessageEvent) -> Result<Self, String> {
-        let gone = |change| {
-            let data: KeyData = data(message)?;
+    /// Parses a server-sent event. The error describes why it is malformed.
+    pub(super) fn parse(message: &MessageEvent) -> Result<Self, String> {
+        let removal = |change| {
+            let data: KeyData = parse_data(message)?;
             Event::new(message, data.key, data.revision, change)
         };
         match &*message.event {
             "put" => {
-                let data: PutData = data(message)?;
-                let set = Set {
+                let data: PutData = parse_data(message)?;
+                let put = PutEvent {
                     created: data.created,
                     created_revision: data.created_revision,
                     content_type: data.content_type,
@@ -108,18 +108,18 @@ impl Message {
                     expires_in: data.expires_in_ms.map(Duration::from_millis),
                     value: data.value.map(|value| value.0),
                 };
-                Event::new(message, data.key, data.revision, Change::Put(set)).map(Self::Event)
+                Event::new(message, data.key, data.revision, Change::Put(put)).map(Self::Event)
             }
-            "delete" => gone(Change::Delete).map(Self::Event),
-            "expire" => gone(Change::Expire).map(Self::Event),
-            "leader" => Ok(Self::Leader(Some(data(message)?))),
+            "delete" => removal(Change::Delete).map(Self::Event),
+            "expire" => removal(Change::Expire).map(Self::Event),
+            "leader" => Ok(Self::Leader(Some(parse_data(message)?))),
             "vacant" => Ok(Self::Leader(None)),
             "overflow" => {
-                let ErrorData { detail, .. } = data(message)?;
-                Ok(Self::Overflow(format!("this reader was too slow: {detail}")))
+                let ErrorData { detail, .. } = parse_data(message)?;
+                Ok(Self::Overflow(format!("the client could not keep up: {detail}")))
             }
             "error" => {
-                let ErrorData { code, detail } = data(message)?;
+                let ErrorData { code, detail } = parse_data(message)?;
                 Ok(Self::Error(format!("{detail} ({code})")))
             }
             _ => Ok(Self::Unknown),
@@ -129,12 +129,12 @@ impl Message {
 
 impl Event {
     fn new(message: &MessageEvent, key: String, revision: u64, change: Change) -> Result<Self, String> {
-        let id = message.last_event_id.as_deref().ok_or("an event has no id")?;
+        let id = message.last_event_id.as_deref().ok_or("event has no ID")?;
         Ok(Self { id: id.to_owned(), key, revision, change })
     }
 }
 
-fn data<T: DeserializeOwned>(message: &MessageEvent) -> Result<T, String> {
+fn parse_data<T: DeserializeOwned>(message: &MessageEvent) -> Result<T, String> {
     serde_json::from_str(&message.data)
-        .map_err(|error| format!("the data of an event {:?} is not as expected: {error}", message.event))
+        .map_err(|error| format!("invalid data in {:?} event: {error}", message.event))
 }

@@ -1,4 +1,4 @@
-//! One stream of events, from one endpoint, until it ends.
+//! A single event stream from one endpoint.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -8,57 +8,57 @@ use sse_core::{SseDecoder, SseEvent};
 use tokio::time::Instant;
 
 use super::event::{Event, Message};
-use crate::connection::Streaming;
+use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
-use crate::locks::Party;
+use crate::locks::Contender;
 use crate::opening;
 
 /// Default maximum size of an event.
 pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((4 << 20) - 1);
-/// Default time after which a silent stream counts as broken: three heartbeats.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45);
+/// Default time without data after which a stream is considered broken: three heartbeat intervals.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Default time allowed for replacing a broken stream.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A stream that is being read.
+/// An open event stream.
 ///
-/// Invariant: the revisions of its events never go down.
-pub(super) struct Stream {
-    /// The endpoint's index among the client's.
+/// Invariant: event revisions never decrease.
+pub(super) struct EventStream {
+    /// Index of the endpoint in the client's endpoint list.
     pub(super) index: usize,
-    /// Who sends it.
+    /// Endpoint that serves the stream.
     pub(super) endpoint: Endpoint,
-    body: Streaming,
+    body: StreamingBody,
     decoder: SseDecoder,
-    /// What has come and is not decoded yet.
+    /// Received bytes that have not been decoded yet.
     bytes: Bytes,
     event_bytes_max: NonZeroUsize,
     opened: Instant,
-    /// Of the last event.
+    /// Revision of the last event.
     revision: Option<u64>,
 }
 
-/// What came out of a stream.
-pub(super) enum Read {
-    /// An event.
+/// The result of reading from a stream.
+pub(super) enum ReadOutcome {
+    /// A key changed.
     Event(Event),
-    /// Something of a newer server.
-    Nothing,
-    /// It ended, for this reason: to be resumed.
+    /// An unrecognized event from a newer server.
+    Skipped,
+    /// The stream ended for the given reason and should be resumed.
     End(String),
     /// The leader of an election, if any.
-    Leader(Option<Party>),
-    /// The server ended it because it was read too slowly.
+    Leader(Option<Contender>),
+    /// The server closed the stream because the client was too slow.
     Overflow(String),
-    /// It makes no sense, in this way: resuming would not help.
-    Broken(String),
+    /// The stream violates the protocol in the given way. Resuming would not help.
+    Malformed(String),
 }
 
-impl Stream {
+impl EventStream {
     pub(super) fn new(
         index: usize,
         endpoint: Endpoint,
-        body: Streaming,
+        body: StreamingBody,
         event_bytes_max: NonZeroUsize,
     ) -> Self {
         Self {
@@ -73,47 +73,47 @@ impl Stream {
         }
     }
 
-    /// What comes next. Loses nothing when it is not awaited to its end.
-    pub(super) async fn read(&mut self, silence_max: Duration) -> Read {
+    /// Reads the next message. This method is cancel safe.
+    pub(super) async fn read(&mut self, idle_timeout: Duration) -> ReadOutcome {
         loop {
             match self.decoder.next(&mut self.bytes) {
-                Some(Ok(SseEvent::Message(message))) => return self.message(Message::of(&message)),
+                Some(Ok(SseEvent::Message(message))) => return self.handle_message(Message::parse(&message)),
                 Some(Ok(SseEvent::Retry(_))) => {}
                 Some(Err(_)) => {
-                    return Read::Broken(format!("an event has more than {} bytes", self.event_bytes_max));
+                    return ReadOutcome::Malformed(format!("event exceeds the limit of {} bytes", self.event_bytes_max));
                 }
-                None => match self.body.next(silence_max).await {
+                None => match self.body.next(idle_timeout).await {
                     Ok(Some(bytes)) => self.bytes = bytes,
-                    Ok(None) => return Read::End("the stream ended".to_owned()),
-                    Err(reason) => return Read::End(reason),
+                    Ok(None) => return ReadOutcome::End("the stream ended".to_owned()),
+                    Err(reason) => return ReadOutcome::End(reason),
                 },
             }
         }
     }
 
-    fn message(&mut self, message: Result<Message, String>) -> Read {
+    fn handle_message(&mut self, message: Result<Message, String>) -> ReadOutcome {
         match message {
             Ok(Message::Event(event)) => match self.revision.replace(event.revision) {
-                Some(before) if before > event.revision => {
-                    Read::Broken(format!("an event of revision {} came after {before}", event.revision))
+                Some(previous) if previous > event.revision => {
+                    ReadOutcome::Malformed(format!("event out of order: revision {} arrived after revision {previous}", event.revision))
                 }
-                _ => Read::Event(event),
+                _ => ReadOutcome::Event(event),
             },
-            Ok(Message::Leader(leader)) => Read::Leader(leader),
-            Ok(Message::Overflow(reason)) => Read::Overflow(reason),
-            Ok(Message::Error(reason)) => Read::End(reason),
-            Ok(Message::Unknown) => Read::Nothing,
-            Err(what) => Read::Broken(what),
+            Ok(Message::Leader(leader)) => ReadOutcome::Leader(leader),
+            Ok(Message::Overflow(reason)) => ReadOutcome::Overflow(reason),
+            Ok(Message::Error(reason)) => ReadOutcome::End(reason),
+            Ok(Message::Unknown) => ReadOutcome::Skipped,
+            Err(reason) => ReadOutcome::Malformed(reason),
         }
     }
 
-    /// The id that it said last, be it with an event or without; it counts from the end of its block on.
+    /// Returns the last ID received, with or without an event. An ID takes effect only once its block is complete.
     pub(super) fn last_id(&self) -> Option<String> {
         self.decoder.last_event_id().map(|id| id.to_string())
     }
 
-    /// Whether the next attempt may be made without waiting.
-    pub(super) fn was(&self) -> opening::Stream {
-        opening::Stream::was(self.opened, self.revision.is_some())
+    /// Classifies the stream, which determines whether the next attempt needs a backoff.
+    pub(super) fn quality(&self) -> opening::StreamQuality {
+        opening::StreamQuality::classify(self.opened, self.revision.is_some())
     }
 }

@@ -1,4 +1,4 @@
-//! The server under test: built once per process, with the profile that this program was built with.
+//! The server under test. It is built once per process, with the same profile as the running executable.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,14 +8,14 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 
 static HEARTHD: OnceLock<Result<PathBuf, String>> = OnceLock::new();
 
-/// Has [`hearthd`] answer `program` instead of building one. To be called before any node is started.
+/// Makes [`hearthd`] return `program` instead of building the server. Must be called before any node is started.
 ///
 /// # Errors
-/// When there is no such file, or when another server was chosen already.
+/// Fails if the file does not exist or a different server has already been selected.
 pub fn use_hearthd(program: &Path) -> Result<()> {
-    let program = program.canonicalize().with_context(|| format!("no server {}", program.display()))?;
+    let program = program.canonicalize().with_context(|| format!("cannot find the server executable {}", program.display()))?;
     let chosen = HEARTHD.get_or_init(|| Ok(program.clone()));
-    ensure!(chosen.as_ref() == Ok(&program), "another server was chosen before: {chosen:?}");
+    ensure!(chosen.as_ref() == Ok(&program), "a different server executable is already selected: {chosen:?}");
     Ok(())
 }
 
@@ -23,17 +23,16 @@ pub fn use_hearthd(program: &Path) -> Result<()> {
 /// the current sources. Cargo runs at most once per process.
 ///
 /// # Errors
-/// When this program does not run from a cargo target directory, or when the build fails; the
-/// compiler's messages go to stderr.
+/// Fails if the running executable is not in a Cargo target directory, or if the build fails. Compiler messages go to stderr.
 pub fn hearthd() -> Result<&'static Path> {
     let built = HEARTHD.get_or_init(|| build().map_err(|error| format!("{error:#}")));
     built.as_deref().map_err(|message| anyhow!("build hearthd: {message}"))
 }
 
-/// Path of the command line that was built with [`hearthd`], beside it.
+/// Returns the path of the `hearth` CLI, which is next to [`hearthd`].
 ///
 /// # Errors
-/// As [`hearthd`].
+/// See [`hearthd`].
 pub fn hearth() -> Result<PathBuf> {
     Ok(hearthd()?.with_file_name("hearth"))
 }
@@ -43,10 +42,10 @@ fn build() -> Result<PathBuf> {
         return std::fs::canonicalize(&program).with_context(|| format!("HEARTHD={}", program.display()));
     }
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let program = std::env::current_exe().context("locate this program")?;
+    let program = std::env::current_exe().context("locate the running executable")?;
     let output =
-        profile_directory(&program).with_context(|| format!("{} is not cargo's", program.display()))?;
-    let target = output.parent().context("the profile's directory has a parent")?;
+        profile_directory(&program).with_context(|| format!("{} is not in a Cargo target directory", program.display()))?;
+    let target = output.parent().context("the profile directory has no parent")?;
     let profile = match output.file_name().and_then(|name| name.to_str()) {
         Some("debug") => "test",
         Some(profile) => profile,
@@ -55,8 +54,7 @@ fn build() -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--locked", "--profile", profile]);
-    // Cargo tells a test which package it belongs to. Build scripts that watch these variables
-    // (ring 0.17) would take that for a change, here and again in the next build from a shell.
+    // Cargo passes package variables to tests. Build scripts that track them (ring 0.17) would see a change and rebuild, both here and in the next build from a shell.
     for (name, _) in std::env::vars_os() {
         let bytes = name.as_encoded_bytes();
         if bytes.starts_with(b"CARGO_PKG_") || bytes.starts_with(b"CARGO_MANIFEST_") {
@@ -75,13 +73,13 @@ fn build() -> Result<PathBuf> {
         .current_dir(workspace)
         .status()
         .context("run cargo")?;
-    ensure!(status.success(), "cargo build ended with {status}");
+    ensure!(status.success(), "cargo build failed with {status}");
     let binary = output.join("hearthd");
     ensure!(binary.is_file(), "{} was not built", binary.display());
     Ok(binary)
 }
 
-/// The directory that holds a profile's programs: tests and examples lie one level deeper.
+/// Returns the output directory of the profile that built `program`. Tests and examples are one level below it.
 fn profile_directory(program: &Path) -> Option<&Path> {
     let directory = program.parent()?;
     match directory.file_name()?.to_str()? {
@@ -95,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn profile_directory_of_tests_and_programs() {
+    fn finds_profile_directory_of_tests_and_binaries() {
         for program in ["/t/debug/deps/durability-1f", "/t/debug/idle", "/t/debug/examples/x"] {
             assert_eq!(profile_directory(Path::new(program)), Some(Path::new("/t/debug")), "{program}");
         }

@@ -1,4 +1,4 @@
-//! When nodes write checkpoints, as their metrics tell.
+//! Observes the checkpoints of nodes through their metrics.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,52 +9,52 @@ use tokio::task::JoinSet;
 use crate::http::{Client, metric_sum};
 use crate::wait;
 
-/// How often the metrics are looked at; a checkpoint's end is known as exactly as that.
-const INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between metric scrapes, which limits the precision of a checkpoint's end time.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One checkpoint that ended while it was watched.
+/// A checkpoint that completed while the node was being monitored.
 #[derive(Clone, Copy, Debug)]
 pub struct Checkpoint {
-    /// Index of the node among those watched.
+    /// Index of the node among the monitored nodes.
     pub node: usize,
-    /// When it began.
-    pub begin: Instant,
-    /// When it ended.
+    /// Start time.
+    pub start: Instant,
+    /// End time.
     pub end: Instant,
 }
 
-/// Watches nodes until it is dropped.
+/// Records the checkpoints of a set of nodes until it is dropped.
 #[derive(Debug)]
-pub struct Watch {
+pub struct CheckpointMonitor {
     clients: Vec<Client>,
-    seen: Arc<Mutex<Vec<Checkpoint>>>,
+    completed: Arc<Mutex<Vec<Checkpoint>>>,
     _watchers: JoinSet<()>,
 }
 
-impl Watch {
-    /// Begins.
+impl CheckpointMonitor {
+    /// Starts monitoring the nodes of `clients`.
     #[must_use]
     pub fn start(clients: &[Client]) -> Self {
-        let seen = Arc::new(Mutex::new(Vec::new()));
+        let completed = Arc::new(Mutex::new(Vec::new()));
         let mut watchers = JoinSet::new();
         for (node, client) in clients.iter().enumerate() {
-            watchers.spawn(watch(node, client.clone(), Arc::clone(&seen)));
+            watchers.spawn(watch(node, client.clone(), Arc::clone(&completed)));
         }
-        Self { clients: clients.to_vec(), seen, _watchers: watchers }
+        Self { clients: clients.to_vec(), completed, _watchers: watchers }
     }
 
-    /// All that have ended so far.
+    /// Returns all checkpoints that have completed so far.
     #[must_use]
-    pub fn seen(&self) -> Vec<Checkpoint> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn completed(&self) -> Vec<Checkpoint> {
+        self.completed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits until the checkpoints of all nodes hold what they have applied.
+    /// Waits until every node has a checkpoint that covers all of its applied entries.
     ///
     /// # Errors
-    /// When that takes longer than `bound`.
-    pub async fn wait_written(&self, bound: Duration) -> Result<()> {
-        wait::until(bound, "checkpoints of all that is applied", async || {
+    /// Fails if that takes longer than `timeout`.
+    pub async fn wait_written(&self, timeout: Duration) -> Result<()> {
+        wait::until(timeout, "all applied entries are checkpointed", async || {
             for client in &self.clients {
                 let text = client.metrics().await.map_err(|error| format!("{error:#}"))?;
                 let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
@@ -71,11 +71,11 @@ impl Watch {
     }
 }
 
-async fn watch(node: usize, client: Client, seen: Arc<Mutex<Vec<Checkpoint>>>) {
+async fn watch(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>>>) {
     let mut before: Option<(u64, f64)> = None;
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        // A node that does not answer is being restarted.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // The node may be restarting.
         let Ok(text) = client.metrics().await else { continue };
         let count = metric_sum(&text, "hearth_store_checkpoint_duration_seconds_count");
         let seconds = metric_sum(&text, "hearth_store_checkpoint_duration_seconds_sum");
@@ -84,9 +84,9 @@ async fn watch(node: usize, client: Client, seen: Arc<Mutex<Vec<Checkpoint>>>) {
             && count > count_before
         {
             let end = Instant::now();
-            let took = Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
-            let begin = end.checked_sub(took).unwrap_or(end);
-            seen.lock().unwrap_or_else(PoisonError::into_inner).push(Checkpoint { node, begin, end });
+            let duration = Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
+            let start = end.checked_sub(duration).unwrap_or(end);
+            completed.lock().unwrap_or_else(PoisonError::into_inner).push(Checkpoint { node, start, end });
         }
         before = Some((count, seconds));
     }

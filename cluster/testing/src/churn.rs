@@ -1,7 +1,6 @@
-//! Members that change while nodes are killed, stopped and cut off, and the proof that this lost nothing.
+//! Changes the membership while nodes are killed, paused and partitioned, and checks that no write is lost.
 //!
-//! Each [`Churn::step`] makes one change, mostly with a fault in the middle of it, ends the fault, and waits until the
-//! cluster is whole again. Writers write all the time. From time to time everything that they were told is checked.
+//! Each [`Churn::step`] makes one change, usually with a concurrent fault. It then removes the fault and waits until the cluster is healthy again. Writers run continuously, and their recorded outcomes are checked periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,132 +9,131 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hearth_cli::cluster::{ClusterStatus, Role};
 use hearth_cli::error::{Error, Outcome as WriteOutcome};
-use hearth_cli::membership::Change;
+use hearth_cli::membership::MembershipChange;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use crate::cluster::READY_BOUND;
+use crate::cluster::READY_TIMEOUT;
 use crate::cluster::options::Links;
 use crate::http::Outcome;
-use crate::membership::{change, leaders_by_term, seen_by, seen_by_leader, voters};
+use crate::membership::{change, leaders_by_term, status_from, status_from_leader, voters};
 use crate::workload::{Ledger, Workload};
 use crate::{Cluster, Node, Options, wait};
 
-/// Steps between two checks of all that was written.
+/// Number of steps between two checks of the writes.
 const STEPS_PER_ROUND: usize = 10;
 const WRITERS_PER_NODE: usize = 1;
-/// Members that there are at least and at most.
+/// Minimum and maximum number of members.
 const MEMBERS: std::ops::RangeInclusive<usize> = 3..=6;
-/// How long a fault lasts at most. Longer than followers are loyal to a silent leader.
+/// Maximum duration of a fault. It exceeds the leader stickiness period of the followers.
 const FAULT_MS_MAX: u64 = 1500;
 
-/// What an operator does.
+/// An action of an operator.
 #[derive(Debug, Clone)]
-enum Task {
-    /// A new node joins, perhaps for an old one.
+enum OperatorAction {
+    /// Starts a new node that joins, optionally replacing an existing member.
     Join { replaces: Option<String> },
-    /// Anything that is a request.
-    Ask(Change),
-    /// A node starts again elsewhere.
+    /// Requests a membership change through the API.
+    Request(MembershipChange),
+    /// Restarts a node at a new address.
     Move(usize),
 }
 
-/// What happens meanwhile to one node.
+/// A fault that affects one node during a change.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     None,
     Kill(usize),
     Pause(usize),
-    Cut(usize),
+    Partition(usize),
 }
 
-/// A cluster whose members change, and all that it ever acknowledged.
+/// A cluster under continuous membership changes, and the record of its writes.
 #[derive(Debug)]
 pub struct Churn {
     cluster: Cluster,
-    random: StdRng,
+    rng: StdRng,
     writes: Option<Workload>,
     steps: usize,
-    /// Nodes that were ever there.
-    named: usize,
-    made: usize,
+    /// Number of nodes created so far.
+    nodes_created: usize,
+    changes_applied: usize,
     unknown: usize,
     acknowledged: usize,
-    /// How often each refusal was met, by its code.
-    refused: BTreeMap<String, usize>,
+    /// Number of rejections by error code.
+    rejections: BTreeMap<String, usize>,
 }
 
 impl fmt::Display for Churn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} changes made, {} with an unknown outcome, refused: {:?}; {} writes acknowledged, none lost",
-            self.made, self.unknown, self.refused, self.acknowledged
+            "{} changes applied, {} with an unknown outcome, rejected: {:?}; {} writes acknowledged, none lost",
+            self.changes_applied, self.unknown, self.rejections, self.acknowledged
         )
     }
 }
 
 impl Churn {
-    /// Three nodes under load. `random` decides everything that happens to them.
+    /// Starts three nodes under load. `rng` determines all changes and faults.
     ///
     /// # Errors
-    /// When they do not start.
-    pub async fn start(random: StdRng) -> Result<Self> {
-        let options = Options { links: Links::Cuttable, ..Options::default() };
+    /// Fails if the nodes do not start.
+    pub async fn start(rng: StdRng) -> Result<Self> {
+        let options = Options { links: Links::Simulated, ..Options::default() };
         let cluster = Cluster::start(options).await?;
         let mut churn = Self {
             cluster,
-            random,
+            rng,
             writes: None,
             steps: 0,
-            named: 3,
-            made: 0,
+            nodes_created: 3,
+            changes_applied: 0,
             unknown: 0,
             acknowledged: 0,
-            refused: BTreeMap::new(),
+            rejections: BTreeMap::new(),
         };
-        churn.write_on();
+        churn.start_writers();
         Ok(churn)
     }
 
-    /// Changes that were made so far.
+    /// Returns the number of changes applied so far.
     #[must_use]
-    pub fn made(&self) -> usize {
-        self.made
+    pub fn changes_applied(&self) -> usize {
+        self.changes_applied
     }
 
-    /// Keeps data and logs, and gives their directory.
+    /// Preserves the data and logs, and returns their directory.
     pub fn keep(&mut self) -> &std::path::Path {
         self.cluster.keep()
     }
 
-    /// One change, one fault, and a whole cluster again.
+    /// Makes one change with one fault, and waits until the cluster is healthy again.
     ///
     /// # Errors
-    /// When a refusal explains nothing, the cluster does not recover, or a write is lost.
+    /// Fails if a rejection has no explanation, the cluster does not recover, or a write is lost.
     pub async fn step(&mut self) -> Result<()> {
-        let before = seen_by_leader(&self.cluster).await?;
-        let (task, fault) = (self.task(&before), self.fault());
-        let what = format!("step {}: {task:?} with {fault:?}", self.steps);
-        let began = Instant::now();
-        self.run(task, fault).await.with_context(|| what.clone())?;
-        let answered = began.elapsed();
-        self.settle().await.with_context(|| what.clone())?;
-        println!("{what}: {answered:.1?}, whole after {:.1?}", began.elapsed());
+        let before = status_from_leader(&self.cluster).await?;
+        let (task, fault) = (self.choose_action(&before), self.choose_fault());
+        let description = format!("step {}: {task:?} with {fault:?}", self.steps);
+        let started = Instant::now();
+        self.run(task, fault).await.with_context(|| description.clone())?;
+        let change_time = started.elapsed();
+        self.settle().await.with_context(|| description.clone())?;
+        println!("{description}: {change_time:.1?}, healthy after {:.1?}", started.elapsed());
         self.steps += 1;
         if self.steps.is_multiple_of(STEPS_PER_ROUND) {
             self.check().await?;
-            self.write_on();
+            self.start_writers();
         }
         Ok(())
     }
 
-    /// Checks everything that was written since the last check: it is there on every member, once, and the members are
-    /// equal. And that there was one leader a term.
+    /// Checks that every write since the last check is present exactly once on every member, that the members have the same state, and that each term had at most one leader.
     ///
     /// # Errors
-    /// When that does not hold.
+    /// Fails if any of these checks fails.
     pub async fn check(&mut self) -> Result<()> {
         let Some(writes) = self.writes.take() else { return Ok(()) };
         let ledger: Ledger = writes.stop().await?;
@@ -148,81 +146,81 @@ impl Churn {
         leaders_by_term(&self.cluster).map(drop)
     }
 
-    fn write_on(&mut self) {
+    fn start_writers(&mut self) {
         let present = self.cluster.present();
         let clients: Vec<_> = present.iter().map(|i| self.cluster.node(*i).client.clone()).collect();
         self.writes = Some(Workload::start(&clients, WRITERS_PER_NODE, &format!("step{}", self.steps)));
     }
 
     fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        from.get(self.random.random_range(0..from.len().max(1)))
+        from.get(self.rng.random_range(0..from.len().max(1)))
     }
 
-    fn task(&mut self, status: &ClusterStatus) -> Task {
+    fn choose_action(&mut self, status: &ClusterStatus) -> OperatorAction {
         let names: Vec<String> = status.members.iter().map(|member| member.name.clone()).collect();
         let any = self.pick(&names).cloned().unwrap_or_default();
-        let grows = names.len() < *MEMBERS.end();
-        let shrinks = names.len() > *MEMBERS.start();
+        let can_grow = names.len() < *MEMBERS.end();
+        let can_shrink = names.len() > *MEMBERS.start();
         let learners = status.members.iter().filter(|member| member.role == Role::Learner);
         let learners: Vec<String> = learners.map(|member| member.name.clone()).collect();
         let learner = self.pick(&learners).cloned();
         if let Some(learner) = learner.as_ref().filter(|_| voters(status).len() < *MEMBERS.start()) {
-            return Task::Ask(Change::Promote(learner.clone()));
+            return OperatorAction::Request(MembershipChange::Promote(learner.clone()));
         }
-        match self.random.random_range(0..10) {
-            0..3 if grows => Task::Join { replaces: None },
-            3..5 if grows => Task::Join { replaces: Some(any) },
-            0..5 if shrinks => Task::Ask(Change::Remove(any)),
-            5 => Task::Ask(Change::Demote(any)),
-            6 => Task::Ask(Change::Promote(learner.unwrap_or(any))),
-            7 => Task::Ask(Change::Transfer(None)),
-            8 => Task::Ask(Change::Transfer(Some(any))),
+        match self.rng.random_range(0..10) {
+            0..3 if can_grow => OperatorAction::Join { replaces: None },
+            3..5 if can_grow => OperatorAction::Join { replaces: Some(any) },
+            0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(any)),
+            5 => OperatorAction::Request(MembershipChange::Demote(any)),
+            6 => OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(any))),
+            7 => OperatorAction::Request(MembershipChange::Transfer(None)),
+            8 => OperatorAction::Request(MembershipChange::Transfer(Some(any))),
             _ => {
                 let present = self.cluster.present();
-                Task::Move(self.pick(&present).copied().unwrap_or(0))
+                OperatorAction::Move(self.pick(&present).copied().unwrap_or(0))
             }
         }
     }
 
-    fn fault(&mut self) -> Fault {
+    fn choose_fault(&mut self) -> Fault {
         let present = self.cluster.present();
         let node = self.pick(&present).copied().unwrap_or(0);
-        match self.random.random_range(0..4) {
+        match self.rng.random_range(0..4) {
             0 => Fault::None,
             1 => Fault::Kill(node),
             2 => Fault::Pause(node),
-            _ => Fault::Cut(node),
+            _ => Fault::Partition(node),
         }
     }
 
-    async fn run(&mut self, task: Task, fault: Fault) -> Result<()> {
-        let (before_ms, lasting_ms) =
-            (self.random.random_range(0..300), self.random.random_range(0..FAULT_MS_MAX));
-        if let Task::Move(i) = task {
+    async fn run(&mut self, task: OperatorAction, fault: Fault) -> Result<()> {
+        let (delay_ms, duration_ms) =
+            (self.rng.random_range(0..300), self.rng.random_range(0..FAULT_MS_MAX));
+        if let OperatorAction::Move(i) = task {
             self.cluster.kill(i)?;
             self.cluster.move_nodes(&[i])?;
             self.cluster.spawn(i)?;
-            self.made += 1;
+            self.changes_applied += 1;
         }
-        if let Task::Join { replaces } = &task {
-            self.named += 1;
-            let name = format!("n{}", self.named);
+        if let OperatorAction::Join { replaces } = &task {
+            self.nodes_created += 1;
+            let name = format!("n{}", self.nodes_created);
             let flags = replaces.as_ref().map(|old| ["--replace", old.as_str()]);
             let node = self.cluster.add_node(&name, flags.as_ref().map_or(&[], |flags| &flags[..]))?;
             self.cluster.spawn(node)?;
-            self.made += 1;
+            self.changes_applied += 1;
         }
-        // The fault comes at any moment of the change, also before and behind it.
-        let fault_lasts = endure(&self.cluster, fault, before_ms, lasting_ms);
-        let asked = match task {
-            Task::Ask(wanted) => {
-                let accepts = self.random.random_range(0..2) == 0;
-                let (answer, ended) = tokio::join!(ask(&self.cluster, &wanted, accepts), fault_lasts);
-                ended?;
-                Some(answer)
+        // The fault can start before, during or after the change.
+        let injection = inject_fault(&self.cluster, fault, delay_ms, duration_ms);
+        let outcome = match task {
+            OperatorAction::Request(requested) => {
+                let accept_risk = self.rng.random_range(0..2) == 0;
+                let (result, injected) = tokio::join!(request_change(&self.cluster, &requested, accept_risk), injection);
+                injected?;
+                Some(result)
             }
-            Task::Join { .. } | Task::Move(_) => {
-                fault_lasts.await?;
+            OperatorAction::Join { .. } | OperatorAction::Move(_) => {
+                injection.await?;
                 None
             }
         };
@@ -230,19 +228,19 @@ impl Churn {
             self.cluster.kill(i)?;
             self.cluster.spawn(i)?;
         }
-        asked.map_or(Ok(()), |answer| self.note(answer))
+        outcome.map_or(Ok(()), |result| self.record_result(result))
     }
 
-    /// Counts an answer. Every refusal has a code and says why.
-    fn note(&mut self, answer: Result<(), Error>) -> Result<()> {
-        match answer {
-            Ok(()) => self.made += 1,
+    /// Records the result of a change. Every rejection must have a code and an explanation.
+    fn record_result(&mut self, result: Result<(), Error>) -> Result<()> {
+        match result {
+            Ok(()) => self.changes_applied += 1,
             Err(Error::Api(problem)) if problem.outcome == WriteOutcome::NotApplied => {
-                println!("  refused: {problem}");
+                println!("  rejected: {problem}");
                 let is_explained =
                     !problem.code.is_empty() && !problem.detail.is_empty() && problem.status != 500;
-                ensure!(is_explained, "a refusal without an explanation: {problem:?}");
-                *self.refused.entry(problem.code).or_default() += 1;
+                ensure!(is_explained, "rejection without an explanation: {problem:?}");
+                *self.rejections.entry(problem.code).or_default() += 1;
             }
             Err(error) if error.outcome() == WriteOutcome::Unknown => {
                 println!("  unknown: {error}");
@@ -253,27 +251,26 @@ impl Churn {
         Ok(())
     }
 
-    /// Waits until the members are those that run, each of them is ready, and every node that is none says so. Those are
-    /// retired.
+    /// Waits until every member is running and ready, and every other running node reports that it was removed. Then retires the removed nodes.
     async fn settle(&mut self) -> Result<()> {
         let cluster = &self.cluster;
-        let members = wait::until(READY_BOUND, "a whole cluster", async || {
-            let status = seen_by_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
+        let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
+            let status = status_from_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
             if status.changing {
-                return Err("a change is not done".to_owned());
+                return Err("a membership change is in progress".to_owned());
             }
-            let open = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
-            if let Some(open) = open {
-                return Err(format!("{} is not there yet, or replaces {:?}", open.name, open.replaces));
+            let pending = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
+            if let Some(pending) = pending {
+                return Err(format!("{} has not joined yet or is still replacing {:?}", pending.name, pending.replaces));
             }
             let members: BTreeSet<String> = status.members.iter().map(|member| member.name.clone()).collect();
             for node in cluster.nodes().iter().filter(|node| node.is_started()) {
                 let is_ready = node.client.get("readyz").await.is_ok_and(|reply| reply.status == 200);
                 match members.contains(&node.name) {
                     true if !is_ready => return Err(format!("{} is not ready", node.name)),
-                    // It may be on its way in.
+                    // The node may still be joining.
                     false if !is_removed(node).await => {
-                        return Err(format!("{} is no member, and does not say so", node.name));
+                        return Err(format!("{} is not a member but does not report that it was removed", node.name));
                     }
                     _ => {}
                 }
@@ -290,34 +287,34 @@ impl Churn {
     }
 }
 
-/// Makes the change. When it is refused as risky, it is asked for again with the risk accepted, if `accepts`.
-async fn ask(cluster: &Cluster, wanted: &Change, accepts: bool) -> Result<(), Error> {
-    match change(&cluster.running(), wanted, None).await {
-        Err(Error::Api(problem)) if accepts && problem.risk.is_some() => {
+/// Requests a change. If it is rejected as risky and `accept_risk` is set, repeats the request with the risk accepted.
+async fn request_change(cluster: &Cluster, requested: &MembershipChange, accept_risk: bool) -> Result<(), Error> {
+    match change(&cluster.running(), requested, None).await {
+        Err(Error::Api(problem)) if accept_risk && problem.risk.is_some() => {
             println!("  accepted: {}", problem.detail);
-            change(&cluster.running(), wanted, problem.risk.as_deref()).await.map(drop)
+            change(&cluster.running(), requested, problem.risk.as_deref()).await.map(drop)
         }
-        answer => answer.map(drop),
+        result => result.map(drop),
     }
 }
 
 async fn is_removed(node: &Node) -> bool {
-    seen_by(node).await.is_ok_and(|status| status.removed.is_some())
+    status_from(node).await.is_ok_and(|status| status.removed.is_some())
 }
 
-/// Has the fault happen after `before_ms`, and end after `lasting_ms` more. Who was killed stays dead.
-async fn endure(cluster: &Cluster, fault: Fault, before_ms: u64, lasting_ms: u64) -> Result<()> {
-    tokio::time::sleep(Duration::from_millis(before_ms)).await;
+/// Injects the fault after `delay_ms` and removes it `duration_ms` later. A killed node is not restarted.
+async fn inject_fault(cluster: &Cluster, fault: Fault, delay_ms: u64, duration_ms: u64) -> Result<()> {
+    tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     match fault {
         Fault::None => {}
         Fault::Kill(i) => cluster.node(i).process()?.signal(Signal::KILL)?,
         Fault::Pause(i) => cluster.pause(i)?,
-        Fault::Cut(i) => cluster.partition(&[i])?,
+        Fault::Partition(i) => cluster.partition(&[i])?,
     }
-    tokio::time::sleep(Duration::from_millis(lasting_ms)).await;
+    tokio::time::sleep(Duration::from_millis(duration_ms)).await;
     match fault {
         Fault::None | Fault::Kill(_) => Ok(()),
         Fault::Pause(i) => cluster.resume(i),
-        Fault::Cut(_) => cluster.partition(&[]),
+        Fault::Partition(_) => cluster.partition(&[]),
     }
 }

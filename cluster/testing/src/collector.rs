@@ -1,4 +1,4 @@
-//! A collector of traces: takes OTLP over HTTP and keeps every span in memory, for tests.
+//! A trace collector for tests that accepts OTLP over HTTP and keeps all spans in memory.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,42 +21,42 @@ use prost::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Attributes by their names, as texts.
+/// Attribute values by name, formatted as text.
 type Attributes = BTreeMap<String, String>;
 
-/// A span as it arrived.
+/// A span received by the collector.
 #[derive(Clone, Debug)]
 pub struct Span {
-    /// What it is called.
+    /// Span name.
     pub name: String,
-    /// Who told of it: the name of a node.
+    /// Name of the node that reported the span.
     pub node: String,
-    /// Of the trace that it belongs to, in hexadecimal.
+    /// Trace ID in hexadecimal.
     pub trace_id: String,
-    /// Its own id.
+    /// Span ID.
     pub id: Vec<u8>,
-    /// Of the span that it is a part of; empty for the first of a trace.
+    /// ID of the parent span. Empty for a root span.
     pub parent_id: Vec<u8>,
-    /// Which side of a request it is.
+    /// Span kind, such as client or server.
     pub kind: SpanKind,
-    /// From when until when, in nanoseconds since the Unix epoch.
+    /// Start and end time, in nanoseconds since the Unix epoch.
     pub time_ns: (u64, u64),
-    /// Whether it says that it failed.
+    /// Whether the span has an error status.
     pub has_failed: bool,
-    /// What else it says.
+    /// Span attributes.
     pub attributes: Attributes,
 }
 
-/// Takes spans until it is dropped.
+/// A server that collects spans until it is dropped.
 pub struct Collector {
     address: SocketAddr,
     spans: Arc<Mutex<Vec<Span>>>,
-    serving: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Drop for Collector {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }
 
@@ -64,59 +64,59 @@ impl Collector {
     /// Listens on a free port.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no port can be bound.
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (address, spans) = (listener.local_addr()?, Arc::default());
-        let taken = Arc::clone(&spans);
-        let serving = tokio::spawn(async move {
+        let shared_spans = Arc::clone(&spans);
+        let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let spans = Arc::clone(&taken);
-                let service = service_fn(move |request| take(Arc::clone(&spans), request));
-                // It ends with its node.
+                let spans = Arc::clone(&shared_spans);
+                let service = service_fn(move |request| handle_export(Arc::clone(&spans), request));
+                // The task exits when the node disconnects.
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Ok(Self { address, spans, serving })
+        Ok(Self { address, spans, task })
     }
 
-    /// The flag of a node that has its traces sent here.
+    /// Returns the flag that makes a node export its traces to this collector.
     #[must_use]
     pub fn flag(&self) -> String {
         format!("--trace-endpoint=http://{}", self.address)
     }
 
-    /// All that has arrived, of one trace or of all.
+    /// Returns the spans received so far, optionally only those of one trace.
     #[must_use]
     pub fn spans(&self, trace_id: Option<&str>) -> Vec<Span> {
         let spans = self.spans.lock().unwrap_or_else(PoisonError::into_inner);
-        spans.iter().filter(|span| trace_id.is_none_or(|wanted| span.trace_id == wanted)).cloned().collect()
+        spans.iter().filter(|span| trace_id.is_none_or(|id| span.trace_id == id)).cloned().collect()
     }
 }
 
-async fn take(
+async fn handle_export(
     spans: Arc<Mutex<Vec<Span>>>,
     request: Request<Incoming>,
 ) -> Result<Response<String>, Infallible> {
     let is_expected =
         request.uri().path() == "/v1/traces" && request.headers()["content-type"] == "application/x-protobuf";
     let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    let mut answer = Response::new(String::new());
+    let mut response = Response::new(String::new());
     match ExportTraceServiceRequest::decode(body) {
-        Ok(told) if is_expected => {
-            spans.lock().unwrap_or_else(PoisonError::into_inner).extend(read(told));
+        Ok(export) if is_expected => {
+            spans.lock().unwrap_or_else(PoisonError::into_inner).extend(extract_spans(export));
         }
-        _ => *answer.status_mut() = StatusCode::BAD_REQUEST,
+        _ => *response.status_mut() = StatusCode::BAD_REQUEST,
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn read(told: ExportTraceServiceRequest) -> Vec<Span> {
+fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
     let mut spans = Vec::new();
-    for of_node in told.resource_spans {
-        let about = attributes(of_node.resource.map(|resource| resource.attributes).unwrap_or_default());
-        let node = about.get("service.instance.id").cloned().unwrap_or_default();
-        for span in of_node.scope_spans.into_iter().flat_map(|scope| scope.spans) {
+    for node_spans in export.resource_spans {
+        let resource_attributes = attributes(node_spans.resource.map(|resource| resource.attributes).unwrap_or_default());
+        let node = resource_attributes.get("service.instance.id").cloned().unwrap_or_default();
+        for span in node_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
             spans.push(Span {
                 node: node.clone(),
                 trace_id: span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect(),

@@ -1,4 +1,4 @@
-//! Clients that take the same lock again and again, and a judge of who held it when.
+//! Clients that repeatedly contend for one lock, and a checker for mutual exclusion and ordering.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,106 +6,105 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hearth_cli::client::Client;
-use hearth_cli::locks::{Held, Wanted};
+use hearth_cli::locks::{HeldLock, LockRequest};
 use hearth_cli::sessions::NewSession;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Longer than it takes to replace a leader, several times.
+/// Session TTL, several times longer than a leader failover.
 pub const TTL: Duration = Duration::from_secs(5);
-/// How long a lock is held.
-const HELD: Duration = Duration::from_millis(5);
-/// Before it is tried again when no node could be reached.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Of so many sessions one dies with its lock, in a way: nobody gives it up.
-const DYING: usize = 4;
+/// Time for which a contender holds the lock.
+const HOLD_TIME: Duration = Duration::from_millis(5);
+/// Delay before retrying when no node is reachable.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// One in this many sessions is abandoned without releasing its lock, to simulate a crash.
+const ABANDON_ONE_IN: usize = 4;
 
-/// A lock that was held, as its holder saw it.
+/// A period during which a contender held the lock, as observed by that contender.
 #[derive(Debug, Clone)]
-pub struct Spell {
+pub struct HoldInterval {
     /// The fencing token.
     pub token: u64,
-    /// When the holder was told that it has the lock.
+    /// Time at which the holder learned that it had acquired the lock.
     pub from: Instant,
-    /// When it began to give the lock up, or could no longer be sure of it. Nobody else may have it before.
+    /// Time at which the holder started to release the lock or could no longer rely on it. Its permit must not be granted to another contender before then.
     pub to: Instant,
 }
 
-/// Has `contenders` take `lock` in turn until `done`, and gives what each of them held. `permits` may hold it at once.
+/// Runs `contenders` clients that repeatedly acquire `lock` until `done` is set, and returns the hold intervals of each. Up to `permits` clients may hold the lock at once.
 ///
-/// It ends when everybody who waits at that moment had their turn.
+/// Returns after every client that is still waiting at that point has had its turn.
 ///
 /// # Errors
-/// When a contender panicked.
+/// Fails if a contender panicked.
 pub async fn contend(
     client: &Client,
     lock: &str,
     permits: u32,
     contenders: usize,
     done: Arc<AtomicBool>,
-) -> Result<Vec<Vec<Spell>>> {
+) -> Result<Vec<Vec<HoldInterval>>> {
     let mut tasks = JoinSet::new();
     for number in 0..contenders {
         let (client, lock, done) = (client.clone(), lock.to_owned(), Arc::clone(&done));
         tasks.spawn(async move {
             let new = NewSession { ttl: TTL, name: format!("contender {number}") };
-            let mut spells: Vec<Spell> = Vec::new();
+            let mut holds: Vec<HoldInterval> = Vec::new();
             while !done.load(Ordering::Relaxed) {
                 let Ok(session) = client.keep_session(&new).await else {
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     continue;
                 };
-                let wanted = Wanted { permits, value: None };
-                let had = tokio::select! {
-                    had = session.lock(&lock, &wanted, None) => had,
+                let request = LockRequest { permits, value: None };
+                let acquired = tokio::select! {
+                    acquired = session.lock(&lock, &request, None) => acquired,
                     _ = session.lost() => continue,
                 };
-                // No node could be reached for a while: its session ends it.
-                let Ok(Some(Held { token, .. })) = had else { continue };
+                // No node was reachable for a while. The queue entry is removed when the session expires.
+                let Ok(Some(HeldLock { token, .. })) = acquired else { continue };
                 let from = Instant::now();
                 let to = tokio::select! {
-                    () = sleep(HELD) => Instant::now(),
-                    (_, certain) = session.lost() => certain.min(Instant::now()),
+                    () = sleep(HOLD_TIME) => Instant::now(),
+                    (_, valid_until) = session.lost() => valid_until.min(Instant::now()),
                 };
-                spells.push(Spell { token, from, to });
-                // Not in the last round, which only has to end.
-                if spells.len() % DYING == DYING - 1 && !done.load(Ordering::Relaxed) {
+                holds.push(HoldInterval { token, from, to });
+                // Never abandon the session in the last round, which would only delay the end.
+                if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1 && !done.load(Ordering::Relaxed) {
                     drop(session);
                 } else {
-                    drop(session.end().await);
+                    drop(session.close().await);
                 }
             }
-            spells
+            holds
         });
     }
     let mut all = Vec::new();
-    while let Some(spells) = tasks.join_next().await {
-        all.push(spells?);
+    while let Some(holds) = tasks.join_next().await {
+        all.push(holds?);
     }
     Ok(all)
 }
 
-/// Never more than `permits` at once, and of one permit each in the order of their tokens. Gives how often the lock was
-/// held, and by how many at once.
+/// Checks that the lock never had more than `permits` holders and, if there is one permit, that it was granted in token order. Returns the number of acquisitions and the maximum number of concurrent holders.
 ///
 /// # Errors
-/// Which of them it was not so with.
-pub fn judge(spells: &[Vec<Spell>], permits: u32) -> Result<(usize, usize)> {
-    let mut spells: Vec<&Spell> = spells.iter().flatten().collect();
-    spells.sort_by_key(|spell| spell.from);
-    let mut most = 0;
-    for (number, spell) in spells.iter().enumerate() {
-        let before = spells[..number].iter().filter(|earlier| spell.from < earlier.to);
-        let at_once: Vec<_> = before.chain([spell]).collect();
-        ensure!(at_once.len() <= permits as usize, "more than {permits} hold the lock: {at_once:?}");
-        most = most.max(at_once.len());
+/// Fails with the intervals that violate either rule.
+pub fn check_holds(holds: &[Vec<HoldInterval>], permits: u32) -> Result<(usize, usize)> {
+    let mut holds: Vec<&HoldInterval> = holds.iter().flatten().collect();
+    holds.sort_by_key(|hold| hold.from);
+    let mut concurrent_max = 0;
+    for (number, hold) in holds.iter().enumerate() {
+        let before = holds[..number].iter().filter(|earlier| hold.from < earlier.to);
+        let concurrent: Vec<_> = before.chain([hold]).collect();
+        ensure!(concurrent.len() <= permits as usize, "the lock has more than {permits} holders: {concurrent:?}");
+        concurrent_max = concurrent_max.max(concurrent.len());
     }
     if permits == 1 {
-        for pair in spells.windows(2) {
-            ensure!(pair[0].token < pair[1].token, "out of turn: {pair:?}");
+        for pair in holds.windows(2) {
+            ensure!(pair[0].token < pair[1].token, "the lock was granted out of order: {pair:?}");
         }
     }
-    Ok((spells.len(), most))
+    Ok((holds.len(), concurrent_max))
 }
 
 #[cfg(test)]
@@ -113,19 +112,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_holders_are_found_out_and_so_is_a_wrong_order() {
-        let begun = Instant::now();
-        let at = |ms| begun + Duration::from_millis(ms);
-        let spell = |token, from, to| Spell { token, from: at(from), to: at(to) };
-        let right = vec![vec![spell(1, 0, 5), spell(7, 20, 25)], vec![spell(4, 5, 10)]];
-        assert_eq!(judge(&right, 1).unwrap(), (3, 1));
-        let two = vec![vec![spell(1, 0, 5)], vec![spell(4, 4, 10)]];
-        assert!(judge(&two, 1).unwrap_err().to_string().contains("more than 1"));
-        assert_eq!(judge(&two, 2).unwrap(), (2, 2));
-        // One that lasts longer than those behind it.
-        let long = vec![vec![spell(1, 0, 50)], vec![spell(2, 1, 2), spell(3, 3, 4), spell(4, 5, 6)]];
-        assert_eq!(judge(&long, 2).unwrap(), (4, 2));
-        let overtaken = vec![vec![spell(9, 0, 5)], vec![spell(4, 5, 10)]];
-        assert!(judge(&overtaken, 1).unwrap_err().to_string().contains("out of turn"));
+    fn detects_concurrent_holders_and_wrong_order() {
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let hold = |token, from, to| HoldInterval { token, from: at(from), to: at(to) };
+        let valid = vec![vec![hold(1, 0, 5), hold(7, 20, 25)], vec![hold(4, 5, 10)]];
+        assert_eq!(check_holds(&valid, 1).unwrap(), (3, 1));
+        let two = vec![vec![hold(1, 0, 5)], vec![hold(4, 4, 10)]];
+        assert!(check_holds(&two, 1).unwrap_err().to_string().contains("more than 1"));
+        assert_eq!(check_holds(&two, 2).unwrap(), (2, 2));
+        // One interval that spans several later ones.
+        let long = vec![vec![hold(1, 0, 50)], vec![hold(2, 1, 2), hold(3, 3, 4), hold(4, 5, 6)]];
+        assert_eq!(check_holds(&long, 2).unwrap(), (4, 2));
+        let overtaken = vec![vec![hold(9, 0, 5)], vec![hold(4, 5, 10)]];
+        assert!(check_holds(&overtaken, 1).unwrap_err().to_string().contains("out of order"));
     }
 }

@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::address::free_address;
-use crate::cluster::READY_BOUND;
+use crate::cluster::READY_TIMEOUT;
 use crate::http::Client;
 use crate::process::{Process, log_tail};
 use crate::wait;
@@ -77,13 +77,13 @@ impl EtcdCluster {
     /// Starts the members that are not running, and waits until all serve linearizable reads.
     ///
     /// # Errors
-    /// If a member cannot be started, exits, or is not ready within [`READY_BOUND`].
+    /// If a member cannot be started, exits, or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| member.process.is_none()) {
             member.process =
                 Some(Process::start_program(&self.program, &member.arguments, &[], &member.log)?);
         }
-        let ready = wait::until(READY_BOUND, "etcd ready", async || {
+        let ready = wait::until(READY_TIMEOUT, "etcd ready", async || {
             for member in &mut self.members {
                 if let Some(Ok(Some(status))) = member.process.as_mut().map(Process::exit_status) {
                     return Ok(Err(anyhow!("etcd exited with {status}: {}", log_tail(&member.log))));

@@ -1,4 +1,4 @@
-//! Server-sent events as a test reads them: every line, nothing skipped, nothing reconnected.
+//! A strict reader of server-sent events for tests. It skips no line and never reconnects.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use hyper::Response;
 use hyper::body::Incoming;
 use serde_json::Value;
 
-/// Above the heartbeats of a node (15 s): a stream that is silent for so long is dead.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The longest event that is read, in bytes.
+/// Maximum time without data before a stream is considered dead. It exceeds a node's heartbeat interval (15 s).
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
-/// One event.
+/// A server-sent event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
     /// `put`, `delete`, `expire`, `leader`, `vacant`, `overflow` or `error`.
     pub kind: String,
-    /// What to resume after; that of an earlier event when this has none.
+    /// ID to resume after. An event without its own ID inherits the previous one.
     pub id: String,
-    /// Its data.
+    /// JSON payload.
     pub data: Value,
 }
 
@@ -34,16 +34,16 @@ pub struct Events {
 }
 
 impl Events {
-    /// Of an answer with status 200.
+    /// Wraps a streaming response.
     ///
     /// # Errors
-    /// When it is another one.
+    /// Fails if the status is not 200.
     pub(crate) fn new(response: Response<Incoming>) -> Result<Self> {
         ensure!(response.status() == 200, "status {}", response.status());
         Ok(Self { response, received: Vec::new(), id: String::new(), heartbeats: 0 })
     }
 
-    /// What to resume after: the last id that came, with an event or without.
+    /// Returns the last ID received, with or without an event, which is the position to resume after.
     #[must_use]
     pub fn last_id(&self) -> &str {
         &self.id
@@ -55,47 +55,47 @@ impl Events {
         self.heartbeats
     }
 
-    /// The next event; nothing at the end of the stream.
+    /// Returns the next event, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// When the connection breaks, is silent for too long, or what comes is not as it should be.
+    /// Fails if the connection breaks, is idle for too long, or delivers malformed data.
     pub async fn next(&mut self) -> Result<Option<Event>> {
         loop {
             while let Some(end) = self.received.windows(2).position(|two| two == b"\n\n") {
                 let block: Vec<u8> = self.received.drain(..end + 2).collect();
-                if let Some(event) = self.event(std::str::from_utf8(&block)?)? {
+                if let Some(event) = self.parse_block(std::str::from_utf8(&block)?)? {
                     return Ok(Some(event));
                 }
             }
-            ensure!(self.received.len() <= EVENT_BYTES_MAX, "an event too large");
-            let part = tokio::time::timeout(SILENCE_MAX, self.response.frame()).await;
-            match part.context("a stream without heartbeats")?.transpose().context("receive events")? {
-                Some(part) => {
-                    self.received.extend_from_slice(part.data_ref().context("unexpected trailers")?)
+            ensure!(self.received.len() <= EVENT_BYTES_MAX, "the event exceeds the size limit");
+            let frame = tokio::time::timeout(IDLE_TIMEOUT, self.response.frame()).await;
+            match frame.context("timed out waiting for an event or heartbeat")?.transpose().context("receive events")? {
+                Some(frame) => {
+                    self.received.extend_from_slice(frame.data_ref().context("unexpected trailers")?)
                 }
                 None if self.received.is_empty() => return Ok(None),
-                None => bail!("the stream ended within an event"),
+                None => bail!("the stream ended in the middle of an event"),
             }
         }
     }
 
-    /// The event that a block of lines is; nothing when it has no data.
-    fn event(&mut self, block: &str) -> Result<Option<Event>> {
+    /// Parses a block of lines into an event. Returns `None` if the block has no data.
+    fn parse_block(&mut self, block: &str) -> Result<Option<Event>> {
         let (mut kind, mut data) = (None, None);
         for line in block.lines().filter(|line| !line.is_empty()) {
-            match line.split_once(": ").with_context(|| format!("the line {line:?}"))? {
+            match line.split_once(": ").with_context(|| format!("malformed line {line:?}"))? {
                 ("", "heartbeat") => self.heartbeats += 1,
                 ("" | "retry", _) => {}
                 ("event", name) => kind = Some(name.to_owned()),
                 ("id", id) => self.id = id.to_owned(),
-                ("data", json) => data = Some(serde_json::from_str(json).context("the data of an event")?),
-                _ => bail!("the line {line:?}"),
+                ("data", json) => data = Some(serde_json::from_str(json).context("parse the event data")?),
+                _ => bail!("unexpected line {line:?}"),
             }
         }
         match (kind, data) {
             (Some(kind), Some(data)) => Ok(Some(Event { kind, id: self.id.clone(), data })),
             (None, None) => Ok(None),
-            _ => bail!("half an event: {block:?}"),
+            _ => bail!("incomplete event: {block:?}"),
         }
     }
 }

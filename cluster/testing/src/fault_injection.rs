@@ -1,8 +1,6 @@
-//! Faults at chosen moments of a cluster's life, and the proof that they lost nothing.
+//! Injects faults at chosen moments in a cluster's lifecycle and verifies that no data is lost.
 //!
-//! One [`Trial`] is one cluster, from its first start on, with each node's data on a [`crate::power_loss::Disk`]. After
-//! each [`Injection`] every node has to start by itself, every acknowledged write since the first start has to be there on
-//! every node, and the nodes' states have to be equal.
+//! A [`Trial`] runs one cluster from its first start, with each node's data on a [`crate::power_loss::Disk`]. After each [`Injection`], every node must restart without manual repair, every write acknowledged since the first start must be present on every node, and all nodes must have the same state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,20 +16,20 @@ use rand::rngs::StdRng;
 
 use crate::http::{Client, Outcome};
 use crate::power_loss::rules::Loss;
-use crate::workload::{Ledger, Workload, Writes};
+use crate::workload::{Ledger, Workload, WriteMix};
 use crate::{Cluster, Options, wait};
 
-/// Injections in one trial: each round of writes begins with another letter.
+/// Maximum number of injections per trial. Each round of writes uses a different letter as its key prefix.
 pub const INJECTIONS_MAX: usize = 20;
-/// Flags with which a cluster writes checkpoints and purges its log all the time: otherwise few moments would hit one.
-pub const BUSY_CHECKPOINTS: [&str; 3] =
+/// Flags that make a cluster write checkpoints and purge its log constantly, so that faults are likely to interrupt these operations.
+pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 3] =
     ["--storage-checkpoint-entries=100", "--storage-checkpoint-interval=1s", "--raft-log-keep-entries=20"];
 
 const WRITERS_PER_NODE: usize = 2;
-/// How long anything that is waited for may take on a busy machine.
-const BOUND: Duration = Duration::from_secs(60);
+/// Timeout for each wait, long enough for a busy machine.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is going on when the fault comes.
+/// The activity that a fault interrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Moment {
     /// During cluster bootstrap.
@@ -48,16 +46,16 @@ pub enum Moment {
     Start,
 }
 
-/// What happens to the nodes.
+/// The kind of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// `kill -9`: what was written stays in the page cache, and is durable later or never.
+    /// `kill -9`. Written data stays in the page cache and may or may not become durable later.
     Kill,
     /// A power loss.
     Power(Loss),
 }
 
-/// Which nodes have the fault.
+/// The nodes that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Target {
     /// All nodes at once.
@@ -66,14 +64,14 @@ pub enum Target {
     One,
 }
 
-/// A fault at a moment.
+/// A fault, with its timing and target.
 #[derive(Clone, Copy, Debug)]
 pub struct Injection {
-    /// When.
+    /// The activity to interrupt.
     pub moment: Moment,
-    /// What.
+    /// The kind of fault.
     pub fault: Fault,
-    /// Where.
+    /// The affected nodes.
     pub target: Target,
 }
 
@@ -93,7 +91,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A cluster, and all that it ever acknowledged.
+/// A cluster under test, with a record of every write that it has acknowledged.
 #[derive(Debug)]
 pub struct Trial {
     cluster: Cluster,
@@ -103,40 +101,39 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// A cluster that was never started. `random` decides the exact moments, and what a power loss leaves.
+    /// Prepares a cluster without starting it. `random` determines the exact timing of faults and which data survives a power loss.
     ///
     /// # Errors
-    /// When the server cannot be built, or the disks cannot be mounted.
+    /// The server cannot be built, or the disks cannot be mounted.
     pub fn new(options: Options, random: StdRng) -> Result<Self> {
         let cluster = Cluster::prepare(options)?;
         let clients = cluster.nodes().iter().map(|node| node.client.clone()).collect();
         Ok(Self { cluster, clients, ledgers: Vec::new(), random })
     }
 
-    /// Has the cluster come to the moment, injects the fault, starts it again, and checks everything. Gives the number of
-    /// writes that were acknowledged meanwhile. Nodes that do not run are started before.
+    /// Drives the cluster to the given moment, injects the fault, restarts the cluster and verifies its state. Stopped nodes are started first. Returns the number of writes acknowledged during the call.
     ///
     /// # Errors
-    /// When a node does not start, a write is lost, the states differ, or the moment does not come.
+    /// A node fails to start, a write is lost, the states differ, or the moment is not reached.
     pub async fn inject(&mut self, injection: Injection) -> Result<usize> {
         ensure!(
             self.ledgers.len() < INJECTIONS_MAX,
-            "{INJECTIONS_MAX} injections are enough for one cluster"
+            "a trial supports at most {INJECTIONS_MAX} injections"
         );
         let round = self.ledgers.len();
         if injection.moment != Moment::Founding {
             self.cluster.restart_all().await?;
         }
         let name = char::from(b'a' + u8::try_from(round)?).to_string();
-        let writes = Workload::start_with(Writes::Varied, &self.clients, WRITERS_PER_NODE, &name);
-        let reached = self.reach(injection, writes).await;
-        let (writes, busy) = reached.with_context(|| format!("reach {injection}"))?;
-        self.hit(injection, busy)?;
+        let writes = Workload::start_with(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
+        let reached = self.reach_moment(injection, writes).await;
+        let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
+        self.apply_fault(injection, target_node)?;
 
-        self.cluster.restart_all().await.context("start again")?;
+        self.cluster.restart_all().await.context("restart the cluster")?;
         let writes = match writes {
             Some(writes) => {
-                writes.wait_acknowledged(&[0, 1, 2], 3, BOUND).await.context("writes after the start")?;
+                writes.wait_acknowledged(&[0, 1, 2], 3, WAIT_TIMEOUT).await.context("write after the restart")?;
                 writes.stop().await?
             }
             None => Ledger::default(),
@@ -146,10 +143,10 @@ impl Trial {
         Ok(self.ledgers[round..].iter().map(|ledger| ledger.count(Outcome::Acknowledged)).sum())
     }
 
-    /// Keeps the logs, and what the last power loss of each node left, and gives the directory that holds them.
+    /// Preserves the logs and each node's disk contents after its last power loss. Returns the directory that contains them.
     ///
     /// # Errors
-    /// When that cannot be written.
+    /// The disk contents cannot be saved.
     pub fn keep(&mut self) -> Result<PathBuf> {
         let directory = self.cluster.keep().to_owned();
         for node in self.cluster.nodes() {
@@ -160,54 +157,54 @@ impl Trial {
         Ok(directory)
     }
 
-    /// Waits for the moment. Gives the writers, unless it is one without, and the node that the moment is about.
-    async fn reach(&mut self, injection: Injection, writes: Workload) -> Result<(Option<Workload>, usize)> {
+    /// Waits for the injection's moment. Returns the workload, if it is still running, and the target node.
+    async fn reach_moment(&mut self, injection: Injection, writes: Workload) -> Result<(Option<Workload>, usize)> {
         let node = self.random.random_range(0..self.clients.len());
-        let written = self.random.random_range(1..30);
+        let min_writes = self.random.random_range(1..30);
         match injection.moment {
             Moment::Founding => {
                 (0..self.clients.len()).try_for_each(|i| self.cluster.spawn(i))?;
-                self.sleep(0..2000).await;
+                self.sleep_random(0..2000).await;
             }
             Moment::Load => {
-                writes.wait_acknowledged(&[0, 1, 2], written, BOUND).await?;
-                self.sleep(0..100).await;
+                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                self.sleep_random(0..100).await;
             }
             Moment::Checkpoint => {
-                writes.wait_acknowledged(&[0, 1, 2], written, BOUND).await?;
+                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
                 wait_state_changes(&self.state_dir(node)).await?;
-                self.sleep(0..50).await;
+                self.sleep_random(0..50).await;
             }
             Moment::Snapshot => {
-                writes.wait_acknowledged(&[0, 1, 2], written, BOUND).await?;
+                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
                 self.cluster.kill(node)?;
-                self.wait_purged_without(node).await?;
+                self.wait_logs_purged_past(node).await?;
                 self.cluster.spawn(node)?;
                 wait_state_changes(&self.state_dir(node)).await?;
-                self.sleep(0..300).await;
+                self.sleep_random(0..300).await;
             }
             Moment::Rest => {
-                writes.wait_acknowledged(&[0, 1, 2], written, BOUND).await?;
+                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
                 self.ledgers.push(writes.stop().await?);
-                self.sleep(1000..7000).await;
+                self.sleep_random(1000..7000).await;
                 return Ok((None, node));
             }
             Moment::Start => {
-                writes.wait_acknowledged(&[0, 1, 2], written, BOUND).await?;
-                self.hit(injection, node)?;
+                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                self.apply_fault(injection, node)?;
                 for i in (0..self.clients.len())
                     .filter(|i| !self.cluster.node(*i).is_started())
                     .collect::<Vec<_>>()
                 {
                     self.cluster.spawn(i)?;
                 }
-                self.sleep(0..1500).await;
+                self.sleep_random(0..1500).await;
             }
         }
         Ok((Some(writes), node))
     }
 
-    fn hit(&mut self, injection: Injection, node: usize) -> Result<()> {
+    fn apply_fault(&mut self, injection: Injection, node: usize) -> Result<()> {
         let nodes = match injection.target {
             Target::All => (0..self.clients.len()).collect(),
             Target::One => vec![node],
@@ -229,18 +226,18 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits until the logs of the others no longer hold what `away` may lack.
-    async fn wait_purged_without(&self, away: usize) -> Result<()> {
-        let others = || self.clients.iter().enumerate().filter(|(i, _)| *i != away).map(|(_, client)| client);
+    /// Waits until the other nodes have purged log entries that `stopped_node` is missing.
+    async fn wait_logs_purged_past(&self, stopped_node: usize) -> Result<()> {
+        let others = || self.clients.iter().enumerate().filter(|(i, _)| *i != stopped_node).map(|(_, client)| client);
         let mut last = 0;
         for client in others() {
             last = last.max(client.metric("hearth_raft_last_log_index").await?);
         }
-        wait::until(BOUND, "the logs purged past what a dead node has", async || {
+        wait::until(WAIT_TIMEOUT, "the logs are purged past the stopped node's last entry", async || {
             for client in others() {
                 match client.metric("hearth_raft_purged_index").await {
                     Ok(purged) if purged > last => {}
-                    other => return Err(format!("{other:?}, wanted more than {last}")),
+                    other => return Err(format!("{other:?}, expected more than {last}")),
                 }
             }
             Ok(())
@@ -252,16 +249,16 @@ impl Trial {
         self.cluster.node(node).data_dir.join("state")
     }
 
-    /// To the exact moment, which nobody can know to be the worst one.
-    async fn sleep(&mut self, range_ms: std::ops::Range<u64>) {
+    /// Sleeps for a random duration to vary the timing of the fault, since the worst case is unknown.
+    async fn sleep_random(&mut self, range_ms: std::ops::Range<u64>) {
         tokio::time::sleep(Duration::from_millis(self.random.random_range(range_ms))).await;
     }
 }
 
-/// Waits until something is written below `state_dir`.
+/// Waits until a file under `state_dir` changes.
 async fn wait_state_changes(state_dir: &Path) -> Result<()> {
-    let before = files(state_dir)?;
-    wait::until(BOUND, "the state at rest changes", async || match files(state_dir) {
+    let before = list_files(state_dir)?;
+    wait::until(WAIT_TIMEOUT, "the on-disk state changes", async || match list_files(state_dir) {
         Ok(now) if now != before => Ok(()),
         Ok(_) => Err(format!("{before:?}")),
         Err(error) => Err(error.to_string()),
@@ -269,13 +266,13 @@ async fn wait_state_changes(state_dir: &Path) -> Result<()> {
     .await
 }
 
-/// The files below `directory`, with length and time of the last change.
-fn files(directory: &Path) -> io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
+/// Lists the files under `directory` recursively, with their sizes and modification times.
+fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
         let entries = match fs::read_dir(&directory) {
-            // It may be removed meanwhile.
+            // The directory may be removed concurrently.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries?,
         };
@@ -284,8 +281,8 @@ fn files(directory: &Path) -> io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
             match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
-                Ok(found) if found.is_dir() => directories.push(path),
-                Ok(found) => _ = files.insert(path, (found.len(), found.modified()?)),
+                Ok(metadata) if metadata.is_dir() => directories.push(path),
+                Ok(metadata) => _ = files.insert(path, (metadata.len(), metadata.modified()?)),
             }
         }
     }

@@ -1,16 +1,13 @@
-//! Clusters of real `hearthd` processes for tests and measurements.
+//! Runs clusters of real `hearthd` processes for tests and benchmarks.
 //!
-//! [`Cluster::start`] builds the server once, starts N processes of it on free ports with their
-//! data in a temporary directory, and waits until all are ready. A test then kills, pauses,
-//! terminates and restarts them by index, and talks to each through [`http::Client`], which neither
-//! retries nor fails over: a test must know which node answered what.
+//! [`Cluster::start`] builds the server once, starts N processes on free ports with their data in a temporary directory, and waits until all are ready. A test can then kill, pause, terminate and restart nodes by index. It sends requests through [`http::Client`], which neither retries nor fails over, so the test knows which node sent each response.
 //!
-//! What holds for every process started here:
-//! - it is killed and reaped when its [`Cluster`] is dropped;
-//! - it never outlives the test process, however that one ends (parent-death signal);
-//! - the data and the logs stay on disk when the test panics, and their path is printed.
+//! Every process started by this crate has these guarantees:
+//! - It is killed and reaped when its [`Cluster`] is dropped.
+//! - It never outlives the test process, however the test exits (parent-death signal).
+//! - If the test panics, its data and logs stay on disk and their path is printed.
 //!
-//! Known shortcomings: the disk, memory and clock faults need Linux; see [`sys`].
+//! Known limitations: disk, memory and clock faults require Linux. See [`sys`].
 
 pub mod address;
 pub mod binary;

@@ -1,5 +1,4 @@
-//! What everything measured here depends on: the processors, the kernel, and how long the disk takes
-//! to make a write durable.
+//! Describes the machine that a benchmark runs on: CPU count, kernel and disk sync latency.
 
 use std::fmt;
 use std::fs::File;
@@ -12,12 +11,12 @@ use serde_json::{Value, json};
 
 use crate::sys;
 
-/// Writes of the disk's measurement.
+/// Number of writes in the disk benchmark.
 const SYNCS: usize = 200;
-/// Bytes of each: about a log entry with a value of 256 bytes.
+/// Size of each write, roughly that of a log entry with a 256-byte value.
 const SYNC_BYTES: usize = 300;
 
-/// The machine, with the disk measured.
+/// A description of the machine, including its measured disk sync latency.
 #[derive(Clone, Debug)]
 pub struct Machine {
     cores: usize,
@@ -27,27 +26,27 @@ pub struct Machine {
     sync_p99: Duration,
 }
 
-/// Looks at the machine and measures the disk that holds `directory`.
+/// Collects system information and measures the sync latency of the disk that contains `directory`.
 ///
 /// # Errors
-/// When the kernel does not tell, or the disk cannot be written.
+/// The system information is unavailable, or the disk is not writable.
 pub fn describe(directory: &Path) -> Result<Machine> {
-    let real = directory.canonicalize().context("resolve the data directory")?;
+    let canonical = directory.canonicalize().context("resolve the data directory")?;
     let uname = rustix::system::uname();
-    let mut took = measure_syncs(&directory.join("sync")).context("measure the disk")?;
-    took.sort_unstable();
-    let average = took.iter().sum::<Duration>() / u32::try_from(took.len()).unwrap_or(u32::MAX);
+    let mut latencies = measure_syncs(&directory.join("sync")).context("measure disk sync latency")?;
+    latencies.sort_unstable();
+    let average = latencies.iter().sum::<Duration>() / u32::try_from(latencies.len()).unwrap_or(u32::MAX);
     Ok(Machine {
-        cores: std::thread::available_parallelism().context("count the processors")?.get(),
+        cores: std::thread::available_parallelism().context("get the CPU count")?.get(),
         kernel: format!("{} {}", uname.sysname().to_string_lossy(), uname.release().to_string_lossy()),
-        file_system: sys::describe_file_system(&real)?,
+        file_system: sys::describe_file_system(&canonical)?,
         sync_average: average,
-        sync_p99: took[took.len() * 99 / 100],
+        sync_p99: latencies[latencies.len() * 99 / 100],
     })
 }
 
 impl Machine {
-    /// The same for programs.
+    /// Returns the description as JSON.
     pub fn to_json(&self) -> Value {
         json!({
             "cores": self.cores,
@@ -62,7 +61,7 @@ impl Machine {
 impl fmt::Display for Machine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "machine: {} cores, {}, data on {}", self.cores, self.kernel, self.file_system)?;
-        let [average, p99] = [self.sync_average, self.sync_p99].map(|took| took.as_secs_f64() * 1e3);
+        let [average, p99] = [self.sync_average, self.sync_p99].map(|latency| latency.as_secs_f64() * 1e3);
         write!(
             out,
             "disk: {SYNC_BYTES} bytes + fdatasync, {SYNCS} times: average {average:.3} ms, p99 {p99:.3} ms"
@@ -73,13 +72,13 @@ impl fmt::Display for Machine {
 fn measure_syncs(path: &Path) -> Result<Vec<Duration>> {
     let mut file = File::create(path)?;
     let record = [0x5a; SYNC_BYTES];
-    let mut took = Vec::with_capacity(SYNCS);
+    let mut latencies = Vec::with_capacity(SYNCS);
     for _ in 0..SYNCS {
-        let began = Instant::now();
+        let started = Instant::now();
         file.write_all(&record)?;
         file.sync_data()?;
-        took.push(began.elapsed());
+        latencies.push(started.elapsed());
     }
     std::fs::remove_file(path)?;
-    Ok(took)
+    Ok(latencies)
 }

@@ -1,4 +1,4 @@
-//! Changes of the members as an operator makes them, and what a cluster says of itself meanwhile.
+//! Helpers that change the membership as an operator would, and inspect the cluster status.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,38 +8,37 @@ use hearth_cli::client::Client;
 use hearth_cli::cluster::{ClusterStatus, Role};
 use hearth_cli::endpoint::Endpoint;
 use hearth_cli::error::Error;
-use hearth_cli::membership::{Change, Changed, Step};
+use hearth_cli::membership::{MembershipChange, ChangeResult, ChangeMode};
 use hearth_cli::options::{Options, Token};
 
-use crate::cluster::READY_BOUND;
+use crate::cluster::READY_TIMEOUT;
 use crate::{Cluster, Node, wait};
 
-/// How long a change may take, every attempt and every node that is asked in vain.
+/// Timeout for a membership change, including all retries and failovers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes a change through any of `nodes`.
+/// Applies a membership change through any of `nodes`.
 ///
 /// # Errors
-/// What the cluster says: most tests want to see it.
-pub async fn change(nodes: &[&Node], change: &Change, accepted: Option<&str>) -> Result<Changed, Error> {
+/// Returns the client error unchanged, because most tests inspect it.
+pub async fn change(nodes: &[&Node], change: &MembershipChange, accepted: Option<&str>) -> Result<ChangeResult, Error> {
     let endpoints = nodes.iter().map(|node| Endpoint::from(node.http)).collect();
     let token = nodes.first().and_then(|node| node.client.token()).map(Token::new);
     let options = Options { request_timeout: CHANGE_TIMEOUT, token, ..Options::default() };
-    Client::new(endpoints, options)?.change_members(change, Step::Make, accepted).await
+    Client::new(endpoints, options)?.change_members(change, ChangeMode::Apply, accepted).await
 }
 
-/// Removes the member `name` through any of `nodes`, and tries again until that is done: the leader may change, or a
-/// voter be silent for a moment. `None` when it is gone already: the answer of an earlier attempt was lost.
+/// Removes the member `name` through any of `nodes`. Retries until it succeeds, because the leader may change or a voter may be briefly unresponsive. Returns `None` if the member was already removed by an earlier attempt whose response was lost.
 ///
 /// # Errors
-/// What the cluster says after [`READY_BOUND`].
-pub async fn remove(nodes: &[&Node], name: &str, accepted: Option<&str>) -> Result<Option<Changed>> {
-    let (mut nodes, wanted) = (nodes.to_vec(), Change::Remove(name.to_owned()));
-    wait::until(READY_BOUND, "the member is removed", async || {
-        let answer = change(&nodes, &wanted, accepted).await;
-        // The first node may be no member any more, and find no leader.
+/// Returns the last error after [`READY_TIMEOUT`].
+pub async fn remove(nodes: &[&Node], name: &str, accepted: Option<&str>) -> Result<Option<ChangeResult>> {
+    let (mut nodes, removal) = (nodes.to_vec(), MembershipChange::Remove(name.to_owned()));
+    wait::until(READY_TIMEOUT, "the member is removed", async || {
+        let result = change(&nodes, &removal, accepted).await;
+        // The first node may no longer be a member, in which case it cannot find a leader.
         nodes.rotate_left(1);
-        match answer {
+        match result {
             Ok(changed) => Ok(Some(changed)),
             Err(error) if error.has_code("member_not_found") => Ok(None),
             Err(error) => Err(error.to_string()),
@@ -48,97 +47,96 @@ pub async fn remove(nodes: &[&Node], name: &str, accepted: Option<&str>) -> Resu
     .await
 }
 
-/// The cluster as `node` sees it.
+/// Returns the cluster status as reported by `node`.
 ///
 /// # Errors
-/// When it does not answer.
-pub async fn seen_by(node: &Node) -> Result<ClusterStatus> {
+/// The node does not respond.
+pub async fn status_from(node: &Node) -> Result<ClusterStatus> {
     let reply = node.client.get("v1/cluster").await?;
     ensure!(reply.status == 200, "{}: {} {}", node.name, reply.status, reply.text());
     serde_json::from_slice(&reply.body).with_context(|| format!("status of {}", node.name))
 }
 
-/// The cluster as its leader sees it, once there is one.
+/// Waits for a leader and returns the cluster status that it reports.
 ///
 /// # Errors
-/// Says what each running node says, when none leads within [`READY_BOUND`].
-pub async fn seen_by_leader(cluster: &Cluster) -> Result<ClusterStatus> {
-    wait::until(READY_BOUND, "a leader", async || {
-        let mut said = Vec::new();
+/// There is no leader within [`READY_TIMEOUT`]. The error lists the response of each running node.
+pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
+    wait::until(READY_TIMEOUT, "a leader", async || {
+        let mut reports = Vec::new();
         for node in cluster.nodes().iter().filter(|node| node.is_started()) {
-            match seen_by(node).await {
+            match status_from(node).await {
                 Ok(status) if status.leader.as_ref() == Some(&node.name) => return Ok(status),
-                Ok(status) => said.push(format!("{}: leader {:?}", node.name, status.leader)),
-                Err(error) => said.push(format!("{}: {error:#}", node.name)),
+                Ok(status) => reports.push(format!("{}: leader {:?}", node.name, status.leader)),
+                Err(error) => reports.push(format!("{}: {error:#}", node.name)),
             }
         }
-        Err(said.join(", "))
+        Err(reports.join(", "))
     })
     .await
 }
 
-/// Names of the members that vote.
+/// Returns the names of the voters.
 #[must_use]
 pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
     let voters = status.members.iter().filter(|member| member.role == Role::Voter);
     voters.map(|member| member.name.clone()).collect()
 }
 
-/// Waits until these are the voters, and no other member is left but the learners, nor any that is to come or to go.
+/// Waits until the membership consists of exactly `voters` and `learners`, with no pending join or replacement.
 ///
 /// # Errors
-/// When they are not after `bound`; says who is.
+/// The membership still differs after `timeout`. The error lists the actual members.
 pub async fn wait_members(
     cluster: &Cluster,
     voters: &[&str],
     learners: &[&str],
-    bound: Duration,
+    timeout: Duration,
 ) -> Result<()> {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-    let (expected, others) = (names(voters), names(learners));
-    wait::until(bound, "the members", async || {
-        let status = seen_by_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
-        let found = self::voters(&status);
-        let rest =
-            status.members.iter().map(|member| member.name.clone()).filter(|name| !found.contains(name));
-        let rest: BTreeSet<String> = rest.collect();
-        let waiting = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
-        if let Some(waiting) = waiting {
-            return Err(format!("{} has not taken its place", waiting.name));
+    let (expected_voters, expected_learners) = (names(voters), names(learners));
+    wait::until(timeout, "the expected membership", async || {
+        let status = status_from_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
+        let actual_voters = self::voters(&status);
+        let non_voters =
+            status.members.iter().map(|member| member.name.clone()).filter(|name| !actual_voters.contains(name));
+        let non_voters: BTreeSet<String> = non_voters.collect();
+        let pending = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
+        if let Some(pending) = pending {
+            return Err(format!("{} has not finished joining", pending.name));
         }
-        if found == expected && rest == others {
+        if actual_voters == expected_voters && non_voters == expected_learners {
             return Ok(());
         }
-        Err(format!("voters {found:?}, others {rest:?}; wanted {expected:?} and {others:?}"))
+        Err(format!("voters {actual_voters:?}, non-voters {non_voters:?}; expected {expected_voters:?} and {expected_learners:?}"))
     })
     .await
 }
 
-/// Waits until `node` says that it was removed, and checks that it claims nothing else: it is not ready, and has no
-/// leader.
+/// Waits until `node` reports that it was removed, is not ready and has no leader. Returns the reason for the removal.
 ///
 /// # Errors
-/// When it does not within `bound`.
-pub async fn wait_removed(node: &Node, bound: Duration) -> Result<String> {
-    wait::until(bound, "the node says that it was removed", async || {
+/// The node does not reach this state within `timeout`.
+pub async fn wait_removed(node: &Node, timeout: Duration) -> Result<String> {
+    wait::until(timeout, "the node reports that it was removed", async || {
         let text = |error| format!("{error:#}");
-        let status = seen_by(node).await.map_err(text)?;
-        let why = status.removed.ok_or_else(|| format!("{} thinks that it is a member", node.name))?;
+        let status = status_from(node).await.map_err(text)?;
+        let reason = status.removed.ok_or_else(|| format!("{} still considers itself a member", node.name))?;
         let ready = node.client.get("readyz").await.map_err(text)?;
         let leader = node.client.get("leader").await.map_err(text)?;
-        let claims = (status.leader, ready.status, leader.status, leader.text());
-        if claims == (None, 503, 503, "none\n".to_owned()) && ready.text().contains("[-]member failed") {
-            return Ok(why);
+        let reported = (status.leader, ready.status, leader.status, leader.text());
+        if reported == (None, 503, 503, "none\n".to_owned()) && ready.text().contains("[-]member failed") {
+            return Ok(reason);
         }
-        Err(format!("{}: {claims:?}, {}", node.name, ready.text()))
+        Err(format!("{}: {reported:?}, {}", node.name, ready.text()))
     })
     .await
 }
 
-/// Who led in which term, by the logs of all nodes.
+/// Returns the leader of each term, parsed from the logs of all nodes.
 ///
 /// # Errors
-/// When two led in one term, or a log cannot be read.
+/// A term has two leaders, or a log cannot be read.
 pub fn leaders_by_term(cluster: &Cluster) -> Result<std::collections::BTreeMap<u64, String>> {
     let mut leaders = std::collections::BTreeMap::new();
     for node in cluster.nodes().iter().filter(|node| node.log.exists()) {
@@ -151,9 +149,9 @@ pub fn leaders_by_term(cluster: &Cluster) -> Result<std::collections::BTreeMap<u
             let (Some(leader), Some(term)) = (field("leader"), field("term")) else { continue };
             let term = term.parse().with_context(|| format!("term in {line}"))?;
             let known = leaders.entry(term).or_insert_with(|| leader.clone());
-            ensure!(*known == leader, "{known} and {leader} led in term {term}, says {}", node.name);
+            ensure!(*known == leader, "both {known} and {leader} were leader in term {term}, according to {}", node.name);
         }
     }
-    ensure!(!leaders.is_empty(), "no log tells of a leader");
+    ensure!(!leaders.is_empty(), "no log records a leader election");
     Ok(leaders)
 }

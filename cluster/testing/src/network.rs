@@ -1,10 +1,8 @@
-//! A network between nodes that can be cut, in both directions or in one, and that can be slow or reset connections.
+//! Network fault injection between nodes: symmetric and one-way partitions, delays and connection resets.
 //!
-//! Each node is reached by the others through a relay, whose address is the one that it tells. The first bytes of a
-//! connection say who calls. While two nodes are apart, what they send each other waits, as packets that are lost and sent
-//! again do: neither side is told anything. Clients are not concerned.
+//! Peers reach each node through a relay, whose address the node advertises. The first frame of a connection identifies the caller. While two nodes are partitioned, their traffic is held back without any error on either side, like lost packets that TCP retransmits. Client traffic is not affected.
 //!
-//! Known shortcoming: a connection to a node that does not run is accepted and closed, instead of refused.
+//! Known limitation: a connection to a stopped node is accepted and then closed, rather than refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,112 +19,111 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::address;
-use crate::peer::{Lane, caller_lane, caller_name, frame, read_frame};
+use crate::peer::{Channel, caller_channel, caller_name, frame, read_frame};
 
-/// Bytes that a relay passes on at once.
-const PIECE_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that a relay forwards at a time.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// What does not get through, by the names of the nodes.
+/// Active network faults, by node name.
 #[derive(Debug, Clone, Default)]
-struct Cuts {
-    /// These reach each other, and none of the others.
-    apart: BTreeSet<String>,
-    /// To these come votes and heartbeats, but no entries and no snapshots.
-    starved: BTreeSet<String>,
-    /// What these send does not arrive, and they hear all that is sent to them.
-    mute: BTreeSet<String>,
-    /// Each piece on its way to or from these takes so long, one behind the other.
-    slow: BTreeMap<String, Duration>,
-    /// How often all connections of these were reset.
+struct LinkFaults {
+    /// Nodes that can reach each other, but not the rest of the cluster.
+    partitioned: BTreeSet<String>,
+    /// Nodes that receive votes and heartbeats, but no log entries or snapshots.
+    replication_blocked: BTreeSet<String>,
+    /// Nodes whose outbound traffic is blocked. They still receive inbound traffic.
+    outbound_blocked: BTreeSet<String>,
+    /// Delay per chunk sent to or from each node. Chunks are delayed sequentially.
+    delays: BTreeMap<String, Duration>,
+    /// Number of times that each node's connections have been reset.
     resets: BTreeMap<String, u64>,
 }
 
-/// The network of one cluster.
+/// The simulated peer network of a cluster.
 #[derive(Debug)]
 pub struct Network {
-    cuts: watch::Sender<Cuts>,
-    /// Pieces that waited for a cut to end, and connections that were reset.
-    hindered: Arc<AtomicU64>,
+    faults: watch::Sender<LinkFaults>,
+    /// Number of chunks that were blocked or delayed, plus connections that were reset.
+    disruptions: Arc<AtomicU64>,
 }
 
-/// The way to one node. Gone when dropped, with all connections.
+/// A TCP proxy in front of one node. Dropping it closes the listener and all connections.
 #[derive(Debug)]
 pub struct Relay {
-    /// Where the others reach the node.
+    /// The address at which peers reach the node.
     pub address: SocketAddr,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
 impl Network {
-    /// One in which everybody reaches everybody.
+    /// Creates a fully connected network.
     #[must_use]
     pub fn new() -> Self {
-        Self { cuts: watch::Sender::default(), hindered: Arc::default() }
+        Self { faults: watch::Sender::default(), disruptions: Arc::default() }
     }
 
-    /// Cuts the nodes with these names off from all others, until it is called again.
+    /// Partitions the named nodes from all other nodes. Replaces the previous partition.
     pub fn partition(&self, names: impl IntoIterator<Item = String>) {
-        self.cuts.send_modify(|cuts| cuts.apart = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.partitioned = names.into_iter().collect());
     }
 
-    /// Keeps entries and snapshots from the nodes with these names, until it is called again. They go on to hear of
-    /// their leader, as behind a line that is full.
-    pub fn starve(&self, names: impl IntoIterator<Item = String>) {
-        self.cuts.send_modify(|cuts| cuts.starved = names.into_iter().collect());
+    /// Blocks log entries and snapshots sent to the named nodes. They still receive heartbeats from the leader, as on a saturated link. Replaces the previous set of nodes.
+    pub fn block_replication(&self, names: impl IntoIterator<Item = String>) {
+        self.faults.send_modify(|faults| faults.replication_blocked = names.into_iter().collect());
     }
 
-    /// Nothing that the nodes with these names send arrives, until it is called again. They hear the others.
-    pub fn mute(&self, names: impl IntoIterator<Item = String>) {
-        self.cuts.send_modify(|cuts| cuts.mute = names.into_iter().collect());
+    /// Blocks all traffic sent by the named nodes. They still receive traffic. Replaces the previous set of nodes.
+    pub fn block_outbound(&self, names: impl IntoIterator<Item = String>) {
+        self.faults.send_modify(|faults| faults.outbound_blocked = names.into_iter().collect());
     }
 
-    /// Whatever is sent to or from these nodes takes so long for each 64 KiB, until it is called again.
+    /// Delays each chunk (up to 64 KiB) sent to or from the named nodes by the given duration. Replaces the previous delays.
     pub fn slow_down(&self, names: impl IntoIterator<Item = (String, Duration)>) {
-        self.cuts.send_modify(|cuts| cuts.slow = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.delays = names.into_iter().collect());
     }
 
-    /// Resets all connections to and from this node. New ones come about.
+    /// Resets all connections to and from the named node. New connections are not affected.
     pub fn reset(&self, name: &str) {
-        self.cuts.send_modify(|cuts| *cuts.resets.entry(name.to_owned()).or_default() += 1);
+        self.faults.send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
     }
 
-    /// How often anything was kept back, slowed down or reset so far.
+    /// Returns the number of times that traffic has been blocked, delayed or reset.
     #[must_use]
-    pub fn hindered(&self) -> u64 {
-        self.hindered.load(Ordering::Relaxed)
+    pub fn disruptions(&self) -> u64 {
+        self.disruptions.load(Ordering::Relaxed)
     }
 
-    /// A way to the node `name`, which listens on `target`.
+    /// Starts a relay for the node `name`, which listens on `target`.
     ///
     /// # Errors
-    /// When there is no address for it.
+    /// The relay cannot bind a listener.
     pub fn relay(&self, name: &str, target: SocketAddr) -> Result<Relay> {
         let listener = address::listener()?;
-        let address = listener.local_addr().context("its address")?;
-        listener.set_nonblocking(true).context("a listener that does not block")?;
-        let listener = TcpListener::from_std(listener).context("a listener")?;
-        let (name, cuts, hindered) = (name.to_owned(), self.cuts.subscribe(), Arc::clone(&self.hindered));
-        let accepting = tokio::spawn(async move {
+        let address = listener.local_addr().context("get the relay address")?;
+        listener.set_nonblocking(true).context("make the relay listener non-blocking")?;
+        let listener = TcpListener::from_std(listener).context("register the relay listener with the runtime")?;
+        let (name, faults, disruptions) = (name.to_owned(), self.faults.subscribe(), Arc::clone(&self.disruptions));
+        let accept_task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((caller, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                let way = Way {
+                let link = Link {
                     caller: String::new(),
                     callee: name.clone(),
                     is_bulk: false,
-                    cuts: cuts.clone(),
-                    hindered: Arc::clone(&hindered),
+                    faults: faults.clone(),
+                    disruptions: Arc::clone(&disruptions),
                 };
-                connections.spawn(pass_on(caller, target, way));
+                connections.spawn(proxy_connection(caller, target, link));
             }
         });
-        Ok(Relay { address, accepting })
+        Ok(Relay { address, accept_task })
     }
 }
 
@@ -136,101 +133,101 @@ impl Default for Network {
     }
 }
 
-/// Connects a caller with a node, for as long as both want. How it ended is theirs to find out.
-async fn pass_on(mut caller: TcpStream, target: SocketAddr, mut way: Way) {
-    let connected = async {
-        let (id, hello) = read_frame(&mut caller).await?;
-        way.is_bulk = matches!(caller_lane(&hello), Some(Lane::Append | Lane::Snapshot));
-        way.caller = caller_name(&hello).unwrap_or_default();
-        way.clone().open(Sender::Caller).await?;
+/// Proxies a connection from `caller` to `target` until it is closed. Errors are left for the two endpoints to detect.
+async fn proxy_connection(mut caller: TcpStream, target: SocketAddr, mut link: Link) {
+    let proxy = async {
+        let (id, handshake) = read_frame(&mut caller).await?;
+        link.is_bulk = matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));
+        link.caller = caller_name(&handshake).unwrap_or_default();
+        link.clone().wait_unblocked(Sender::Caller).await?;
         let mut node = TcpStream::connect(target).await?;
         node.set_nodelay(true)?;
         caller.set_nodelay(true)?;
-        node.write_all(&frame(id, &hello)).await?;
+        node.write_all(&frame(id, &handshake)).await?;
         let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), node.split());
         let both = async {
             tokio::try_join!(
-                copy(from_caller, to_node, way.clone(), Sender::Caller),
-                copy(from_node, to_caller, way.clone(), Sender::Callee)
+                copy(from_caller, to_node, link.clone(), Sender::Caller),
+                copy(from_node, to_caller, link.clone(), Sender::Callee)
             )
         };
         tokio::select! {
-            ended = both => ended.map(drop),
-            () = way.clone().wait_reset() => {
+            result = both => result.map(drop),
+            () = link.clone().wait_reset() => {
                 caller.set_zero_linger()?;
                 node.set_zero_linger()
             }
         }
     };
-    // Both see their connection end.
-    let _: io::Result<()> = connected.await;
+    // Both endpoints see the connection close.
+    let _: io::Result<()> = proxy.await;
 }
 
-/// Between two nodes.
+/// A relayed connection between two nodes.
 #[derive(Clone)]
-struct Way {
+struct Link {
     caller: String,
     callee: String,
-    /// Whether it is for entries or a snapshot.
+    /// Whether the connection carries log entries or a snapshot.
     is_bulk: bool,
-    cuts: watch::Receiver<Cuts>,
-    hindered: Arc<AtomicU64>,
+    faults: watch::Receiver<LinkFaults>,
+    disruptions: Arc<AtomicU64>,
 }
 
-/// Which end of a way sends.
+/// The end of a link that sends the data.
 #[derive(Clone, Copy)]
 enum Sender {
     Caller,
     Callee,
 }
 
-impl Way {
-    /// Waits until nothing is in the way, and for as long as it takes.
-    async fn open(&mut self, sender: Sender) -> io::Result<()> {
+impl Link {
+    /// Applies any configured delay, then waits until the link is not blocked for `sender`.
+    async fn wait_unblocked(&mut self, sender: Sender) -> io::Result<()> {
         let (caller, callee, is_bulk) = (&self.caller, &self.callee, self.is_bulk);
         let sender = match sender {
             Sender::Caller => caller,
             Sender::Callee => callee,
         };
-        let is_open = |cuts: &Cuts| {
-            cuts.apart.contains(caller) == cuts.apart.contains(callee)
-                && !(is_bulk && cuts.starved.contains(callee))
-                && !cuts.mute.contains(sender)
+        let is_open = |faults: &LinkFaults| {
+            faults.partitioned.contains(caller) == faults.partitioned.contains(callee)
+                && !(is_bulk && faults.replication_blocked.contains(callee))
+                && !faults.outbound_blocked.contains(sender)
         };
         let delay = {
-            let cuts = self.cuts.borrow();
-            let delay = cuts.slow.get(caller).max(cuts.slow.get(callee)).copied().unwrap_or_default();
-            if !is_open(&cuts) || !delay.is_zero() {
-                self.hindered.fetch_add(1, Ordering::Relaxed);
+            let faults = self.faults.borrow();
+            let delay = faults.delays.get(caller).max(faults.delays.get(callee)).copied().unwrap_or_default();
+            if !is_open(&faults) || !delay.is_zero() {
+                self.disruptions.fetch_add(1, Ordering::Relaxed);
             }
             delay
         };
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        self.cuts.wait_for(is_open).await.map(drop).map_err(|_| io::ErrorKind::NotConnected.into())
+        self.faults.wait_for(is_open).await.map(drop).map_err(|_| io::ErrorKind::NotConnected.into())
     }
 
-    /// Returns when the connection is to be reset.
+    /// Waits until the connection should be reset.
     async fn wait_reset(mut self) {
-        let resets = |cuts: &Cuts| [&self.caller, &self.callee].map(|name| cuts.resets.get(name).copied());
-        let before = resets(&self.cuts.borrow());
-        // Without the network there is nothing to reset: the relay ends by itself.
-        if self.cuts.wait_for(|cuts| resets(cuts) != before).await.is_err() {
+        let resets = |faults: &LinkFaults| [&self.caller, &self.callee].map(|name| faults.resets.get(name).copied());
+        let before = resets(&self.faults.borrow());
+        // Once the network is dropped, no reset can occur. The relay stops on its own.
+        if self.faults.wait_for(|faults| resets(faults) != before).await.is_err() {
             std::future::pending::<()>().await;
         }
-        self.hindered.fetch_add(1, Ordering::Relaxed);
+        self.disruptions.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut way: Way, sender: Sender) -> io::Result<()> {
-    let mut piece = vec![0; PIECE_BYTES];
+async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut link: Link, sender: Sender) -> io::Result<()> {
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let length = from.read(&mut piece).await?;
-        way.open(sender).await?;
+        let length = from.read(&mut chunk).await?;
+        link.wait_unblocked(sender).await?;
         if length == 0 {
             return to.shutdown().await;
         }
-        to.write_all(&piece[..length]).await?;
+        to.write_all(&chunk[..length]).await?;
     }
 }

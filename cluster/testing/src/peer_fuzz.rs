@@ -1,11 +1,8 @@
-//! Whatever may come to the peer port, against a live cluster: mutated, made up, cut off and repeated frames on every
-//! lane, from strangers and from a member.
+//! Fuzzes the peer port of a live cluster with mutated, random, truncated and duplicated frames on every channel, from both unidentified peers and a member.
 //!
-//! Three nodes run in a cluster of four. The fourth member is this program: it calls the others on every lane, and
-//! answers their calls with mutated answers. The corpus are the frozen bytes of each message, and the protocol is
-//! spoken in bytes, so that nothing here can refuse to write what a node would never send.
+//! Three real nodes run in a four-member cluster. The fuzzer is the fourth member: it connects to the others on every channel and replies to their requests with mutated responses. The corpus is the golden encoding of each message. The fuzzer works on raw bytes, so no encoder can reject a message that a real node would never send.
 //!
-//! One thing a member may not do here is what Raft believes by design: it never claims to lead in a term that can be.
+//! Raft trusts leadership claims by design, so the fuzzer never claims to be leader in a valid term.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,13 +17,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::address::free_address;
-use crate::cluster::READY_BOUND;
+use crate::cluster::READY_TIMEOUT;
 use crate::peer::{
-    Hello, LANES, Lane, VERSION, cluster_id, frame, frozen, introduction, read_frame, write_request,
+    Handshake, CHANNELS, Channel, VERSION, cluster_id, frame, golden_records, introduction, read_frame, write_request,
 };
 use crate::{Cluster, Options, wait};
 
-/// Operations that are proposed, behind the header of a command: a put, a delete, an age, a transaction.
+/// Encoded operations to propose, without the command header: a put, a delete, an age append and a transaction.
 const OPERATIONS: [&str; 4] = [
     "010000000001000000000000006b010000000000000076010000000000000074",
     "010100000001000000000000006b",
@@ -35,73 +32,73 @@ const OPERATIONS: [&str; 4] = [
 ];
 
 const CALLERS: usize = 16;
-/// Frames of one connection at most; one that cannot be read ends it.
+/// Maximum number of request frames to generate per connection. The node closes the connection at the first undecodable frame.
 const FRAMES_MAX: u64 = 12;
-/// How long a node may take to end a connection that says no more.
-const END_BOUND: Duration = Duration::from_secs(30);
-/// Memory that one node may take, whatever comes.
+/// Maximum time for a node to close a connection after the fuzzer stops sending.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum resident memory per node, regardless of input.
 const RESIDENT_BYTES_MAX: u64 = 1 << 30;
-/// This program as a member: its id, which is the rank of its name, and the number of its start.
-const MEMBER: u64 = 4;
+/// The fuzzer's member ID, which is the rank of its name.
+const MEMBER_ID: u64 = 4;
 const INCARNATION: u64 = 77;
 
-/// What was done, and what it cost.
+/// Statistics of a fuzzing run.
 #[derive(Debug)]
 pub struct Report {
-    /// Frames that were sent, hellos included.
+    /// Number of frames sent, including handshakes.
     pub frames: u64,
-    /// Connections that they were sent on.
+    /// Number of connections opened.
     pub connections: u64,
-    /// Answers to calls of the nodes.
-    pub answers: u64,
-    /// How long that took.
+    /// Number of responses sent to requests from the nodes.
+    pub responses: u64,
+    /// Duration of the run.
     pub elapsed: Duration,
-    /// The most memory that a node took, in bytes.
+    /// Highest peak resident memory of any node, in bytes.
     pub resident_peak_bytes: u64,
 }
 
-/// Sends `frames` frames that follow from `seed` to a cluster that it starts, and looks at what is left of that.
+/// Starts a cluster, sends it `frames` frames generated from `seed`, and verifies that it is still healthy.
 ///
 /// # Errors
-/// When a node has ended, does not take writes any more, has another state than the others, or took too much memory.
+/// A node has exited, no longer accepts writes, has diverged from the others, or used too much memory.
 pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     let address = free_address()?;
     let mut cluster = Cluster::start(Options { absent: vec![address], ..Options::default() }).await?;
     let cluster_id = cluster_id(&cluster.node(0).client).await?;
     let peers = cluster.nodes().iter().map(|node| node.peer).collect();
-    let fuzz = Arc::new(Fuzz::new(address, peers, cluster_id, frames));
+    let fuzz = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let listener = TcpListener::bind(address).await.context("listen as a member")?;
-    let answering = tokio::spawn(Arc::clone(&fuzz).answer(listener, StdRng::seed_from_u64(seed)));
+    let responder = tokio::spawn(Arc::clone(&fuzz).serve(listener, StdRng::seed_from_u64(seed)));
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS as u64 {
-        callers.spawn(Arc::clone(&fuzz).call(StdRng::seed_from_u64(seed ^ (caller + 1))));
+        callers.spawn(Arc::clone(&fuzz).send_frames(StdRng::seed_from_u64(seed ^ (caller + 1))));
     }
-    while let Some(ended) = callers.join_next().await {
-        ended.context("a caller")??;
+    while let Some(result) = callers.join_next().await {
+        result.context("a fuzzing task panicked")??;
     }
-    answering.abort();
-    let elapsed = begun.elapsed();
+    responder.abort();
+    let elapsed = started.elapsed();
     check(&mut cluster).await?;
 
     let mut resident_peak_bytes = 0;
     for node in cluster.nodes() {
         resident_peak_bytes = node.process()?.resident_peak_bytes()?.max(resident_peak_bytes);
     }
-    ensure!(resident_peak_bytes <= RESIDENT_BYTES_MAX, "a node took {resident_peak_bytes} bytes of memory");
-    let [frames, connections, answers] =
-        [&fuzz.sent, &fuzz.connections, &fuzz.answers].map(|count| count.load(Ordering::Relaxed));
-    Ok(Report { frames, connections, answers, elapsed, resident_peak_bytes })
+    ensure!(resident_peak_bytes <= RESIDENT_BYTES_MAX, "a node used {resident_peak_bytes} bytes of memory, which exceeds the limit");
+    let [frames, connections, responses] =
+        [&fuzz.sent, &fuzz.connections, &fuzz.responses_sent].map(|count| count.load(Ordering::Relaxed));
+    Ok(Report { frames, connections, responses, elapsed, resident_peak_bytes })
 }
 
-/// The same processes run, take writes, and hold the same.
+/// Verifies that the original processes are still running, accept writes and have identical state.
 async fn check(cluster: &mut Cluster) -> Result<()> {
-    // Fails when a process has ended: the harness starts none again.
+    // Fails if a process has exited, because the harness does not restart nodes.
     cluster.wait_ready().await?;
     for node in cluster.nodes() {
         let client = &node.client;
-        wait::until(READY_BOUND, "a write at each node", async || {
+        wait::until(READY_TIMEOUT, "a successful write through each node", async || {
             match client.put_key_reply("after", "x").await {
                 Ok(reply) if reply.status < 300 => Ok(()),
                 Ok(reply) => Err(format!("{} {}", reply.status, reply.text())),
@@ -112,7 +109,7 @@ async fn check(cluster: &mut Cluster) -> Result<()> {
     }
     cluster.wait_converged().await?;
     let client = cluster.node(0).client.clone();
-    wait::until(READY_BOUND, "three equal states", async || {
+    wait::until(READY_TIMEOUT, "identical state on all three nodes", async || {
         let status = client.get_json("v1/cluster").await.map_err(|error| format!("{error:#}"))?;
         let members = status["members"].as_array().cloned().unwrap_or_default();
         let states: Vec<_> = members
@@ -128,72 +125,72 @@ async fn check(cluster: &mut Cluster) -> Result<()> {
     .await
 }
 
-struct Fuzz {
-    /// Where it listens as a member.
-    own: SocketAddr,
+struct Fuzzer {
+    /// The fuzzer's peer address.
+    address: SocketAddr,
     peers: Vec<SocketAddr>,
     cluster_id: u128,
-    /// How many frames are to be sent.
+    /// Total number of frames to send.
     frames: u64,
     sent: AtomicU64,
     connections: AtomicU64,
-    answers: AtomicU64,
+    responses_sent: AtomicU64,
     requests: Vec<Vec<u8>>,
     responses: Vec<Vec<u8>>,
-    /// All messages, of whatever kind.
-    all: Vec<Vec<u8>>,
+    /// Golden records of all message kinds.
+    corpus: Vec<Vec<u8>>,
 }
 
-impl Fuzz {
-    fn new(own: SocketAddr, peers: Vec<SocketAddr>, cluster_id: u128, frames: u64) -> Self {
-        let mut requests = frozen("request ");
+impl Fuzzer {
+    fn new(address: SocketAddr, peers: Vec<SocketAddr>, cluster_id: u128, frames: u64) -> Self {
+        let mut requests = golden_records("request ");
         for operation in OPERATIONS {
             requests.push(write_request(operation));
         }
         Self {
-            own,
+            address,
             peers,
             cluster_id,
             frames,
             sent: AtomicU64::new(0),
             connections: AtomicU64::new(0),
-            answers: AtomicU64::new(0),
+            responses_sent: AtomicU64::new(0),
             requests,
-            responses: frozen("response "),
-            all: frozen(""),
+            responses: golden_records("response "),
+            corpus: golden_records(""),
         }
     }
 
-    /// Calls nodes until enough was sent.
-    async fn call(self: Arc<Self>, mut random: StdRng) -> Result<()> {
+    /// Opens connections to random nodes until enough frames have been sent.
+    async fn send_frames(self: Arc<Self>, mut random: StdRng) -> Result<()> {
         while self.sent.load(Ordering::Relaxed) < self.frames {
             let peer = *pick(&self.peers, &mut random);
-            let (bytes, frames) = self.conversation(peer, &mut random);
+            let (bytes, frames) = self.generate_input(peer, &mut random);
             self.connections.fetch_add(1, Ordering::Relaxed);
             self.sent.fetch_add(frames, Ordering::Relaxed);
-            tokio::time::timeout(END_BOUND, say(peer, &bytes))
+            tokio::time::timeout(CLOSE_TIMEOUT, send_and_drain(peer, &bytes))
                 .await
-                .with_context(|| format!("{peer} does not end a connection that says no more"))?;
+                .with_context(|| format!("{peer} did not close the connection after end of input"))?;
         }
         Ok(())
     }
 
-    /// Everything that one connection says, and how many frames that is.
-    fn conversation(&self, peer: SocketAddr, random: &mut StdRng) -> (Vec<u8>, u64) {
-        let lane = *pick(&LANES, random);
+    /// Generates the bytes to send on one connection, and returns them with the number of frames.
+    fn generate_input(&self, peer: SocketAddr, random: &mut StdRng) -> (Vec<u8>, u64) {
+        let channel = *pick(&CHANNELS, random);
         let to = self.peers.iter().position(|other| *other == peer).unwrap_or(0) as u64 + 1;
-        // Another cluster's, one that is no member, a copy of one that runs, and most often the member.
+        // Pose as a member of another cluster, a non-member, a duplicate of a running node or, most often, the fourth member.
         let (cluster_id, from) = match random.random_range(0..10) {
-            0 => (random.random(), MEMBER),
-            1 => (self.cluster_id, random.random_range(MEMBER + 1..99)),
-            2 => (self.cluster_id, random.random_range(1..MEMBER)),
-            _ => (self.cluster_id, MEMBER),
+            0 => (random.random(), MEMBER_ID),
+            1 => (self.cluster_id, random.random_range(MEMBER_ID + 1..99)),
+            2 => (self.cluster_id, random.random_range(1..MEMBER_ID)),
+            _ => (self.cluster_id, MEMBER_ID),
         };
-        let hello = Hello { lane, cluster_id, from, to }.record();
-        let mut records = match lane {
-            Lane::Found => vec![hello],
-            _ if random.random() => vec![hello, introduction(INCARNATION, 0, "")],
-            _ => vec![hello, introduction(INCARNATION, 0, &self.own.to_string())],
+        let handshake = Handshake { channel, cluster_id, from, to }.record();
+        let mut records = match channel {
+            Channel::Bootstrap => vec![handshake],
+            _ if random.random() => vec![handshake, introduction(INCARNATION, 0, "")],
+            _ => vec![handshake, introduction(INCARNATION, 0, &self.address.to_string())],
         };
         if random.random_ratio(1, 8) {
             let record = random.random_range(0..records.len());
@@ -201,20 +198,20 @@ impl Fuzz {
         }
         for _ in 0..random.random_range(0..=FRAMES_MAX) {
             let mut record =
-                pick(if random.random_ratio(1, 8) { &self.all } else { &self.requests }, random).clone();
+                pick(if random.random_ratio(1, 8) { &self.corpus } else { &self.requests }, random).clone();
             if random.random_ratio(2, 3) {
                 mutate(&mut record, random);
             }
-            abdicate(&mut record);
-            let again = if random.random_ratio(1, 8) { 3 } else { 1 };
-            records.extend(std::iter::repeat_n(record, again));
+            clear_leadership_claim(&mut record);
+            let copies = if random.random_ratio(1, 8) { 3 } else { 1 };
+            records.extend(std::iter::repeat_n(record, copies));
         }
         let mut bytes = Vec::new();
         for record in &records {
             bytes.extend(frame(random.random_range(0..4), record));
         }
         match random.random_range(0..16) {
-            // Cut off, and a length that is too much or not true.
+            // Truncate the input, or append an oversized or incorrect length prefix.
             0 => bytes.truncate(random.random_range(0..=bytes.len())),
             1 => bytes.extend(random.random::<u32>().to_be_bytes()),
             2 => bytes.extend([0, 0, 1, 0, 9]),
@@ -223,31 +220,31 @@ impl Fuzz {
         (bytes, records.len() as u64)
     }
 
-    /// Answers what the nodes ask of their fourth member.
-    async fn answer(self: Arc<Self>, listener: TcpListener, mut random: StdRng) {
+    /// Accepts connections from the nodes and responds as the fourth member.
+    async fn serve(self: Arc<Self>, listener: TcpListener, mut random: StdRng) {
         let mut tasks = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
             while tasks.try_join_next().is_some() {}
             let random = StdRng::seed_from_u64(random.random());
             let fuzz = Arc::clone(&self);
-            // A node ends the connection when it has had enough.
-            tasks.spawn(async move { drop(fuzz.answer_one(stream, random).await) });
+            // The node may close the connection at any time.
+            tasks.spawn(async move { drop(fuzz.serve_connection(stream, random).await) });
         }
     }
 
-    async fn answer_one(&self, mut stream: TcpStream, mut random: StdRng) -> std::io::Result<()> {
-        let (_, hello) = read_frame(&mut stream).await?;
-        let is_found = hello.get(13) == Some(&(Lane::Found as u8));
-        let mut greeting = frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
-        if !is_found {
-            greeting.extend(frame(0, &introduction(INCARNATION, 0, "")));
-            // Admitted; nobody checks who says it first.
-            greeting.extend(frame(0, &[1, 0, 0, 0, 0]));
+    async fn serve_connection(&self, mut stream: TcpStream, mut random: StdRng) -> std::io::Result<()> {
+        let (_, handshake) = read_frame(&mut stream).await?;
+        let is_bootstrap = handshake.get(13) == Some(&(Channel::Bootstrap as u8));
+        let mut handshake_reply = frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
+        if !is_bootstrap {
+            handshake_reply.extend(frame(0, &introduction(INCARNATION, 0, "")));
+            // Admit the caller right away. The node does not check that its own introduction came first.
+            handshake_reply.extend(frame(0, &[1, 0, 0, 0, 0]));
         }
         if random.random_ratio(1, 16) {
-            mutate(&mut greeting, &mut random);
+            mutate(&mut handshake_reply, &mut random);
         }
-        stream.write_all(&greeting).await?;
+        stream.write_all(&handshake_reply).await?;
         loop {
             let (id, _) = read_frame(&mut stream).await?;
             let mut response = pick(&self.responses, &mut random).clone();
@@ -255,13 +252,13 @@ impl Fuzz {
                 mutate(&mut response, &mut random);
             }
             stream.write_all(&frame(id, &response)).await?;
-            self.answers.fetch_add(1, Ordering::Relaxed);
+            self.responses_sent.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-/// Says `bytes`, then nothing more, and listens until the other side ends the connection. It may end it at any time.
-async fn say(peer: SocketAddr, bytes: &[u8]) {
+/// Sends `bytes`, shuts down the write half, and reads until the peer closes the connection, which it may do at any time.
+async fn send_and_drain(peer: SocketAddr, bytes: &[u8]) {
     let Ok(mut stream) = TcpStream::connect(peer).await else { return };
     let (mut reader, mut writer) = stream.split();
     let write = async {
@@ -270,19 +267,18 @@ async fn say(peer: SocketAddr, bytes: &[u8]) {
         }
     };
     let read = async {
-        let mut answers = [0; 4096];
-        while reader.read(&mut answers).await.is_ok_and(|bytes| bytes > 0) {}
+        let mut buffer = [0; 4096];
+        while reader.read(&mut buffer).await.is_ok_and(|bytes| bytes > 0) {}
     };
     tokio::join!(write, read);
 }
 
-/// A vote stands at the same place in every message that begins with one: term, node, and whether it is committed.
-/// What a leader alone may say is said for another node, or in term 0, which has no leader.
-fn abdicate(record: &mut [u8]) {
+/// Ensures that a leader-only message names another node or term 0, which has no leader. In every message that starts with a vote, the term, node ID and committed flag are at fixed offsets.
+fn clear_leadership_claim(record: &mut [u8]) {
     const APPEND: u8 = 2;
     const SNAPSHOT_BEGIN: u8 = 7;
     if let [1, APPEND | SNAPSHOT_BEGIN, 0, 0, 0, vote @ ..] = record
-        && vote.get(8..16) == Some(&MEMBER.to_le_bytes()[..])
+        && vote.get(8..16) == Some(&MEMBER_ID.to_le_bytes()[..])
     {
         vote[..8].fill(0);
     }
@@ -295,8 +291,8 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut StdRng) {
             0 => bytes.truncate(at),
             1 => bytes.insert(at, random.random()),
             2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
-            // Who this is, where a node's id may stand: what is refused for others is looked at.
-            3 | 4 if at + 8 <= bytes.len() => bytes[at..at + 8].copy_from_slice(&MEMBER.to_le_bytes()),
+            // Write the fuzzer's ID where a node ID may be, to reach code that rejects other senders.
+            3 | 4 if at + 8 <= bytes.len() => bytes[at..at + 8].copy_from_slice(&MEMBER_ID.to_le_bytes()),
             5 => {
                 let tail = bytes[at..].to_vec();
                 bytes.extend(tail);

@@ -1,4 +1,4 @@
-//! One `hearthd` process: started so that it cannot outlive us, signalled, measured, reaped.
+//! Spawns, signals, measures and reaps `hearthd` processes. A spawned process never outlives its parent.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal};
 
 use crate::{binary, sys, wait};
 
-/// How long a stopped process may take to stand still.
-const STOP_BOUND: Duration = Duration::from_secs(10);
-/// How much of a log's end goes into a failure message, in bytes.
+/// Maximum time for a process to stop after SIGSTOP.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of trailing log bytes to include in a failure message.
 const LOG_TAIL_BYTES: u64 = 3000;
 
-/// A running process of ours. Dropped, it is killed and reaped.
+/// A child process that is killed and reaped on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -25,10 +25,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `program` with `arguments` and the variables `environment`; stdout and stderr are appended to the file `log`.
+    /// Starts `program` with the given arguments and environment variables, and appends its stdout and stderr to the file `log`.
     ///
     /// # Errors
-    /// When the log cannot be opened, or the process not started.
+    /// The log cannot be opened, or the process cannot be started.
     pub fn start_program(
         program: &Path,
         arguments: &[String],
@@ -45,7 +45,7 @@ impl Process {
         let program = command.get_program().to_owned();
         let out = OpenOptions::new().create(true).append(true).open(log);
         let out = out.with_context(|| format!("open {}", log.display()))?;
-        command.stdout(out.try_clone().context("share the log file")?).stderr(out);
+        command.stdout(out.try_clone().context("duplicate the log file handle")?).stderr(out);
         let child = spawn(command).with_context(|| format!("start {}", program.display()))?;
         let pid = Pid::from_child(&child);
         Ok(Self { child, pid })
@@ -60,52 +60,50 @@ impl Process {
     /// Sends a signal.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// The process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         rustix::process::kill_process(self.pid, signal).with_context(|| format!("signal {:?}", self.pid))
     }
 
-    /// Stops it with SIGSTOP, and waits until each of its threads stands still: only one of them gets the
-    /// signal, and until that one runs the others go on.
+    /// Sends SIGSTOP and waits until every thread has stopped. Only one thread receives the signal, and the others keep running until that thread is scheduled.
     ///
     /// # Errors
-    /// When the process is gone, or does not stop in time.
+    /// The process no longer exists, or does not stop in time.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
-        let deadline = std::time::Instant::now() + STOP_BOUND;
+        let deadline = std::time::Instant::now() + STOP_TIMEOUT;
         while !sys::is_stopped(self.pid)? {
-            ensure!(std::time::Instant::now() < deadline, "{:?} does not stop", self.pid);
+            ensure!(std::time::Instant::now() < deadline, "{:?} did not stop in time", self.pid);
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    /// Flips a bit in each copy of `pattern` in its memory, as a failing chip does, while it stands still. Gives how many
-    /// copies there were.
+    /// Simulates faulty RAM by pausing the process and flipping a bit in every occurrence of `pattern` in its memory. Returns the number of occurrences.
     ///
     /// # Errors
-    /// When there is none, or the process is gone.
-    pub fn damage_memory(&self, pattern: &[u8]) -> Result<usize> {
+    /// The pattern is not found, or the process no longer exists.
+    pub fn corrupt_memory(&self, pattern: &[u8]) -> Result<usize> {
         self.pause()?;
         let flipped = sys::flip_memory(self.pid.as_raw_nonzero().get(), pattern);
         self.signal(Signal::CONT)?;
         flipped
     }
 
-    /// How it ended, or `None` while it runs.
+    /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// The status cannot be queried.
     pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().context("ask for the exit status")
+        self.child.try_wait().context("query the exit status")
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it still runs after `bound`.
-    pub async fn wait_exit(&mut self, bound: Duration) -> Result<ExitStatus> {
-        wait::until(bound, "the process ends", async || match self.child.try_wait() {
+    /// The process is still running after `timeout`.
+    pub async fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        wait::until(timeout, "the process exits", async || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("still running".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -113,43 +111,43 @@ impl Process {
         .await
     }
 
-    /// Kills it with SIGKILL and reaps it; no matter whether it still runs.
+    /// Kills the process with SIGKILL and reaps it. Succeeds even if it has already exited.
     ///
     /// # Errors
-    /// When it cannot be reaped.
+    /// The process cannot be reaped.
     pub fn kill(&mut self) -> Result<()> {
         self.child.kill().context("kill")?;
         self.child.wait().context("reap").map(|_| ())
     }
 
-    /// Resident memory, in bytes.
+    /// Returns the resident memory in bytes.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// The process no longer exists.
     pub fn resident_bytes(&self) -> Result<u64> {
         sys::resident_bytes(self.pid)
     }
 
-    /// The most resident memory since its start, in bytes.
+    /// Returns the peak resident memory since the process started, in bytes.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// The process no longer exists.
     pub fn resident_peak_bytes(&self) -> Result<u64> {
         sys::resident_peak_bytes(self.pid)
     }
 
-    /// Forgets the peak, so that [`Process::resident_peak_bytes`] is that of the time from now on.
+    /// Resets the peak reported by [`Process::resident_peak_bytes`].
     ///
     /// # Errors
-    /// When the process is gone.
+    /// The process no longer exists.
     pub fn reset_resident_peak(&self) -> Result<()> {
         sys::reset_resident_peak(self.pid)
     }
 
-    /// Processor time used since its start, user and system together.
+    /// Returns the total user and system CPU time of the process.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// The process no longer exists.
     pub fn cpu_time(&self) -> Result<Duration> {
         cpu_time(&self.pid.as_raw_nonzero().to_string())
     }
@@ -158,47 +156,45 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Err(error) = self.kill() {
-            eprintln!("process {:?} may be left: {error:#}", self.pid);
+            eprintln!("process {:?} may still be running: {error:#}", self.pid);
         }
     }
 }
 
-/// Processor time that `process`, a process id or `self`, has used since its start: user and system together,
-/// all threads.
+/// Returns the total user and system CPU time of all threads of `process`, which is a process ID or `self`.
 ///
 /// # Errors
-/// When the process is gone.
+/// The process no longer exists.
 pub fn cpu_time(process: &str) -> Result<Duration> {
     sys::cpu_time(process)
 }
 
-/// Runs `hearthd` with `arguments` to its end and gives what it printed.
+/// Runs `hearthd` with `arguments` to completion and returns its output.
 ///
 /// # Errors
-/// When it cannot be started or still runs after `bound`: it is killed, and what it printed until
-/// then is in the message.
-pub async fn run_to_exit(arguments: &[String], bound: Duration) -> Result<Output> {
+/// The process cannot be started, or is still running after `timeout`. In the latter case it is killed, and the error includes its output so far.
+pub async fn run_to_exit(arguments: &[String], timeout: Duration) -> Result<Output> {
     let mut command = command(binary::hearthd()?, arguments);
-    let mut stdout = tempfile::tempfile().context("a file for stdout")?;
-    let mut stderr = tempfile::tempfile().context("a file for stderr")?;
+    let mut stdout = tempfile::tempfile().context("create a file for stdout")?;
+    let mut stderr = tempfile::tempfile().context("create a file for stderr")?;
     command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let child = spawn(command).context("start hearthd")?;
     let pid = Pid::from_child(&child);
-    let ended = Process { child, pid }.wait_exit(bound).await;
+    let exit_result = Process { child, pid }.wait_exit(timeout).await;
     let (stdout, stderr) = (read_from_start(&mut stdout)?, read_from_start(&mut stderr)?);
     let printed = || format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    let status = ended.with_context(|| format!("hearthd {arguments:?} printed: {}", printed()))?;
+    let status = exit_result.with_context(|| format!("hearthd {arguments:?} printed: {}", printed()))?;
     Ok(Output { status, stdout, stderr })
 }
 
 fn read_from_start(file: &mut File) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0)).context("rewind")?;
-    file.read_to_end(&mut bytes).context("read what was printed")?;
+    file.read_to_end(&mut bytes).context("read the captured output")?;
     Ok(bytes)
 }
 
-/// The last lines of a log file, for a failure message; never fails itself.
+/// Returns the end of a log file for use in a failure message. If the file cannot be read, returns the error text instead.
 #[must_use]
 pub fn log_tail(log: &Path) -> String {
     let read = || -> io::Result<String> {
@@ -212,7 +208,7 @@ pub fn log_tail(log: &Path) -> String {
     read().unwrap_or_else(|error| format!("({}: {error})", log.display()))
 }
 
-/// The program with `arguments` and none of the settings that this process's environment may hold.
+/// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment variables.
 #[must_use]
 pub fn command(program: &Path, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
@@ -223,7 +219,7 @@ pub fn command(program: &Path, arguments: &[String]) -> Command {
         }
     }
     if cfg!(debug_assertions) {
-        // An unoptimised node would spend a tenth of a core, for minutes, on filling the default pool.
+        // A debug build would spend a tenth of a core for several minutes filling the default pool.
         command.env("HEARTH_COMPUTE_CPU_POOL", "2");
     }
     command
@@ -231,25 +227,24 @@ pub fn command(program: &Path, arguments: &[String]) -> Command {
 
 type SpawnRequest = (Command, mpsc::SyncSender<io::Result<Child>>);
 
-/// Spawns from a thread that lives as long as this process. The kernel sends the parent-death
-/// signal when the spawning *thread* ends, and a test's or a runtime's thread ends early.
+/// Spawns `command` from a thread that lives as long as this process. The kernel sends the parent-death signal when the spawning *thread* exits, and test and runtime threads exit early.
 fn spawn(command: Command) -> Result<Child> {
     static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
         let (requests, received) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
             for (mut command, reply) in received {
-                // A requester that is gone drops the child, which nobody would reap: it is a bug there.
+                // If the requester is gone, the child is dropped without being reaped. That is a bug in the requester.
                 if reply.send(sys::spawn_supervised(&mut command)).is_err() {
-                    eprintln!("a process was started for nobody");
+                    eprintln!("spawned a process, but its requester is gone");
                 }
             }
         });
         requests
     });
-    let (reply, answer) = mpsc::sync_channel(1);
-    spawner.send((command, reply)).map_err(|_| anyhow!("the spawning thread is gone"))?;
-    Ok(answer.recv().context("the spawning thread is gone")??)
+    let (reply, response) = mpsc::sync_channel(1);
+    spawner.send((command, reply)).map_err(|_| anyhow!("the spawner thread has exited"))?;
+    Ok(response.recv().context("the spawner thread has exited")??)
 }
 
 #[cfg(test)]
@@ -257,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_used_some() {
+    fn reads_cpu_time_of_current_process() {
         assert!(cpu_time("self").is_ok());
         assert!(cpu_time("0").is_err());
     }

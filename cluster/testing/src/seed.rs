@@ -1,4 +1,4 @@
-//! Reproducible randomness: one number that a failing run prints and the next run may be given.
+//! Reproducible randomness. A failing run prints its seed, which can be passed to the next run.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-/// The variable that fixes the seed: a decimal `u64`.
+/// The environment variable that sets the seed, as a decimal `u64`.
 pub const SEED_VARIABLE: &str = "HEARTH_TEST_SEED";
 
 /// Returns this process's seed: [`SEED_VARIABLE`] if it holds a number, or else a random one. It is
@@ -15,8 +15,8 @@ pub fn seed() -> u64 {
     static SEED: OnceLock<u64> = OnceLock::new();
     thread_local!(static IS_PRINTED: Cell<bool> = const { Cell::new(false) });
     let seed = *SEED.get_or_init(|| {
-        let given = std::env::var(SEED_VARIABLE).ok().and_then(|text| text.parse().ok());
-        given.unwrap_or_else(rand::random)
+        let configured = std::env::var(SEED_VARIABLE).ok().and_then(|text| text.parse().ok());
+        configured.unwrap_or_else(rand::random)
     });
     if !IS_PRINTED.replace(true) {
         eprintln!("{SEED_VARIABLE}={seed}");
@@ -24,8 +24,7 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// A generator of its own for one purpose (`stream`) in this run, so that the numbers of one writer
-/// do not depend on how the others are scheduled.
+/// Returns an independent RNG for `stream`, derived from this run's seed. One writer's random sequence therefore does not depend on how other writers are scheduled.
 #[must_use]
 pub fn random(stream: u64) -> StdRng {
     StdRng::seed_from_u64(seed() ^ stream.wrapping_mul(0x9E37_79B9_7F4A_7C15))

@@ -1,4 +1,4 @@
-//! Watch streams that cost their client little, however many there are.
+//! Lightweight watch clients for opening large numbers of streams.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,29 +11,29 @@ use tokio::task::JoinSet;
 
 use crate::http::raw;
 
-/// Connections that are opened at once.
-const OPENING: usize = 64;
-/// Room for what arrives, in bytes.
-const RECEIVED_BYTES: usize = 4096;
-/// What every stream begins with.
-const BEGUN: &str = ": watching\n";
-/// How long all listeners may take to get an event.
-const REACH_BOUND: Duration = Duration::from_secs(20);
+/// Maximum number of connections being opened concurrently.
+const MAX_CONCURRENT_OPENS: usize = 64;
+/// Size of the receive buffer.
+const RECEIVE_BUFFER_BYTES: usize = 4096;
+/// The first line of every watch stream.
+const STREAM_PREAMBLE: &str = ": watching\n";
+/// Maximum time for an event to reach all watchers.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Connections that have asked for something small and stay open.
+/// Opens `count` connections that each send one small request and then stay open.
 ///
 /// # Errors
-/// When the node cannot be reached, or answers otherwise.
+/// The node is unreachable, or returns an unexpected response.
 pub async fn open_plain(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
     open(node, count, |_| "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(), "hearth-request-id").await
 }
 
-/// Streams, each of a prefix of its own, to which nobody writes.
+/// Opens `count` watch streams, each on a distinct prefix that is never written to.
 ///
 /// # Errors
-/// As [`open_plain`].
+/// See [`open_plain`].
 pub async fn open_idle(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open(node, count, |number| request(&format!("idle/{number}/")), BEGUN).await
+    open(node, count, |number| request(&format!("idle/{number}/")), STREAM_PREAMBLE).await
 }
 
 fn request(prefix: &str) -> String {
@@ -44,17 +44,17 @@ async fn open(
     node: SocketAddr,
     count: usize,
     request: impl Fn(usize) -> String,
-    begun: &'static str,
+    marker: &'static str,
 ) -> Result<Vec<TcpStream>> {
     let (mut opening, mut open) = (JoinSet::new(), Vec::with_capacity(count));
     for number in 0..count {
-        if opening.len() == OPENING
+        if opening.len() == MAX_CONCURRENT_OPENS
             && let Some(opened) = opening.join_next().await
         {
             open.push(opened.context("open a connection")??);
         }
         let request = request(number);
-        opening.spawn_blocking(move || begin(node, &request, begun));
+        opening.spawn_blocking(move || open_connection(node, &request, marker));
     }
     while let Some(opened) = opening.join_next().await {
         open.push(opened.context("open a connection")??);
@@ -62,47 +62,47 @@ async fn open(
     Ok(open)
 }
 
-/// Asks, and waits until `begun` has come.
-fn begin(node: SocketAddr, request: &str, begun: &str) -> Result<TcpStream> {
+/// Sends `request` and waits until `marker` is received.
+fn open_connection(node: SocketAddr, request: &str, marker: &str) -> Result<TcpStream> {
     let mut stream = raw::send(node, request)?;
-    raw::read_until(&mut stream, begun)?;
+    raw::read_until(&mut stream, marker)?;
     stream.set_nonblocking(true)?;
     Ok(TcpStream::from_std(stream)?)
 }
 
-fn has(text: &[u8], part: &[u8]) -> bool {
+fn contains_bytes(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window == part)
 }
 
-/// Streams of one prefix that say when an event came.
+/// Watch streams on a shared prefix that report when each event arrives.
 #[derive(Debug)]
-pub struct Listeners {
+pub struct Watchers {
     count: u32,
-    came: mpsc::UnboundedReceiver<Instant>,
-    _listening: JoinSet<()>,
+    arrivals: mpsc::UnboundedReceiver<Instant>,
+    _tasks: JoinSet<()>,
 }
 
-impl Listeners {
+impl Watchers {
     /// Opens `count` streams.
     ///
     /// # Errors
-    /// As [`open_plain`].
+    /// See [`open_plain`].
     pub async fn open(node: SocketAddr, count: u32) -> Result<Self> {
-        // Bounded by one message for each listener and round.
-        let (tell, came) = mpsc::unbounded_channel();
-        let mut listening = JoinSet::new();
-        let streams = open(node, count as usize, |_| request("hot/"), BEGUN).await?;
+        // Holds at most one message per watcher per round.
+        let (sender, arrivals) = mpsc::unbounded_channel();
+        let mut tasks = JoinSet::new();
+        let streams = open(node, count as usize, |_| request("hot/"), STREAM_PREAMBLE).await?;
         for stream in streams {
-            listening.spawn(listen(stream, tell.clone()));
+            tasks.spawn(listen(stream, sender.clone()));
         }
-        Ok(Self { count, came, _listening: listening })
+        Ok(Self { count, arrivals, _tasks: tasks })
     }
 
-    /// Writes a key and gives the time until all have the event.
+    /// Writes a key and returns the time until every stream has received the event.
     ///
     /// # Errors
-    /// When the write cannot be sent, or a stream does not get the event.
-    pub async fn reach(&mut self, node: SocketAddr, round: u32, value_bytes: usize) -> Result<Duration> {
+    /// The write cannot be sent, or a stream does not receive the event.
+    pub async fn measure_fanout(&mut self, node: SocketAddr, round: u32, value_bytes: usize) -> Result<Duration> {
         let mut writer = TcpStream::connect(node).await.context("connect")?;
         writer.set_nodelay(true).context("set TCP_NODELAY")?;
         let request = format!(
@@ -114,23 +114,23 @@ impl Listeners {
         let all = async {
             let mut last = sent;
             for _ in 0..self.count {
-                last = last.max(self.came.recv().await.context("a stream ended")?);
+                last = last.max(self.arrivals.recv().await.context("a stream ended")?);
             }
             Ok::<_, anyhow::Error>(last)
         };
-        let last = tokio::time::timeout(REACH_BOUND, all).await.context("not all got the event")??;
+        let last = tokio::time::timeout(DELIVERY_TIMEOUT, all).await.context("not all streams received the event in time")??;
         Ok(last - sent)
     }
 }
 
-/// Tells of each event. An event arrives in one piece: it is smaller than a segment on the loopback.
-async fn listen(mut stream: TcpStream, tell: mpsc::UnboundedSender<Instant>) {
-    let mut received = [0; RECEIVED_BYTES];
+/// Reports the arrival time of each event. An event is smaller than a loopback TCP segment, so it arrives in a single read.
+async fn listen(mut stream: TcpStream, arrivals: mpsc::UnboundedSender<Instant>) {
+    let mut received = [0; RECEIVE_BUFFER_BYTES];
     while let Ok(length) = stream.read(&mut received).await {
         if length == 0 {
             return;
         }
-        if has(&received[..length], b"event: put\n") && tell.send(Instant::now()).is_err() {
+        if contains_bytes(&received[..length], b"event: put\n") && arrivals.send(Instant::now()).is_err() {
             return;
         }
     }

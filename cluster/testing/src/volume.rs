@@ -1,4 +1,4 @@
-//! Small file systems of their own: for filling them to the last byte, and for disks that hang.
+//! Small dedicated file systems for simulating full and hung disks.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-/// A file system, mounted while this lives. Mounting needs root.
+/// A mounted file system that is unmounted on drop. Mounting requires root.
 #[derive(Debug)]
 pub struct Volume {
     path: PathBuf,
 }
 
 impl Volume {
-    /// Mounts `bytes` of room in memory at `path`, which is created.
+    /// Creates the directory `path` and mounts a tmpfs of `bytes` bytes there.
     ///
     /// # Errors
-    /// When `mount` fails, with what it says.
+    /// `mount` fails. The error includes its output.
     pub fn mount(path: &Path, bytes: u64) -> Result<Self> {
         fs::create_dir_all(path)?;
         let size = format!("size={bytes}");
@@ -34,67 +34,64 @@ impl Volume {
                 path.as_ref(),
             ],
         )
-        .context("a small file system could not be mounted; that needs root")?;
+        .context("cannot mount a tmpfs. Run as root")?;
         Ok(Self { path: path.to_owned() })
     }
 
-    /// Mounts an ext4 of `bytes` in a file beside `path`, which is created, over a loop device. Unlike one
-    /// in memory it can be frozen.
+    /// Creates the directory `path` and mounts an ext4 file system of `bytes` bytes there, backed by a loop device on an image file next to `path`. Unlike a tmpfs, it can be frozen.
     ///
     /// # Errors
-    /// When the file system cannot be made or mounted, with what the tools say.
+    /// The file system cannot be created or mounted. The error includes the output of the failed command.
     pub fn mount_disk(path: &Path, bytes: u64) -> Result<Self> {
         fs::create_dir_all(path)?;
         let image = path.with_extension("ext4");
         File::create(&image)?.set_len(bytes)?;
         run("mkfs.ext4", [OsStr::new("-q"), "-F".as_ref(), image.as_ref()])?;
         run("mount", [OsStr::new("-o"), "loop".as_ref(), image.as_ref(), path.as_ref()])
-            .context("a file system in a file could not be mounted; that needs root and loop devices")?;
+            .context("cannot mount the ext4 image. Run as root with loop devices available")?;
         Ok(Self { path: path.to_owned() })
     }
 
-    /// Freezes the file system: from then on every write to it, and every fsync, hangs, until the guard is
-    /// dropped or `bound` has passed, whatever becomes of this process. Returns at once; freezing takes a
-    /// moment.
+    /// Freezes the file system, so that every write and fsync blocks until the guard is dropped or `timeout` elapses. The timeout applies even if this process dies. Returns immediately, shortly before the freeze takes effect.
     ///
     /// # Errors
-    /// When the shell that does it cannot be started.
-    pub fn freeze(&self, bound: Duration) -> Result<Frozen> {
+    /// The helper shell cannot be started.
+    pub fn freeze(&self, timeout: Duration) -> Result<FreezeGuard> {
         let script = "mountpoint -q \"$0\" && fsfreeze -f \"$0\" && sleep \"$1\"; fsfreeze -u \"$0\"";
         let mut command = Command::new("setsid");
-        command.args(["sh", "-c", script]).arg(&self.path).arg(bound.as_secs().to_string());
+        command.args(["sh", "-c", script]).arg(&self.path).arg(timeout.as_secs().to_string());
         let child = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("setsid sh")?;
-        Ok(Frozen { path: self.path.clone(), child })
+        Ok(FreezeGuard { path: self.path.clone(), child })
     }
 
-    /// Where it is.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Bytes free on it.
+    /// Returns the free space in bytes.
     ///
     /// # Errors
-    /// What the file system says.
+    /// `statvfs` fails.
     pub fn free_bytes(&self) -> Result<u64> {
         let stat = rustix::fs::statvfs(&self.path)?;
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    /// Takes room with a file until about `leave` bytes are free; 0 takes all there is.
+    /// Grows a filler file until about `remaining_bytes` bytes are free. With 0, fills the file system completely.
     ///
     /// # Errors
-    /// What the file system says, other than being full.
-    pub fn fill(&self, leave: u64) -> Result<()> {
+    /// Any I/O error other than a full disk.
+    pub fn fill(&self, remaining_bytes: u64) -> Result<()> {
         let mut file = File::options().create(true).append(true).open(self.filler())?;
         let block = [7; 64 * 1024];
         loop {
             let free = self.free_bytes()?;
-            if free <= leave {
+            if free <= remaining_bytes {
                 return Ok(());
             }
-            let bytes = usize::try_from(free - leave).unwrap_or(usize::MAX).min(block.len());
+            let bytes = usize::try_from(free - remaining_bytes).unwrap_or(usize::MAX).min(block.len());
             match file.write(&block[..bytes]) {
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => return Ok(()),
                 other => drop(other?),
@@ -102,11 +99,11 @@ impl Volume {
         }
     }
 
-    /// Gives back what [`Volume::fill`] took.
+    /// Frees the space used by [`Volume::fill`].
     ///
     /// # Errors
-    /// What the file system says.
-    pub fn empty(&self) -> Result<()> {
+    /// The filler file cannot be removed.
+    pub fn remove_filler(&self) -> Result<()> {
         Ok(fs::remove_file(self.filler())?)
     }
 
@@ -115,26 +112,26 @@ impl Volume {
     }
 }
 
-/// A file system that is frozen.
+/// A guard that thaws a frozen file system on drop.
 #[derive(Debug)]
-pub struct Frozen {
+pub struct FreezeGuard {
     path: PathBuf,
     child: Child,
 }
 
-impl Frozen {
-    /// Whether the bound has passed, so that the file system is not frozen any more.
+impl FreezeGuard {
+    /// Returns whether the timeout has elapsed and the file system has thawed.
     ///
     /// # Errors
-    /// When the kernel does not tell.
-    pub fn is_over(&mut self) -> Result<bool> {
-        Ok(self.child.try_wait().context("ask for the freezing shell")?.is_some())
+    /// The status of the helper shell cannot be queried.
+    pub fn has_expired(&mut self) -> Result<bool> {
+        Ok(self.child.try_wait().context("query the status of the fsfreeze shell")?.is_some())
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
-        // The shell lives on: should it not have frozen yet, it will also thaw.
+        // Leave the shell running. If it has not frozen the file system yet, it will still thaw it afterwards.
         if let Err(error) = run("fsfreeze", [OsStr::new("-u"), self.path.as_ref()]) {
             eprintln!("{}: {error:#}", self.path.display());
         }
@@ -143,7 +140,7 @@ impl Drop for Frozen {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Lazily: a process may still be ending.
+        // Unmount lazily, because a process may still be exiting.
         if let Err(error) = run("umount", [OsStr::new("-l"), self.path.as_ref()]) {
             eprintln!("{}: {error:#}", self.path.display());
         }

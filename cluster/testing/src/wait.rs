@@ -1,50 +1,48 @@
-//! Waiting for a condition, and trying again, always with a bound.
+//! Bounded polling and retries.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Pause between two looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Looks every 20 ms until `look` gives `Ok`, and returns that.
+/// Calls `check` every 20 ms until it returns `Ok`, and returns the value.
 ///
 /// # Errors
-/// After `bound`: names `what` was waited for and the last reason `look` gave.
+/// `timeout` elapses. The error includes `description` and the last error from `check`.
 pub async fn until<T>(
-    bound: Duration,
-    what: &str,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    timeout: Duration,
+    description: &str,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T> {
     let started = Instant::now();
     loop {
-        match look().await {
-            Ok(found) => return Ok(found),
-            Err(reason) if started.elapsed() >= bound => bail!("{what}: not within {bound:?}: {reason}"),
+        match check().await {
+            Ok(value) => return Ok(value),
+            Err(reason) if started.elapsed() >= timeout => bail!("timed out after {timeout:?} waiting for \"{description}\": {reason}"),
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Rounds that are enough for [`retry`]: a machine that stands still for a second in each of them is no place for tests.
+/// Default number of attempts for [`retry`]. A machine that stalls for a second in every attempt is unsuitable for testing.
 pub const ROUNDS: usize = 3;
 
-/// Runs `round` until it succeeds, at most `rounds` times, with its number, from 1. For what a machine that stands still
-/// for a moment breaks as well as a mistake does: a leader that stays, an election that is fast. What must hold in every
-/// round has to panic in place of an error.
+/// Runs `round` up to `rounds` times until it succeeds, passing the 1-based round number. Use this for expectations that a brief machine stall can break, such as a stable leader or a fast election. Conditions that must hold in every round should panic instead of returning an error.
 ///
 /// # Errors
-/// When no round succeeded: with what each of them saw.
+/// No round succeeded. The error includes the failure of each round.
 pub async fn retry<T>(rounds: usize, mut round: impl AsyncFnMut(usize) -> Result<T>) -> Result<T> {
-    let mut seen = String::new();
+    let mut failures = String::new();
     for number in 1..=rounds {
         match round(number).await {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => {
                 println!("round {number} of {rounds}: {error:#}");
-                seen += &format!("\nround {number}: {error:#}");
+                failures += &format!("\nround {number}: {error:#}");
             }
         }
     }
-    bail!("not in {rounds} rounds:{seen}")
+    bail!("all {rounds} rounds failed:{failures}")
 }

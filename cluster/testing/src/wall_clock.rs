@@ -1,4 +1,4 @@
-//! A wall clock that is wrong, for one process: a small library that the dynamic linker loads before all others.
+//! Skews the wall clock of a single process with a small `LD_PRELOAD` library.
 
 use std::io::Write;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// The clocks that never jump are left alone: timers depend on them.
+/// C source of the library. It leaves monotonic clocks unchanged, because timers depend on them.
 const SOURCE: &str = r#"
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -21,11 +21,11 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// The variables with which a process's wall clock is ahead by `seconds`. The library is built in `directory`.
+/// Returns the environment variables that move a process's wall clock ahead by `seconds`. The library is built in `directory`.
 ///
 /// # Errors
-/// When there is no C compiler, or it fails.
-pub(crate) fn off_by(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
+/// The C compiler is missing or fails.
+pub(crate) fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
     ensure!(cfg!(target_env = "gnu"), "skewing the wall clock needs Linux with glibc (LD_PRELOAD)");
     let library = directory.join("wall-clock.so");
     if !library.exists() {
@@ -35,10 +35,10 @@ pub(crate) fn off_by(seconds: i64, directory: &Path) -> Result<Vec<(String, Stri
             .stdin(Stdio::piped())
             .spawn()
             .context("start the C compiler")?;
-        // Dropped at the end of the statement: that ends the source.
-        compiler.stdin.take().context("the compiler's input")?.write_all(SOURCE.as_bytes())?;
+        // Stdin is dropped at the end of this statement, which signals end of input.
+        compiler.stdin.take().context("open the compiler's stdin")?.write_all(SOURCE.as_bytes())?;
         let status = compiler.wait().context("wait for the C compiler")?;
-        ensure!(status.success(), "the C compiler ended with {status}");
+        ensure!(status.success(), "the C compiler exited with {status}");
     }
     let library = library.display().to_string();
     Ok(vec![("LD_PRELOAD".to_owned(), library), ("WALL_CLOCK_OFF_BY".to_owned(), seconds.to_string())])

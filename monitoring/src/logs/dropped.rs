@@ -1,4 +1,4 @@
-//! Lost lines, counted and shown as a metric.
+//! Counts dropped log lines and exposes them as a metric.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,48 +8,48 @@ use prometheus::proto::MetricFamily;
 use prometheus::{IntCounterVec, Opts};
 use tracing_appender::non_blocking::ErrorCounter;
 
-/// Counts the lines that one output lost.
+/// Counters of the lines dropped by one output.
 #[derive(Debug, Clone)]
-pub(super) struct Dropped {
+pub(super) struct DropCounters {
     /// The value of the label `output`: `stdout` or `file`.
     pub(super) output: &'static str,
-    /// Lines that found the queue full.
+    /// Lines dropped because the queue was full.
     pub(super) queue: ErrorCounter,
-    /// Lines that the output refused.
-    pub(super) refused: Arc<AtomicU64>,
+    /// Lines that could not be written to the output.
+    pub(super) failed: Arc<AtomicU64>,
 }
 
-impl Dropped {
+impl DropCounters {
     pub(super) fn total(&self) -> u64 {
-        self.queue.dropped_lines() as u64 + self.refused.load(Ordering::Relaxed)
+        self.queue.dropped_lines() as u64 + self.failed.load(Ordering::Relaxed)
     }
 }
 
-/// Reads the counts when metrics are gathered.
-pub(super) struct DroppedLines {
-    outputs: Vec<Dropped>,
-    /// Describes the family; its own counts stay zero.
+/// A collector that reads the counters when metrics are gathered.
+pub(super) struct DroppedLinesCollector {
+    outputs: Vec<DropCounters>,
+    /// Used only to describe the metric family. Its own counters stay at zero.
     description: IntCounterVec,
 }
 
-impl DroppedLines {
-    pub(super) fn new(outputs: Vec<Dropped>) -> Result<Self, prometheus::Error> {
+impl DroppedLinesCollector {
+    pub(super) fn new(outputs: Vec<DropCounters>) -> Result<Self, prometheus::Error> {
         Ok(Self { outputs, description: Self::family()? })
     }
 
     fn family() -> Result<IntCounterVec, prometheus::Error> {
-        let help = "Log lines lost because the queue was full or the output refused them.";
+        let help = "Number of log lines dropped because the queue was full or the write failed.";
         IntCounterVec::new(Opts::new("hearth_log_lines_dropped_total", help), &["output"])
     }
 }
 
-impl Collector for DroppedLines {
+impl Collector for DroppedLinesCollector {
     fn desc(&self) -> Vec<&Desc> {
         self.description.desc()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        // A fresh family each time: several scrapes at once must not add up.
+        // Build a new family each time, so that concurrent scrapes do not add up.
         let Ok(family) = Self::family() else { return Vec::new() };
         for dropped in &self.outputs {
             family.with_label_values(&[dropped.output]).inc_by(dropped.total());

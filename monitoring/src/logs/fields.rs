@@ -1,4 +1,4 @@
-//! The fields of an event or a span, captured once and rendered by whichever format needs them.
+//! The fields of an event or span, captured once and rendered in any format.
 
 use std::error::Error;
 use std::fmt::{self, Write};
@@ -6,30 +6,30 @@ use std::fmt::{self, Write};
 use serde_json::{Number, Value};
 use tracing::field::{Field, Visit};
 
-/// A field's value is cut at this many bytes and marked with `…`.
+/// Maximum length of a field value in bytes. Longer values are truncated and marked with `…`.
 ///
-/// It bounds a line: `tracing` allows 32 fields in an event, and the queue is bounded in lines.
+/// This limits the size of a line, since `tracing` allows 32 fields per event. The queue itself limits only the number of lines.
 pub const FIELD_BYTES_MAX: usize = 8 * 1024;
 
-/// Captured fields in the order in which they were first recorded; names are unique.
+/// Captured fields with unique names, in the order in which they were first recorded.
 ///
-/// Values are booleans, numbers or strings: whatever is recorded through `Display` or `Debug` is a string.
+/// Values are booleans, numbers or strings. Anything recorded through `Display` or `Debug` is a string.
 #[derive(Debug, Default)]
 pub(super) struct Fields(Vec<(&'static str, Value)>);
 
 impl Fields {
-    /// Adds the field, or replaces its value: a span may record a field again.
+    /// Adds a field, or replaces its value if a span records it again.
     fn set(&mut self, name: &'static str, value: Value) {
-        match self.0.iter_mut().find(|(known, _)| *known == name) {
+        match self.0.iter_mut().find(|(existing, _)| *existing == name) {
             Some((_, old)) => *old = value,
             None => self.0.push((name, value)),
         }
     }
 
-    /// Adds those of `outer` that are not here yet: the inner scope wins.
+    /// Adds the fields of `outer` that are not already set, so that the inner scope takes precedence.
     pub(super) fn inherit(&mut self, outer: &Fields) {
         for (name, value) in &outer.0 {
-            if !self.0.iter().any(|(known, _)| known == name) {
+            if !self.0.iter().any(|(existing, _)| existing == name) {
                 self.0.push((name, value.clone()));
             }
         }
@@ -37,7 +37,7 @@ impl Fields {
 
     /// Removes a field and returns it.
     pub(super) fn take(&mut self, name: &str) -> Option<Value> {
-        let index = self.0.iter().position(|(known, _)| *known == name)?;
+        let index = self.0.iter().position(|(existing, _)| *existing == name)?;
         Some(self.0.remove(index).1)
     }
 
@@ -71,20 +71,20 @@ impl Visit for Fields {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.set(name(field), cut(format_args!("{value}")).into());
+        self.set(name(field), render_truncated(format_args!("{value}")).into());
     }
 
-    /// An error is told with its causes: `outer: inner: innermost`.
+    /// Records an error with its chain of causes: `outer: inner: innermost`.
     fn record_error(&mut self, field: &Field, error: &(dyn Error + 'static)) {
-        self.set(name(field), cut(format_args!("{}", Causes(error))).into());
+        self.set(name(field), render_truncated(format_args!("{}", Causes(error))).into());
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.set(name(field), cut(format_args!("{value:?}")).into());
+        self.set(name(field), render_truncated(format_args!("{value:?}")).into());
     }
 }
 
-/// `r#type` is called `type`.
+/// Returns the field's name without the raw identifier prefix, so `r#type` becomes `type`.
 fn name(field: &Field) -> &'static str {
     field.name().trim_start_matches("r#")
 }
@@ -104,27 +104,27 @@ impl fmt::Display for Causes<'_> {
     }
 }
 
-/// Renders `text`, stopping at [`FIELD_BYTES_MAX`].
-fn cut(text: fmt::Arguments<'_>) -> String {
-    struct Cut(String);
-    impl Write for Cut {
+/// Renders `text`, truncated to [`FIELD_BYTES_MAX`].
+fn render_truncated(text: fmt::Arguments<'_>) -> String {
+    struct TruncatingWriter(String);
+    impl Write for TruncatingWriter {
         fn write_str(&mut self, part: &str) -> fmt::Result {
-            let room = FIELD_BYTES_MAX - self.0.len();
-            if part.len() <= room {
+            let remaining = FIELD_BYTES_MAX - self.0.len();
+            if part.len() <= remaining {
                 self.0.push_str(part);
                 return Ok(());
             }
-            self.0.push_str(&part[..part.floor_char_boundary(room)]);
-            // Ends the formatting: rendering the rest would only cost time.
+            self.0.push_str(&part[..part.floor_char_boundary(remaining)]);
+            // Abort formatting, because rendering the rest would waste time.
             Err(fmt::Error)
         }
     }
-    let mut cut = Cut(String::new());
-    // An error is the cut above, or a value whose own formatting failed: both leave a partial text.
-    if cut.write_fmt(text).is_err() {
-        cut.0.push('…');
+    let mut writer = TruncatingWriter(String::new());
+    // An error means either truncation or a failure in the value's own formatting. Both leave partial text.
+    if writer.write_fmt(text).is_err() {
+        writer.0.push('…');
     }
-    cut.0
+    writer.0
 }
 
 #[cfg(test)]
@@ -132,16 +132,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_values_are_cut_at_a_character() {
+    fn truncates_long_values_at_char_boundary() {
         let text = "é".repeat(FIELD_BYTES_MAX);
-        let shown = cut(format_args!("x{text}"));
-        assert!(shown.len() <= FIELD_BYTES_MAX + '…'.len_utf8());
-        assert!(shown.ends_with("é…"));
-        assert_eq!(cut(format_args!("{}", "x".repeat(FIELD_BYTES_MAX))).len(), FIELD_BYTES_MAX);
+        let rendered = render_truncated(format_args!("x{text}"));
+        assert!(rendered.len() <= FIELD_BYTES_MAX + '…'.len_utf8());
+        assert!(rendered.ends_with("é…"));
+        assert_eq!(render_truncated(format_args!("{}", "x".repeat(FIELD_BYTES_MAX))).len(), FIELD_BYTES_MAX);
     }
 
     #[test]
-    fn the_inner_scope_wins() {
+    fn inner_scope_takes_precedence() {
         let mut event = Fields(vec![("a", 1.into())]);
         event.inherit(&Fields(vec![("a", 2.into()), ("b", true.into())]));
         assert_eq!(event.0, [("a", 1.into()), ("b", true.into())]);

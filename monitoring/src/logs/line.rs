@@ -1,4 +1,4 @@
-//! One event as one line: JSON for collectors, text for people.
+//! Renders an event as one line: JSON for collectors or text for humans.
 
 use std::fmt::Write;
 
@@ -7,28 +7,27 @@ use tracing::Level;
 
 use super::fields::Fields;
 
-/// The names that every JSON line has. A field with such a name is written as `field_<name>`, so that no
-/// key comes twice.
+/// The keys that every JSON line has. A field with one of these names is written as `field_<name>` to avoid duplicate keys.
 const RESERVED: [&str; 4] = ["timestamp", "level", "target", "node"];
 
-/// What a line tells.
+/// The contents of one log line.
 pub(super) struct Line<'a> {
     /// RFC 3339, UTC, microseconds.
     pub(super) timestamp: &'a str,
     pub(super) level: Level,
-    /// The module path, or what the event named as its target.
+    /// The module path, or the event's explicit target.
     pub(super) target: &'a str,
     /// The configured name of the node.
     pub(super) node: &'a str,
-    /// Fields of the event and of the spans around it, the message among them.
+    /// The fields of the event and its enclosing spans, including the message.
     pub(super) fields: &'a Fields,
 }
 
 impl Line<'_> {
-    /// A JSON object with flat keys, and a newline.
+    /// Renders the line as a flat JSON object followed by a newline.
     pub(super) fn json(&self) -> String {
         let mut out = String::with_capacity(256);
-        // Formatting into a String does not fail, and Value's Display is its JSON.
+        // Writing to a `String` cannot fail, and the `Display` output of a `Value` is JSON.
         let _ = write!(out, "{{\"timestamp\":\"{}\",\"level\":\"{}\"", self.timestamp, self.level);
         push_member(&mut out, "target", &self.target.into());
         push_member(&mut out, "node", &self.node.into());
@@ -43,11 +42,11 @@ impl Line<'_> {
         out
     }
 
-    /// `timestamp LEVEL node target: message name=value …`, and a newline; with ANSI colours if asked for.
+    /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a newline, with the colours of `style`.
     pub(super) fn text(&self, style: &Style) -> String {
         let mut out = String::with_capacity(256);
         let Style { dim, bold, reset, .. } = style;
-        // Writing to a String does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "{dim}{}{reset} ", self.timestamp);
         let _ = write!(out, "{}{:>5}{reset} ", style.level(self.level), self.level.as_str());
         let _ = write!(out, "{bold}{}{reset} {dim}{}:{reset}", self.node, self.target);
@@ -63,7 +62,7 @@ impl Line<'_> {
     }
 }
 
-/// The escape sequences of the text format; all empty without colour.
+/// The escape sequences of the text format. All are empty if colour is disabled.
 #[derive(Default)]
 pub(super) struct Style {
     dim: &'static str,
@@ -76,12 +75,12 @@ pub(super) struct Style {
 }
 
 impl Style {
-    /// No escape sequences at all.
+    /// Returns a style without escape sequences.
     pub(super) fn plain() -> Self {
         Self::default()
     }
 
-    /// ANSI (ECMA-48) colours.
+    /// Returns a style with ANSI (ECMA-48) colours.
     pub(super) fn coloured() -> Self {
         Self {
             dim: "\x1b[2m",
@@ -105,13 +104,13 @@ impl Style {
     }
 }
 
-/// `,"name":value`
+/// Appends `,"name":value`.
 fn push_member(out: &mut String, name: &str, value: &Value) {
-    // A name can be any string literal: `info!("my \"key\"" = 1)`.
+    // Escape the name, which can be any string literal: `info!("my \"key\"" = 1)`.
     let _ = write!(out, ",{}:{value}", Value::from(name));
 }
 
-/// A value for people: quoted where it would be ambiguous, control characters escaped always.
+/// Appends a human-readable value. Quotes it if it would be ambiguous, and always escapes control characters.
 fn push_text(out: &mut String, value: &Value, quote: bool) {
     let Value::String(text) = value else {
         let _ = write!(out, "{value}");
@@ -135,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_values_stay_on_one_line_and_quote_what_is_ambiguous() {
+    fn escapes_and_quotes_text_values() {
         let table = [
             ("plain", true, "plain"),
             ("two words", true, "\"two words\""),
@@ -145,10 +144,10 @@ mod tests {
             ("forged\n2026", false, "forged\\n2026"),
             ("\u{1b}[2J", true, "\\u{1b}[2J"),
         ];
-        for (text, quote, wanted) in table {
+        for (text, quote, expected) in table {
             let mut out = String::new();
             push_text(&mut out, &text.into(), quote);
-            assert_eq!(out, wanted);
+            assert_eq!(out, expected);
         }
     }
 }

@@ -1,7 +1,6 @@
-//! The newest lines of the log, kept in memory for whoever asks this process for them.
+//! An in-memory buffer of recent log lines that clients can query.
 //!
-//! A ring: the oldest line makes room for the newest. Lines have numbers, so that who reads on knows what is gone. The
-//! lock is held while a line is put in, or while the lines are shared out; nothing is copied or searched under it.
+//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a reader that follows the log can tell how many it missed. The lock is held only to insert a line or to clone the line pointers. No text is copied or searched under it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -11,12 +10,12 @@ use prometheus::{IntCounter, Registry};
 use serde_json::Value;
 use tracing::Level;
 
-/// What a line begins with, before its timestamp.
-const HEAD: &str = "{\"timestamp\":\"";
-/// `2026-01-31T12:34:56.789012Z`: as text in the order of time.
+/// The text that precedes the timestamp in every line.
+const LINE_PREFIX: &str = "{\"timestamp\":\"";
+/// Length of a timestamp such as `2026-01-31T12:34:56.789012Z`, which sorts chronologically as text.
 const TIMESTAMP_BYTES: usize = 27;
 
-/// How much of the log is kept in memory.
+/// Limits of the in-memory log buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct RecentLimits {
     /// `log.recent_lines_max`.
@@ -25,17 +24,17 @@ pub struct RecentLimits {
     pub bytes_max: usize,
 }
 
-/// The newest lines of this process's log, as JSON.
+/// The most recent lines of this process's log, as JSON.
 ///
-/// Invariant: never more lines or bytes than its limits allow.
+/// Invariant: the buffer never exceeds its limits on lines or bytes.
 #[derive(Debug)]
-pub struct Recent {
+pub struct RecentLogs {
     limits: RecentLimits,
-    /// When this process began to log, in µs since the Unix epoch: tells its lines from those of an earlier one.
+    /// The time at which this process started logging, in µs since the Unix epoch. Distinguishes its lines from those of an earlier process.
     process: u64,
-    /// Never held across anything that waits.
+    /// Never held across a blocking operation.
     ring: Mutex<Ring>,
-    /// Lines that made room; counted once there is a registry.
+    /// Counter of evicted lines. Counting starts once it is registered.
     dropped: OnceLock<IntCounter>,
 }
 
@@ -43,55 +42,55 @@ pub struct Recent {
 struct Ring {
     lines: VecDeque<Arc<Entry>>,
     bytes: usize,
-    /// The number of the next line; the first one is 0.
+    /// The number of the next line, starting at 0.
     next: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     level: Level,
-    /// With its line end.
+    /// The line, including its trailing newline.
     json: Box<str>,
 }
 
-/// A place between two lines of one process's log.
+/// A position between two lines of one process's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
-    /// Which process.
+pub struct LogPosition {
+    /// Identifies the process.
     pub process: u64,
-    /// The number of the line behind it.
+    /// The number of the first line after this position.
     pub next: u64,
 }
 
-/// Which lines are wanted.
+/// A query for log lines.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
-    /// Only what comes behind this, the oldest first; without it the newest lines.
-    pub after: Option<Position>,
-    /// The least severe level.
+pub struct LogQuery<'a> {
+    /// If set, selects the oldest lines after this position. Otherwise, selects the newest lines.
+    pub after: Option<LogPosition>,
+    /// The minimum severity.
     pub level: Level,
-    /// Only lines of this time and later, written as the lines have it.
+    /// Selects only lines at or after this time, given in the lines' timestamp format.
     pub since: Option<&'a str>,
-    /// Only lines with this `request_id`.
+    /// Selects only lines with this `request_id`.
     pub request_id: Option<&'a str>,
-    /// How many lines at most.
+    /// Maximum number of lines.
     pub lines_max: usize,
-    /// How many bytes of them, but one line in any case.
+    /// Maximum total size in bytes. The first line is returned even if it is larger.
     pub bytes_max: usize,
 }
 
-/// Lines in the order in which they were logged.
+/// The result of a query: lines in the order in which they were logged.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Selected {
-    /// JSON, each with its line end.
+pub struct LogSelection {
+    /// JSON lines, each with a trailing newline.
     pub lines: String,
-    /// Behind the last line that was looked at.
-    pub position: Position,
-    /// Lines behind [`Wanted::after`] that are gone; whether they would have been wanted is not known.
+    /// The position after the last line that was scanned.
+    pub position: LogPosition,
+    /// Number of lines after [`LogQuery::after`] that were evicted. They may or may not have matched the query.
     pub missed: u64,
 }
 
-impl Recent {
+impl RecentLogs {
     pub(super) fn new(limits: RecentLimits) -> Self {
         let process = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let process = u64::try_from(process).unwrap_or(u64::MAX);
@@ -100,7 +99,7 @@ impl Recent {
 
     /// Registers `hearth_log_recent_dropped_total`.
     pub(super) fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
-        let help = "Log lines that are no longer kept in memory, as newer ones took their room.";
+        let help = "Number of log lines evicted from the in-memory buffer by newer lines.";
         let dropped = IntCounter::new("hearth_log_recent_dropped_total", help)?;
         registry.register(Box::new(self.dropped.get_or_init(|| dropped).clone()))
     }
@@ -110,10 +109,10 @@ impl Recent {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes one line, with its line end.
+    /// Appends one line, including its trailing newline.
     pub(super) fn push(&self, level: Level, json: &str) {
         let entry = Arc::new(Entry { level, json: json.into() });
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         let mut ring = self.ring();
         ring.bytes += entry.json.len();
         ring.next += 1;
@@ -121,54 +120,54 @@ impl Recent {
         while ring.lines.len() > self.limits.lines_max || ring.bytes > self.limits.bytes_max {
             let Some(oldest) = ring.lines.pop_front() else { break };
             ring.bytes -= oldest.json.len();
-            gone.push(oldest);
+            evicted.push(oldest);
         }
         drop(ring);
         if let Some(dropped) = self.dropped.get() {
-            dropped.inc_by(gone.len() as u64);
+            dropped.inc_by(evicted.len() as u64);
         }
     }
 
-    /// The lines that are wanted, as far as they are still here.
-    pub fn select(&self, wanted: &Wanted<'_>) -> Selected {
+    /// Returns the buffered lines that match `query`.
+    pub fn select(&self, query: &LogQuery<'_>) -> LogSelection {
         let (lines, next) = {
             let ring = self.ring();
             (ring.lines.iter().cloned().collect::<Vec<_>>(), ring.next)
         };
         let first = next - lines.len() as u64;
-        // All lines of another process are new.
-        let after = wanted.after.map(|after| if after.process == self.process { after.next } else { 0 });
+        // If the position is from another process, all lines are new.
+        let after = query.after.map(|after| if after.process == self.process { after.next } else { 0 });
         let begin = after.unwrap_or(first).clamp(first, next);
         let missed = after.map_or(0, |after| begin.saturating_sub(after));
-        let member = wanted.request_id.map(|id| format!(",\"request_id\":{}", Value::from(id)));
-        let is_wanted = |entry: &Entry| {
-            entry.level <= wanted.level
-                && wanted.since.is_none_or(|since| timestamp(&entry.json) >= since)
-                // Quotes inside of a value are escaped: this can only be the field itself.
+        let member = query.request_id.map(|id| format!(",\"request_id\":{}", Value::from(id)));
+        let is_match = |entry: &Entry| {
+            entry.level <= query.level
+                && query.since.is_none_or(|since| timestamp(&entry.json) >= since)
+                // Quotes inside a value are escaped, so this can only match the field itself.
                 && member.as_ref().is_none_or(|member| entry.json.contains(member))
         };
-        let numbered = lines.iter().enumerate().map(|(place, entry)| (first + place as u64, entry));
+        let numbered = lines.iter().enumerate().map(|(index, entry)| (first + index as u64, entry));
         let numbered = numbered.filter(|(number, _)| *number >= begin);
         let found =
-            numbered.filter(|(_, entry)| is_wanted(entry)).map(|(number, entry)| (number, &*entry.json));
-        let mut position = Position { process: self.process, next };
+            numbered.filter(|(_, entry)| is_match(entry)).map(|(number, entry)| (number, &*entry.json));
+        let mut position = LogPosition { process: self.process, next };
         let lines = if after.is_some() {
-            let (lines, rest) = wanted.fitting(found);
-            // The rest comes with the next question.
+            let (lines, rest) = query.take_within_limits(found);
+            // The next query returns the rest.
             position.next = rest.unwrap_or(next);
             lines.concat()
         } else {
-            let (mut lines, _) = wanted.fitting(found.rev());
+            let (mut lines, _) = query.take_within_limits(found.rev());
             lines.reverse();
             lines.concat()
         };
-        Selected { lines, position, missed }
+        LogSelection { lines, position, missed }
     }
 }
 
-impl Wanted<'_> {
-    /// As many of `lines` from their beginning as are wanted at most, and the number of the next one.
-    fn fitting<'a>(&self, lines: impl Iterator<Item = (u64, &'a str)>) -> (Vec<&'a str>, Option<u64>) {
+impl LogQuery<'_> {
+    /// Returns the leading `lines` that fit within the limits, and the number of the first line that does not.
+    fn take_within_limits<'a>(&self, lines: impl Iterator<Item = (u64, &'a str)>) -> (Vec<&'a str>, Option<u64>) {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         for (number, line) in lines {
             bytes += line.len();
@@ -181,25 +180,25 @@ impl Wanted<'_> {
     }
 }
 
-/// The time of a JSON line, as text that sorts by time; empty for what is no line of a log.
+/// Returns the timestamp of a JSON line, which sorts chronologically as text, or an empty string if `line` is not a log line.
 pub fn timestamp(line: &str) -> &str {
-    line.strip_prefix(HEAD).and_then(|rest| rest.get(..TIMESTAMP_BYTES)).unwrap_or_default()
+    line.strip_prefix(LINE_PREFIX).and_then(|rest| rest.get(..TIMESTAMP_BYTES)).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn recent(lines_max: usize, bytes_max: usize) -> Recent {
-        Recent::new(RecentLimits { lines_max, bytes_max })
+    fn recent(lines_max: usize, bytes_max: usize) -> RecentLogs {
+        RecentLogs::new(RecentLimits { lines_max, bytes_max })
     }
 
-    /// The line of second `second`.
+    /// Returns a line whose timestamp has the given seconds value.
     fn line(second: u64, rest: &str) -> String {
-        format!("{HEAD}2026-01-31T12:34:{second:02}.000000Z\"{rest}}}\n")
+        format!("{LINE_PREFIX}2026-01-31T12:34:{second:02}.000000Z\"{rest}}}\n")
     }
 
-    const ALL: Wanted<'_> = Wanted {
+    const ALL: LogQuery<'_> = LogQuery {
         after: None,
         level: Level::TRACE,
         since: None,
@@ -208,13 +207,13 @@ mod tests {
         bytes_max: usize::MAX,
     };
 
-    /// The seconds of the lines that are selected.
-    fn seconds(selected: &Selected) -> Vec<u64> {
+    /// Returns the seconds values of the selected lines.
+    fn seconds(selected: &LogSelection) -> Vec<u64> {
         selected.lines.lines().map(|line| timestamp(line)[17..19].parse().unwrap()).collect()
     }
 
     #[test]
-    fn the_oldest_make_room_and_are_counted() {
+    fn evicts_and_counts_oldest_lines() {
         let registry = Registry::new();
         let by_count = recent(3, usize::MAX);
         by_count.register(&registry).unwrap();
@@ -227,40 +226,40 @@ mod tests {
         (0..5).for_each(|second| by_bytes.push(Level::INFO, &line(second, "")));
         assert_eq!(seconds(&by_bytes.select(&ALL)), [3, 4]);
         by_bytes.push(Level::INFO, &line(5, &"x".repeat(1000)));
-        assert_eq!(seconds(&by_bytes.select(&ALL)), [0; 0], "what is larger than all there is goes as well");
+        assert_eq!(seconds(&by_bytes.select(&ALL)), [0; 0], "a line larger than the buffer is evicted too");
     }
 
     #[test]
-    fn lines_are_chosen_by_level_time_and_request() {
+    fn filters_by_level_time_and_request_id() {
         let recent = recent(10, usize::MAX);
         recent.push(Level::DEBUG, &line(0, ",\"request_id\":\"a\""));
         recent.push(Level::WARN, &line(1, ",\"request_id\":\"a\""));
         recent.push(Level::INFO, &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""));
         recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""));
-        let chosen = |wanted: Wanted<'_>| seconds(&recent.select(&wanted));
-        assert_eq!(chosen(Wanted { level: Level::INFO, ..ALL }), [1, 2, 3]);
-        assert_eq!(chosen(Wanted { level: Level::ERROR, ..ALL }), [3]);
-        assert_eq!(chosen(Wanted { since: Some("2026-01-31T12:34:02"), ..ALL }), [2, 3]);
-        assert_eq!(chosen(Wanted { request_id: Some("a"), ..ALL }), [0, 1]);
-        assert_eq!(chosen(Wanted { lines_max: 2, ..ALL }), [2, 3], "the newest");
-        assert_eq!(chosen(Wanted { bytes_max: 1, ..ALL }), [3], "one in any case");
+        let matching = |query: LogQuery<'_>| seconds(&recent.select(&query));
+        assert_eq!(matching(LogQuery { level: Level::INFO, ..ALL }), [1, 2, 3]);
+        assert_eq!(matching(LogQuery { level: Level::ERROR, ..ALL }), [3]);
+        assert_eq!(matching(LogQuery { since: Some("2026-01-31T12:34:02"), ..ALL }), [2, 3]);
+        assert_eq!(matching(LogQuery { request_id: Some("a"), ..ALL }), [0, 1]);
+        assert_eq!(matching(LogQuery { lines_max: 2, ..ALL }), [2, 3], "the newest lines are selected");
+        assert_eq!(matching(LogQuery { bytes_max: 1, ..ALL }), [3], "at least one line is returned");
     }
 
     #[test]
-    fn who_reads_on_gets_each_line_once_or_is_told_how_many_are_gone() {
+    fn resuming_returns_each_line_once_and_counts_missed() {
         let recent = recent(4, usize::MAX);
         (0..3).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let first = recent.select(&ALL);
-        let on = |after, lines_max| recent.select(&Wanted { after: Some(after), lines_max, ..ALL });
-        assert_eq!(seconds(&on(first.position, 9)), [0; 0]);
+        let resume = |after, lines_max| recent.select(&LogQuery { after: Some(after), lines_max, ..ALL });
+        assert_eq!(seconds(&resume(first.position, 9)), [0; 0]);
         (3..6).for_each(|second| recent.push(Level::INFO, &line(second, "")));
-        let second = on(first.position, 2);
-        assert_eq!((seconds(&second), second.missed), (vec![3, 4], 0), "the oldest first");
-        assert_eq!(seconds(&on(second.position, 2)), [5]);
+        let second = resume(first.position, 2);
+        assert_eq!((seconds(&second), second.missed), (vec![3, 4], 0), "the oldest lines come first");
+        assert_eq!(seconds(&resume(second.position, 2)), [5]);
         (6..12).for_each(|second| recent.push(Level::INFO, &line(second, "")));
-        let late = on(second.position, 9);
+        let late = resume(second.position, 9);
         assert_eq!((seconds(&late), late.missed), (vec![8, 9, 10, 11], 3));
-        let other = on(Position { process: 0, next: 99 }, 9);
-        assert_eq!((seconds(&other), other.missed), (vec![8, 9, 10, 11], 8), "another process began anew");
+        let other = resume(LogPosition { process: 0, next: 99 }, 9);
+        assert_eq!((seconds(&other), other.missed), (vec![8, 9, 10, 11], 8), "a position from another process restarts at the beginning");
     }
 }

@@ -1,4 +1,4 @@
-//! The `tracing` layer: captures events and spans, and hands lines to the queues.
+//! The `tracing` layer that captures events and spans and sends lines to the queues.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::fields::Fields;
 use super::line::{Line, Style};
-use super::recent::Recent;
+use super::recent::RecentLogs;
 
-/// A queue and how its lines look.
+/// An output queue and its line format.
 pub(super) enum Sink {
     /// JSON lines.
     Json(NonBlocking),
@@ -25,22 +25,22 @@ pub(super) enum Sink {
     Text(NonBlocking, Style),
 }
 
-/// Turns each event into a line for each sink.
-pub(super) struct Lines {
+/// A layer that renders each event as one line per sink.
+pub(super) struct LogLayer {
     /// The node's name.
     node: String,
     sinks: Vec<Sink>,
-    /// Gets every line as well.
-    recent: Arc<Recent>,
+    /// The in-memory buffer, which also receives every line.
+    recent: Arc<RecentLogs>,
 }
 
-impl Lines {
-    pub(super) fn new(node: String, sinks: Vec<Sink>, recent: Arc<Recent>) -> Self {
+impl LogLayer {
+    pub(super) fn new(node: String, sinks: Vec<Sink>, recent: Arc<RecentLogs>) -> Self {
         Self { node, sinks, recent }
     }
 }
 
-impl<S> Layer<S> for Lines
+impl<S> Layer<S> for LogLayer
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -61,7 +61,7 @@ where
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        // An event of the `log` crate carries its origin in fields, under metadata common to all of them.
+        // Events from the `log` crate all share the same metadata and carry their origin in fields.
         let log_target = fields.take("log.target");
         if log_target.is_some() {
             fields.drop_prefixed("log.");
@@ -78,7 +78,7 @@ where
         let json = line.json();
         self.recent.push(level, &json);
         for sink in &self.sinks {
-            // Never blocks and never fails: a line that does not fit is counted by the queue.
+            // This never blocks or fails. If the queue is full, it drops and counts the line.
             let _ = match sink {
                 Sink::Json(queue) => queue.clone().write_all(json.as_bytes()),
                 Sink::Text(queue, style) => queue.clone().write_all(line.text(style).as_bytes()),
@@ -87,10 +87,10 @@ where
     }
 }
 
-/// The time as RFC 3339 in UTC with microseconds.
+/// Returns the current time in RFC 3339 format, in UTC with microseconds.
 fn now() -> String {
     let mut text = String::with_capacity(32);
-    // Fails only when the String does, which it does not.
+    // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut text));
     text
 }

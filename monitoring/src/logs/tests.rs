@@ -6,11 +6,11 @@ use tracing::{error, info, info_span, warn};
 
 use super::*;
 
-/// Standard output for a test.
+/// Captures standard output in a test.
 #[derive(Clone, Default)]
-struct Screen(Arc<Mutex<Vec<u8>>>);
+struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Screen {
+impl Write for CapturedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -21,7 +21,7 @@ impl Write for Screen {
     }
 }
 
-impl Screen {
+impl CapturedOutput {
     fn text(&self) -> String {
         String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
     }
@@ -40,22 +40,22 @@ fn config(format: LogFormat) -> LogConfig {
     }
 }
 
-/// What standard output shows after `events`.
-fn shown(config: &LogConfig, events: impl FnOnce()) -> String {
-    let screen = Screen::default();
-    let (dispatch, guard) = assemble(config, screen.clone()).unwrap();
+/// Runs `events` and returns the text written to standard output.
+fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
+    let stdout = CapturedOutput::default();
+    let (dispatch, guard) = build_subscriber(config, stdout.clone()).unwrap();
     tracing::dispatcher::with_default(&dispatch, events);
     drop(guard);
-    screen.text()
+    stdout.text()
 }
 
-fn parsed(lines: &str) -> Vec<Value> {
+fn parse_lines(lines: &str) -> Vec<Value> {
     lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[test]
 fn json_lines_are_flat() {
-    let lines = parsed(&shown(&config(LogFormat::Json), || {
+    let lines = parse_lines(&capture(&config(LogFormat::Json), || {
         info!(target: "hearth::http", request_id = "r-1", status = 200u16, took = 0.25, ok = true, "done {}", 1);
     }));
     let [line] = lines.as_slice() else { panic!("{lines:?}") };
@@ -64,16 +64,16 @@ fn json_lines_are_flat() {
     assert_eq!((timestamp.len(), &timestamp[10..11], &timestamp[26..]), (27, "T", "Z"), "{timestamp}");
     let mut rest = line.clone();
     rest.as_object_mut().unwrap().remove("timestamp");
-    let wanted = serde_json::json!({
+    let expected = serde_json::json!({
         "level": "INFO", "target": "hearth::http", "node": "n1", "message": "done 1",
         "request_id": "r-1", "status": 200, "took": 0.25, "ok": true,
     });
-    assert_eq!(rest, wanted);
+    assert_eq!(rest, expected);
 }
 
 #[test]
-fn fields_of_spans_come_along_and_the_innermost_wins() {
-    let lines = parsed(&shown(&config(LogFormat::Json), || {
+fn inherits_span_fields_with_innermost_first() {
+    let lines = parse_lines(&capture(&config(LogFormat::Json), || {
         let outer = info_span!("request", request_id = "r-1", key = "outer", late = tracing::field::Empty);
         let _outer = outer.enter();
         let _inner = info_span!("inner", key = "inner").entered();
@@ -88,9 +88,9 @@ fn fields_of_spans_come_along_and_the_innermost_wins() {
 }
 
 #[test]
-fn a_field_cannot_replace_what_every_line_has() {
-    let text = shown(&config(LogFormat::Json), || info!(node = "liar", level = 9, r#type = "t", "hello"));
-    let lines = parsed(&text);
+fn field_cannot_override_reserved_key() {
+    let text = capture(&config(LogFormat::Json), || info!(node = "liar", level = 9, r#type = "t", "hello"));
+    let lines = parse_lines(&text);
     assert_eq!(lines[0]["node"], "n1");
     assert_eq!(lines[0]["field_node"], "liar");
     assert_eq!(lines[0]["level"], "INFO");
@@ -100,35 +100,35 @@ fn a_field_cannot_replace_what_every_line_has() {
 }
 
 #[test]
-fn an_event_is_one_line_and_an_error_tells_its_causes() {
+fn event_is_one_line_and_error_includes_causes() {
     let cause = io::Error::other(LogError::Stdout(io::Error::other("the\ncause")));
     let events = || {
         let cause: &(dyn std::error::Error + 'static) = &cause;
         error!(cause, "one\ntwo");
     };
-    let json = shown(&config(LogFormat::Json), events);
+    let json = capture(&config(LogFormat::Json), events);
     assert_eq!(json.lines().count(), 1);
-    let value = &parsed(&json)[0];
+    let value = &parse_lines(&json)[0];
     assert_eq!(value["message"], "one\ntwo");
     assert!(value["cause"].as_str().unwrap().ends_with("standard output: the\ncause: the\ncause"), "{value}");
-    let text = shown(&config(LogFormat::Text), events);
+    let text = capture(&config(LogFormat::Text), events);
     assert_eq!(text.lines().count(), 1, "{text}");
     assert!(text.contains(r"one\ntwo cause="), "{text}");
 }
 
 #[test]
-fn text_names_the_node_and_is_coloured_on_request() {
+fn text_includes_node_and_optional_colour() {
     let events = || warn!(target: "hearth", key = "a b", n = 3, "hello there");
-    let text = shown(&config(LogFormat::Text), events);
+    let text = capture(&config(LogFormat::Text), events);
     assert_eq!(text[27..], *"  WARN n1 hearth: hello there key=\"a b\" n=3\n");
-    let coloured = shown(&LogConfig { colour: true, ..config(LogFormat::Text) }, events);
+    let coloured = capture(&LogConfig { colour: true, ..config(LogFormat::Text) }, events);
     assert!(coloured.contains("\x1b[33m WARN\x1b[0m"), "{coloured:?}");
 }
 
 #[test]
-fn the_level_filters_by_target() {
+fn filters_by_target_level() {
     let levels = LogConfig { level: "warn, quiet=off,loud=trace".to_owned(), ..config(LogFormat::Json) };
-    let lines = parsed(&shown(&levels, || {
+    let lines = parse_lines(&capture(&levels, || {
         info!("no");
         warn!("yes");
         error!(target: "quiet", "no");
@@ -139,7 +139,7 @@ fn the_level_filters_by_target() {
 }
 
 #[test]
-fn bad_settings_name_their_key() {
+fn errors_name_invalid_setting() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
@@ -154,25 +154,25 @@ fn bad_settings_name_their_key() {
         (LogConfig { dir: Some(file.join("below")), ..good.clone() }, "log.dir: "),
         (LogConfig { dir: Some(dir.path().into()), files_max: 1, ..good }, "log.files_max: 1 "),
     ];
-    for (config, wanted) in table {
-        let error = assemble(&config, io::sink()).unwrap_err().to_string();
-        assert!(error.starts_with(wanted), "{error}");
+    for (config, expected) in table {
+        let error = build_subscriber(&config, io::sink()).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
     }
 }
 
 #[test]
-fn files_are_json_daily_appended_to_and_limited_in_number() {
+fn appends_json_to_daily_files_and_prunes_old_ones() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("made/on/demand");
     let config = LogConfig { dir: Some(logs.clone()), ..config(LogFormat::Text) };
-    shown(&config, || info!(request_id = "r-1", "first"));
-    shown(&config, || info!("second"));
+    capture(&config, || info!(request_id = "r-1", "first"));
+    capture(&config, || info!("second"));
     let files: Vec<_> = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().path()).collect();
     let [file] = files.as_slice() else { panic!("{files:?}") };
     let name = file.file_name().unwrap().to_str().unwrap();
     // hearthd.2026-01-31.log
     assert!(name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22, "{name}");
-    let lines = parsed(&fs::read_to_string(file).unwrap());
+    let lines = parse_lines(&fs::read_to_string(file).unwrap());
     assert_eq!((&lines[0]["message"], &lines[0]["request_id"]), (&"first".into(), &"r-1".into()));
     assert_eq!((&lines[1]["message"], &lines[1]["node"]), (&"second".into(), &"n1".into()));
 
@@ -182,17 +182,17 @@ fn files_are_json_daily_appended_to_and_limited_in_number() {
     let foreign = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
     foreign.iter().for_each(|name| fs::write(logs.join(name), "").unwrap());
     for _restart in 0..2 {
-        shown(&config, || info!("third"));
+        capture(&config, || info!("third"));
         let mut left: Vec<_> = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         left.sort();
         assert_eq!(left, [foreign[0], foreign[1], "hearthd.2001-01-04.log", name]);
     }
 }
 
-/// An output that is stuck until the test lets it go.
-struct Stuck(mpsc::Receiver<()>);
+/// An output that blocks until the test releases it.
+struct BlockedOutput(mpsc::Receiver<()>);
 
-impl Write for Stuck {
+impl Write for BlockedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let _ = self.0.recv();
         Ok(bytes.len())
@@ -204,34 +204,34 @@ impl Write for Stuck {
 }
 
 #[test]
-fn a_stuck_output_drops_lines_and_the_metric_counts_them() {
+fn blocked_output_drops_and_counts_lines() {
     let (release, stuck) = mpsc::channel();
     let config = LogConfig { lines_max: 10, ..config(LogFormat::Json) };
-    let (dispatch, guard) = assemble(&config, Stuck(stuck)).unwrap();
+    let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
     guard.register(&registry).unwrap();
     let metric = || crate::registry::encode(&registry).unwrap();
     assert!(metric().contains("hearth_log_lines_dropped_total{output=\"stdout\"} 0\n"), "{}", metric());
-    // At most 10 lines wait in the queue and one batch is being written: most of these are dropped.
+    // At most 10 lines are queued and one batch is being written, so most of these lines are dropped.
     let padding = "x".repeat(4000);
     tracing::dispatcher::with_default(&dispatch, || (0..1000).for_each(|_| info!(padding, "line")));
     let dropped = guard.dropped_lines();
     assert!((900..1000).contains(&dropped), "{dropped}");
-    let wanted = format!("hearth_log_lines_dropped_total{{output=\"stdout\"}} {dropped}\n");
-    assert!(metric().contains(&wanted), "{}", metric());
+    let expected = format!("hearth_log_lines_dropped_total{{output=\"stdout\"}} {dropped}\n");
+    assert!(metric().contains(&expected), "{}", metric());
     drop(release);
 }
 
 #[test]
-fn the_newest_lines_stay_in_memory_as_they_were_logged() {
-    let screen = Screen::default();
-    let (dispatch, guard) = assemble(&config(LogFormat::Json), screen.clone()).unwrap();
+fn buffers_recent_lines_verbatim() {
+    let stdout = CapturedOutput::default();
+    let (dispatch, guard) = build_subscriber(&config(LogFormat::Json), stdout.clone()).unwrap();
     tracing::dispatcher::with_default(&dispatch, || {
         info!(request_id = "r-1", "one");
         tracing::debug!("less severe than log.level");
         warn!("two");
     });
-    let all = recent::Wanted {
+    let all = recent::LogQuery {
         after: None,
         level: tracing::Level::TRACE,
         since: None,
@@ -239,8 +239,8 @@ fn the_newest_lines_stay_in_memory_as_they_were_logged() {
         lines_max: 10,
         bytes_max: 10_000,
     };
-    let kept = guard.recent().select(&all).lines;
+    let buffered = guard.recent().select(&all).lines;
     drop(guard);
-    assert_eq!(kept, screen.text());
-    assert!(kept.lines().all(|line| recent::timestamp(line).ends_with('Z')), "{kept}");
+    assert_eq!(buffered, stdout.text());
+    assert!(buffered.lines().all(|line| recent::timestamp(line).ends_with('Z')), "{buffered}");
 }

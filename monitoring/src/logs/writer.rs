@@ -1,38 +1,35 @@
-//! The far end of the log queue: writes lines in batches and counts those that an output refused.
+//! The consumer of the log queue, which writes lines in batches and counts those that could not be written.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Lines are written to the output when this many bytes have gathered, or when the queue is empty.
-/// Large enough to make system calls rare under load.
+/// A batch is written when it reaches this many bytes or the queue is empty. Large enough to keep system calls rare under load.
 const BATCH_BYTES: usize = 32 * 1024;
 
-/// An output behind the queue.
+/// A log output, fed by the queue.
 ///
 /// Invariants:
-/// - Neither `write` nor `flush` returns an error or panics: the thread that calls them has nobody to
-///   tell, and `tracing-appender` would swallow the error uncounted.
-/// - Every line passed to `write` is either written or counted in `refused`. A batch that failed half way
-///   counts whole, and is not retried.
+/// - Neither `write` nor `flush` returns an error or panics. The writer thread has no way to report it, and `tracing-appender` would discard the error without counting it.
+/// - Every line passed to `write` is either written or counted in `failed`. A partially written batch counts in full and is not retried.
 pub(super) struct Output<W: Write> {
-    /// Where the lines go: standard output or the rolling file.
+    /// The destination: standard output or the rolling file.
     inner: W,
-    /// The value of the `output` label, used in the one message to standard error.
+    /// The value of the `output` label, also used in the message to standard error.
     name: &'static str,
-    /// Whole lines that wait for the next flush.
+    /// Complete lines waiting for the next flush.
     batch: Vec<u8>,
-    /// How many lines `batch` holds.
+    /// Number of lines in `batch`.
     batch_lines: u64,
-    /// Lines that `inner` refused; shared with the metric.
-    refused: Arc<AtomicU64>,
-    /// Whether the last flush failed: the message is given once for each run of failures.
+    /// Number of lines that could not be written to `inner`. Shared with the metric.
+    failed: Arc<AtomicU64>,
+    /// Whether the last flush failed. The message is printed once per run of failures.
     failing: bool,
 }
 
 impl<W: Write> Output<W> {
-    pub(super) fn new(inner: W, name: &'static str, refused: Arc<AtomicU64>) -> Self {
-        Self { inner, name, batch: Vec::new(), batch_lines: 0, refused, failing: false }
+    pub(super) fn new(inner: W, name: &'static str, failed: Arc<AtomicU64>) -> Self {
+        Self { inner, name, batch: Vec::new(), batch_lines: 0, failed, failing: false }
     }
 
     fn write_batch(&mut self) {
@@ -41,10 +38,10 @@ impl<W: Write> Output<W> {
         }
         let result = self.inner.write_all(&self.batch).and_then(|()| self.inner.flush());
         if let Err(error) = &result {
-            self.refused.fetch_add(self.batch_lines, Ordering::Relaxed);
+            self.failed.fetch_add(self.batch_lines, Ordering::Relaxed);
             if !self.failing {
-                // Not eprintln, which panics when standard error is closed too.
-                let _ = writeln!(io::stderr(), "hearthd: log lines to the {} are lost: {error}", self.name);
+                // Avoid `eprintln!`, which panics if standard error is closed too.
+                let _ = writeln!(io::stderr(), "hearthd: dropping log lines because writing to {} failed: {error}", self.name);
             }
         }
         self.failing = result.is_err();
@@ -54,9 +51,9 @@ impl<W: Write> Output<W> {
 }
 
 impl<W: Write> Write for Output<W> {
-    /// Takes one whole line.
+    /// Accepts one complete line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        debug_assert!(line.ends_with(b"\n"), "one call is one line");
+        debug_assert!(line.ends_with(b"\n"), "each call must write exactly one line");
         self.batch.extend_from_slice(line);
         self.batch_lines += 1;
         if self.batch.len() >= BATCH_BYTES {
@@ -75,16 +72,16 @@ impl<W: Write> Write for Output<W> {
 mod tests {
     use super::*;
 
-    /// Fails while `broken` is not zero, counting it down.
-    struct Flaky {
-        broken: u32,
+    /// A writer whose next `failures_left` writes fail.
+    struct FlakyWriter {
+        failures_left: u32,
         written: Vec<u8>,
     }
 
-    impl Write for Flaky {
+    impl Write for FlakyWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.broken > 0 {
-                self.broken -= 1;
+            if self.failures_left > 0 {
+                self.failures_left -= 1;
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
             self.written.extend_from_slice(bytes);
@@ -97,23 +94,23 @@ mod tests {
     }
 
     #[test]
-    fn refused_lines_are_counted_and_later_lines_written() {
-        let refused = Arc::new(AtomicU64::new(0));
-        let flaky = Flaky { broken: 1, written: Vec::new() };
-        let mut output = Output::new(flaky, "test", refused.clone());
+    fn counts_failed_lines_and_writes_later_ones() {
+        let failed = Arc::new(AtomicU64::new(0));
+        let flaky = FlakyWriter { failures_left: 1, written: Vec::new() };
+        let mut output = Output::new(flaky, "test", failed.clone());
         output.write_all(b"one\n").unwrap();
         output.write_all(b"two\n").unwrap();
         output.flush().unwrap();
-        assert_eq!(refused.load(Ordering::Relaxed), 2);
+        assert_eq!(failed.load(Ordering::Relaxed), 2);
         output.write_all(b"three\n").unwrap();
         output.flush().unwrap();
-        assert_eq!(refused.load(Ordering::Relaxed), 2);
+        assert_eq!(failed.load(Ordering::Relaxed), 2);
         assert_eq!(output.inner.written, b"three\n");
     }
 
     #[test]
-    fn a_large_batch_does_not_wait_for_the_flush() {
-        let flaky = Flaky { broken: 0, written: Vec::new() };
+    fn writes_large_batch_without_flush() {
+        let flaky = FlakyWriter { failures_left: 0, written: Vec::new() };
         let mut output = Output::new(flaky, "test", Arc::default());
         for _ in 0..=BATCH_BYTES / 8 {
             output.write_all(b"1234567\n").unwrap();

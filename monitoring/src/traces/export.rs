@@ -1,4 +1,4 @@
-//! The way of spans to the collector: OTLP over HTTP, in batches.
+//! Exports spans to the collector in batches, using OTLP over HTTP.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,23 +19,24 @@ use opentelemetry_sdk::trace::{
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use tokio::runtime::Handle;
 
-/// Spans that may wait to be sent: about 4 MiB.
+/// Maximum number of queued spans, about 4 MiB.
 const SPANS_MAX: usize = 8192;
-/// Spans in one request to the collector, and how long the first of them waits for it.
+/// Maximum number of spans per request to the collector.
 const BATCH_SPANS_MAX: usize = 512;
+/// Maximum time that a span waits for its batch to be sent.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the collector may take for one.
+/// Timeout for one request to the collector.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// Where collectors take OTLP over HTTP: <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
+/// The default port and path for OTLP over HTTP: <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
 const PORT: u16 = 4318;
 const PATH: &str = "/v1/traces";
 
-/// How requests are traced.
+/// The tracing configuration.
 #[derive(Debug, Clone)]
 pub struct TraceOptions {
-    /// Where spans are sent, as [`collector`] gives it.
+    /// The collector's URL, as returned by [`parse_collector_url`].
     pub endpoint: String,
-    /// How many of the requests that do not say it themselves are traced, in percent.
+    /// Percentage of requests to sample, among those that carry no sampling decision.
     pub percent: f64,
     /// The name of this node.
     pub node: String,
@@ -43,72 +44,72 @@ pub struct TraceOptions {
     pub version: &'static str,
 }
 
-/// Why requests cannot be traced.
+/// An error from setting up tracing.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
-    /// The exporter does not take its settings, some of which may be in `OTEL_EXPORTER_OTLP_…` variables.
-    #[error("traces cannot be sent: {0}")]
+    /// The exporter rejected its settings, some of which may come from `OTEL_EXPORTER_OTLP_…` variables.
+    #[error("failed to create the trace exporter: {0}")]
     Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
-    /// There is a metric of that name.
+    /// A metric with the same name is already registered.
     #[error(transparent)]
     Metrics(#[from] prometheus::Error),
 }
 
-/// The whole address that `text` means: `http://HOST[:PORT][/PATH]`, with what collectors have by default.
+/// Parses `http://HOST[:PORT][/PATH]` into a complete collector URL, using the default port and path if omitted.
 ///
 /// # Errors
-/// What is wrong with it, as a phrase.
-pub fn collector(text: &str) -> Result<String, String> {
-    let uri: Uri = text.parse().map_err(|error| format!("{error}; write it like http://127.0.0.1:{PORT}"))?;
+/// Returns a short description of the problem.
+pub fn parse_collector_url(text: &str) -> Result<String, String> {
+    let uri: Uri = text.parse().map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{PORT}"))?;
     if uri.scheme() != Some(&Scheme::HTTP) {
         return Err(
-            "must begin with http://: a collector beside the node passes spans on over TLS".to_owned()
+            "must begin with http://. For TLS, run a local collector that forwards the spans".to_owned()
         );
     }
     let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'));
     let host = authority.map(|authority| authority.host()).filter(|host| !host.is_empty());
-    let Some(host) = host else { return Err("must have a host, and no user".to_owned()) };
+    let Some(host) = host else { return Err("must have a host and must not include user information".to_owned()) };
     let path = if uri.path() == "/" { PATH } else { uri.path() };
     Ok(format!("http://{host}:{}{path}", uri.port_u16().unwrap_or(PORT)))
 }
 
-/// What has become of spans.
+/// Counters and status of the span export.
 #[derive(Debug)]
-struct Counts {
-    waiting: AtomicUsize,
+struct ExportStats {
+    queued: AtomicUsize,
     sent: IntCounter,
     failed: IntCounter,
     dropped: IntCounter,
-    is_lost: AtomicBool,
+    is_failing: AtomicBool,
     endpoint: String,
 }
 
-/// Takes spans that have ended.
+/// The queue of finished spans awaiting export.
 #[derive(Debug)]
-pub(super) struct Exports {
+pub(super) struct SpanQueue {
     processor: BatchSpanProcessor,
-    counts: Arc<Counts>,
+    stats: Arc<ExportStats>,
 }
 
-impl Exports {
+impl SpanQueue {
     pub(super) fn new(options: &TraceOptions, registry: &Registry) -> Result<Self, TraceError> {
         let spans = IntCounterVec::new(
             Opts::new(
                 "hearth_trace_spans_total",
-                "Spans sent to the collector, not taken by it, and dropped because too many waited.",
+                "Number of spans by result: sent to the collector, failed to send, or dropped because the queue was full.",
             ),
             &["result"],
         )?;
         registry.register(Box::new(spans.clone()))?;
-        let counts = Arc::new(Counts {
-            waiting: AtomicUsize::new(0),
+        let stats = Arc::new(ExportStats {
+            queued: AtomicUsize::new(0),
             sent: spans.with_label_values(&["sent"]),
             failed: spans.with_label_values(&["failed"]),
             dropped: spans.with_label_values(&["dropped"]),
-            is_lost: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
             endpoint: options.endpoint.clone(),
         });
-        let client = OnRuntime {
+        let client = RuntimeHttpClient {
             client: HyperClient::with_default_connector(COLLECTOR_TIMEOUT, None),
             runtime: Handle::current(),
         };
@@ -118,31 +119,31 @@ impl Exports {
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(&options.endpoint)
             .with_timeout(COLLECTOR_TIMEOUT)
-            // The next batch has to wait meanwhile, and so has a node that stops.
+            // Retry only once, because retries delay both the next batch and shutdown.
             .with_retry_policy(RetryPolicy::default().with_max_retries(1))
             .build()?;
-        let batches = BatchConfigBuilder::default()
+        let batch_config = BatchConfigBuilder::default()
             .with_max_queue_size(SPANS_MAX)
             .with_max_export_batch_size(BATCH_SPANS_MAX)
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
-        let counting = Counting { exporter, counts: Arc::clone(&counts) };
-        let mut processor = BatchSpanProcessor::new(counting, batches);
-        let about = [
+        let counting = CountingExporter { exporter, stats: Arc::clone(&stats) };
+        let mut processor = BatchSpanProcessor::new(counting, batch_config);
+        let attributes = [
             KeyValue::new("service.version", options.version),
             KeyValue::new("service.instance.id", options.node.clone()),
         ];
-        // As a builder by default, which also takes OTEL_RESOURCE_ATTRIBUTES and OTEL_SERVICE_NAME.
-        let resource = Resource::builder().with_service_name("hearth").with_attributes(about).build();
+        // The default builder also reads `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME`.
+        let resource = Resource::builder().with_service_name("hearth").with_attributes(attributes).build();
         processor.set_resource(&resource);
-        Ok(Self { processor, counts })
+        Ok(Self { processor, stats })
     }
 
-    /// Has it sent, unless too many wait.
-    pub(super) fn take(&self, span: SpanData) {
-        if self.counts.waiting.fetch_add(1, Ordering::Relaxed) >= SPANS_MAX {
-            self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
-            self.counts.dropped.inc();
+    /// Queues `span` for export, or drops it if the queue is full.
+    pub(super) fn push(&self, span: SpanData) {
+        if self.stats.queued.fetch_add(1, Ordering::Relaxed) >= SPANS_MAX {
+            self.stats.queued.fetch_sub(1, Ordering::Relaxed);
+            self.stats.dropped.inc();
             return;
         }
         self.processor.on_end(span);
@@ -150,33 +151,33 @@ impl Exports {
 
     pub(super) fn close(&self, timeout: Duration) {
         if let Err(error) = self.processor.shutdown_with_timeout(timeout) {
-            tracing::debug!(%error, "the last spans were not sent");
+            tracing::debug!(%error, "failed to export the remaining spans");
         }
     }
 }
 
-/// Sends, and counts what became of it.
+/// An exporter that counts sent and failed spans.
 #[derive(Debug)]
-struct Counting {
+struct CountingExporter {
     exporter: opentelemetry_otlp::SpanExporter,
-    counts: Arc<Counts>,
+    stats: Arc<ExportStats>,
 }
 
-impl SpanExporter for Counting {
+impl SpanExporter for CountingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let result = self.exporter.export(batch).await;
-        let Counts { waiting, sent, failed, is_lost, endpoint, .. } = &*self.counts;
+        let ExportStats { queued: waiting, sent, failed, is_failing: is_lost, endpoint, .. } = &*self.stats;
         waiting.fetch_sub(spans, Ordering::Relaxed);
         let has_failed = result.is_err();
         let counter = if has_failed { failed } else { sent };
         counter.inc_by(spans as u64);
-        // Once for as long as it lasts.
+        // Log only when the status changes.
         match (&result, is_lost.swap(has_failed, Ordering::Relaxed)) {
             (Err(error), false) => {
-                tracing::warn!(%error, collector = endpoint, "traces are lost: the collector does not take them");
+                tracing::warn!(%error, collector = endpoint, "failed to export spans to the collector; traces are being dropped");
             }
-            (Ok(()), true) => tracing::info!(collector = endpoint, "the collector takes traces again"),
+            (Ok(()), true) => tracing::info!(collector = endpoint, "exporting spans to the collector has recovered"),
             _ => {}
         }
         result
@@ -191,15 +192,15 @@ impl SpanExporter for Counting {
     }
 }
 
-/// The thread that sends batches has no runtime, which the client needs.
+/// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has none.
 #[derive(Debug)]
-struct OnRuntime {
+struct RuntimeHttpClient {
     client: HyperClient,
     runtime: Handle,
 }
 
 #[async_trait]
-impl HttpClient for OnRuntime {
+impl HttpClient for RuntimeHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
         self.runtime.spawn(async move { client.send_bytes(request).await }).await?

@@ -1,17 +1,16 @@
-//! Traces: what became of single requests, on every node that they went through, told to an OpenTelemetry collector.
+//! Distributed request tracing, exported to an OpenTelemetry collector.
 //!
-//! **Idea.** A request is traced when its client says so (`traceparent`), or by chance. A traced request is answered
-//! [`within`] its [`TraceContext`], where whatever works on it finds the [`current`] one and makes a span below it; the
-//! context goes along when a request is passed on to another node. Spans that have ended go to the collector in batches,
-//! from a thread of their own.
+//! **Design.** A request is traced if its client requests it (`traceparent`) or if it is sampled at random. A traced request is handled [`within`] its [`TraceContext`], so that any code on its path can look up the [`current`] context and start a child span. The context is propagated when a request is forwarded to another node. A dedicated thread exports finished spans to the collector in batches.
 //!
 //! **Invariants.**
-//! - To end a span never waits. One that finds no room is dropped and counted.
-//! - What is not traced costs a look at a header and a random number; without a [`Tracer`] not even that.
-//! - No span holds a key, a value or a name that a client chose: only templates, ids and counts.
+//! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.
+//! - An untraced request costs one header lookup and one random number, and nothing without a [`Tracer`].
+//! - Spans never contain keys, values or client-chosen names, only templates, IDs and counts.
 //!
-//! **Absent on purpose.** A bridge from the spans and events of the `tracing` crate: every line of every library would pass
-//! through it. A global tracer. TLS to the collector: one beside the node takes spans and passes them on.
+//! **Non-goals.**
+//! - A bridge from the `tracing` crate, because every span and event of every library would pass through it.
+//! - A global tracer.
+//! - TLS to the collector. Run a local collector next to the node to forward spans.
 
 mod export;
 
@@ -30,27 +29,26 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use prometheus::Registry;
 
-use crate::traces::export::Exports;
-pub use crate::traces::export::{TraceError, TraceOptions, collector};
+use crate::traces::export::SpanQueue;
+pub use crate::traces::export::{TraceError, TraceOptions, parse_collector_url};
 
-/// The header that says which trace a request belongs to, and whether that is recorded:
-/// <https://www.w3.org/TR/trace-context/>.
+/// The header that carries a request's trace ID and sampling decision: <https://www.w3.org/TR/trace-context/>.
 const TRACEPARENT: &str = "traceparent";
 
-/// How long a process that ends waits for the collector.
+/// Maximum time to wait for the collector during shutdown.
 pub const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Where a span belongs: what the parts below it need of it.
+/// The identifiers needed to start a child span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext {
-    /// Of the whole trace.
+    /// The ID of the trace.
     pub trace_id: u128,
-    /// Of the span that the next one is a part of.
+    /// The ID of the parent span.
     pub span_id: u64,
 }
 
 impl TraceContext {
-    /// As a header says it that is sent on with a request, or back with its answer.
+    /// Formats the context as a `traceparent` or `traceresponse` header value.
     pub fn header(&self) -> String {
         format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id)
     }
@@ -60,88 +58,87 @@ tokio::task_local! {
     static CURRENT: TraceContext;
 }
 
-/// The context of the request that the current task works on, if that is traced.
+/// Returns the trace context of the current task's request, if it is traced.
 pub fn current() -> Option<TraceContext> {
     CURRENT.try_with(|context| *context).ok()
 }
 
-/// Does `work` with `context` as the [`current`] one. It does not pass on to tasks that are spawned.
+/// Runs `work` with `context` as the [`current`] context. Spawned tasks do not inherit it.
 pub async fn within<F: Future>(context: TraceContext, work: F) -> F::Output {
     CURRENT.scope(context, work).await
 }
 
-/// Decides what is traced, and takes spans.
+/// Makes sampling decisions, and creates and exports spans.
 #[derive(Debug)]
 pub struct Tracer {
-    exports: Exports,
+    exports: SpanQueue,
     percent: f64,
     propagator: TraceContextPropagator,
     scope: InstrumentationScope,
 }
 
 impl Tracer {
-    /// Spans go to the collector from now on, over the current tokio runtime. Registers
-    /// `hearth_trace_spans_total{result}`.
+    /// Creates a tracer that exports spans to the collector using the current Tokio runtime. Registers `hearth_trace_spans_total{result}`.
     ///
     /// # Errors
-    /// [`TraceError`]. Whether the collector can be reached shows only with the first spans.
+    /// See [`TraceError`]. An unreachable collector is detected only when the first spans are exported.
     pub fn new(options: &TraceOptions, registry: &Registry) -> Result<Arc<Self>, TraceError> {
         Ok(Arc::new(Self {
-            exports: Exports::new(options, registry)?,
+            exports: SpanQueue::new(options, registry)?,
             percent: options.percent,
             propagator: TraceContextPropagator::new(),
             scope: InstrumentationScope::builder("hearth").with_version(options.version).build(),
         }))
     }
 
-    /// The first span of a request with these headers; `None` when it is not traced. What its client has decided counts.
-    pub fn accept(self: &Arc<Self>, headers: &HeaderMap, name: impl FnOnce() -> String) -> Option<Span> {
-        let told = headers.contains_key(TRACEPARENT).then(|| {
+    /// Starts the server span for a request with these headers, or returns `None` if the request is not sampled. The client's sampling decision takes precedence.
+    pub fn start_request_span(self: &Arc<Self>, headers: &HeaderMap, name: impl FnOnce() -> String) -> Option<Span> {
+        let remote_context = headers.contains_key(TRACEPARENT).then(|| {
             let context = self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
             context.span().span_context().clone()
         });
-        let (trace_id, parent) = match told.filter(SpanContext::is_valid) {
-            Some(told) if told.is_sampled() => (told.trace_id(), told.span_id()),
+        let (trace_id, parent) = match remote_context.filter(SpanContext::is_valid) {
+            Some(remote_context) if remote_context.is_sampled() => (remote_context.trace_id(), remote_context.span_id()),
             Some(_) => return None,
             None if rand::random::<f64>() * 100.0 < self.percent => {
                 (TraceId::from(rand::random::<u128>()), SpanId::INVALID)
             }
             None => return None,
         };
-        let mut span = self.begin(name().into(), trace_id, parent, SystemTime::now());
+        let mut span = self.start_span(name().into(), trace_id, parent, SystemTime::now());
         span.0.kind = SpanKind::Server;
         span.0.parent_is_remote = parent != SpanId::INVALID;
         Some(span)
     }
 
-    /// Begins a part of what `context` says.
-    pub fn part(self: &Arc<Self>, name: &'static str, context: TraceContext) -> Span {
-        self.part_since(name, context, SystemTime::now())
+    /// Starts a child span of `context`.
+    pub fn child_span(self: &Arc<Self>, name: &'static str, context: TraceContext) -> Span {
+        self.child_span_since(name, context, SystemTime::now())
     }
 
-    /// [`Tracer::part`] of the request that the current task works on, if that is traced.
-    pub fn current_part(self: &Arc<Self>, name: &'static str) -> Option<Span> {
-        current().map(|context| self.part(name, context))
+    /// Starts a child span of the current task's request, if it is traced. See [`Tracer::child_span`].
+    pub fn current_child_span(self: &Arc<Self>, name: &'static str) -> Option<Span> {
+        current().map(|context| self.child_span(name, context))
     }
 
-    /// A part that began earlier.
-    pub fn part_since(
+    /// Starts a child span with an earlier start time.
+    pub fn child_span_since(
         self: &Arc<Self>,
         name: &'static str,
         TraceContext { trace_id, span_id }: TraceContext,
-        begun: SystemTime,
+        start_time: SystemTime,
     ) -> Span {
-        self.begin(name.into(), trace_id.into(), span_id.into(), begun)
+        self.start_span(name.into(), trace_id.into(), span_id.into(), start_time)
     }
 
-    fn begin(
+    fn start_span(
         self: &Arc<Self>,
         name: Cow<'static, str>,
         trace_id: TraceId,
         parent_id: SpanId,
-        begun: SystemTime,
+        start_time: SystemTime,
     ) -> Span {
-        Span(Box::new(Open {
+        Span(Box::new(ActiveSpan {
             tracer: Arc::clone(self),
             name,
             kind: SpanKind::Internal,
@@ -149,26 +146,26 @@ impl Tracer {
             id: rand::random::<u64>().into(),
             parent_id,
             parent_is_remote: false,
-            begun,
-            ended: None,
+            start_time,
+            end_time: None,
             attributes: Vec::new(),
             status: Status::Unset,
         }))
     }
 
-    /// Sends what is left, for [`CLOSE_WAIT_MAX`] at most, and takes no more. Blocks.
+    /// Flushes the remaining spans and stops accepting new ones. Blocks for at most [`CLOSE_WAIT_MAX`].
     pub fn close(&self) {
         self.exports.close(CLOSE_WAIT_MAX);
     }
 }
 
-/// A part of the work on a request. It is told when it is dropped.
+/// A unit of work within a request. The span is exported when it is dropped.
 #[derive(Debug)]
-pub struct Span(Box<Open>);
+pub struct Span(Box<ActiveSpan>);
 
-/// In a box: who holds one has room for it also while nothing is traced.
+/// The state of a span. It is boxed so that an `Option<Span>` stays small when tracing is off.
 #[derive(Debug)]
-struct Open {
+struct ActiveSpan {
     tracer: Arc<Tracer>,
     name: Cow<'static, str>,
     kind: SpanKind,
@@ -176,15 +173,15 @@ struct Open {
     id: SpanId,
     parent_id: SpanId,
     parent_is_remote: bool,
-    begun: SystemTime,
-    /// `None`: when it is dropped.
-    ended: Option<SystemTime>,
+    start_time: SystemTime,
+    /// If `None`, the span ends when it is dropped.
+    end_time: Option<SystemTime>,
     attributes: Vec<KeyValue>,
     status: Status,
 }
 
 impl Span {
-    /// For what is a part of this.
+    /// Returns the context for creating child spans.
     pub fn context(&self) -> TraceContext {
         TraceContext {
             trace_id: u128::from_be_bytes(self.0.trace_id.to_bytes()),
@@ -192,46 +189,45 @@ impl Span {
         }
     }
 
-    /// Says something about it, under a name of OpenTelemetry's conventions where there is one:
-    /// <https://opentelemetry.io/docs/specs/semconv/>.
-    pub fn note(&mut self, name: &'static str, value: impl Into<Value>) {
+    /// Sets an attribute. Use a name from the OpenTelemetry semantic conventions where one exists: <https://opentelemetry.io/docs/specs/semconv/>.
+    pub fn set_attribute(&mut self, name: &'static str, value: impl Into<Value>) {
         self.0.attributes.push(KeyValue::new(name, value));
     }
 
-    /// It did not do what it was to do.
-    pub fn failed(&mut self, reason: impl Into<Cow<'static, str>>) {
+    /// Sets the span's status to error.
+    pub fn set_error(&mut self, reason: impl Into<Cow<'static, str>>) {
         self.0.status = Status::error(reason);
     }
 
-    /// It waits for another node.
-    pub fn asks_another(&mut self) {
+    /// Marks this as a client span, which waits for another node.
+    pub fn set_client_kind(&mut self) {
         self.0.kind = SpanKind::Client;
     }
 
-    /// Another node waits for it.
-    pub fn is_for_another(&mut self) {
+    /// Marks this as a server span, whose parent is on another node.
+    pub fn set_server_kind(&mut self) {
         self.0.kind = SpanKind::Server;
         self.0.parent_is_remote = true;
     }
 
-    /// It ended at that time, and not when it is dropped.
-    pub fn end_at(mut self, ended: SystemTime) {
-        self.0.ended = Some(ended);
+    /// Ends the span with an explicit end time.
+    pub fn end_at(mut self, end_time: SystemTime) {
+        self.0.end_time = Some(end_time);
     }
 }
 
-impl Drop for Open {
+impl Drop for ActiveSpan {
     fn drop(&mut self) {
         let context =
             SpanContext::new(self.trace_id, self.id, TraceFlags::SAMPLED, false, TraceState::default());
-        self.tracer.exports.take(SpanData {
+        self.tracer.exports.push(SpanData {
             span_context: context,
             parent_span_id: self.parent_id,
             parent_span_is_remote: self.parent_is_remote,
             span_kind: self.kind.clone(),
             name: std::mem::take(&mut self.name),
-            start_time: self.begun,
-            end_time: self.ended.unwrap_or_else(SystemTime::now),
+            start_time: self.start_time,
+            end_time: self.end_time.unwrap_or_else(SystemTime::now),
             attributes: std::mem::take(&mut self.attributes),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),

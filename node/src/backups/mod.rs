@@ -1,14 +1,10 @@
 //! Scheduled backups: one node writes a backup to a directory or to S3, verifies it, and deletes the oldest.
 //!
-//! **Who writes.** Every node has the same schedule, and looks who it is up to: of the followers that answer, the one
-//! with the lowest id that is in service. Not the leader, which has the most to do; it does only while it is alone. Nodes
-//! that disagree for a moment write one backup more, in files of their own.
+//! **Writer selection.** Every node runs the same schedule and determines the writer: the reachable, in-service follower with the lowest ID. The leader is the busiest node, so it writes only if no follower can. If nodes briefly disagree, they write an extra backup to a separate file.
 //!
-//! **Names.** `hearth-CLUSTER-TIME-NODE.backup`, so that a directory may be shared: a node removes only backups of its own
-//! cluster, and only after a new one was read again.
+//! **Names.** Files are named `hearth-CLUSTER-TIME-NODE.backup`, so a directory can be shared. A node deletes only its own cluster's backups, and only after verifying a new one.
 //!
-//! **Clocks.** A backup is as old as its file. One from the future was written while a clock was wrong: it counts as older
-//! than all others, and is the first to be removed.
+//! **Clocks.** A backup's age comes from its file's modification time. A time in the future means that a clock was wrong. Such a backup counts as the oldest and is deleted first.
 
 pub mod location;
 pub(crate) mod s3;
@@ -27,28 +23,28 @@ use prometheus::{IntGauge, PullingGauge, Registry};
 use crate::audit;
 use crate::backups::location::{BackupDirectory, BackupLocation};
 
-/// How often a node looks whether it is time: a tenth of the interval within these bounds.
-const LOOK_MIN: Duration = Duration::from_millis(100);
-const LOOK_MAX: Duration = Duration::from_secs(60);
-/// How long another member may take to say whether it can write one.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// Bounds on the period between checks for a due backup, which is otherwise a tenth of the backup interval.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Timeout for querying whether another member can write a backup.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The keys `backup.`.
+/// The `backup.*` settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Schedule {
-    /// Time from one backup to the next.
+pub(crate) struct BackupSchedule {
+    /// Time between backups.
     pub(crate) interval: Duration,
-    /// Where they are written.
+    /// Destination of the backups.
     pub(crate) directory: BackupLocation,
-    /// How many are kept.
+    /// Number of backups to keep.
     pub(crate) keep: usize,
-    /// Bytes that each leaves free on its disk, which may be that of the data.
+    /// Minimum free bytes to leave on the destination disk, which may also hold the data directory.
     pub(crate) disk_free_min: u64,
 }
 
-/// What `/metrics` tells of the backups in this node's directory.
+/// Metrics for the backups in this node's backup directory.
 pub(crate) struct BackupMetrics {
-    /// When the newest was written, in seconds since the Unix epoch; before there is one, when the node was started.
+    /// Unix time of the newest backup in seconds, or of the node's start if there is no backup yet.
     written_unix_seconds: Arc<AtomicU64>,
     bytes: IntGauge,
     failing: IntGauge,
@@ -61,14 +57,14 @@ impl BackupMetrics {
         let age = move || unix_seconds(SystemTime::now()).saturating_sub(written.load(Ordering::Relaxed));
         let age = PullingGauge::new(
             "hearth_backup_age_seconds",
-            "Time since the newest scheduled backup of this node was written and read again, or since the node was started.",
-            #[allow(clippy::cast_precision_loss, reason = "seconds")]
+            "Time since the newest scheduled backup in this node's backup directory was written, or since the node started if there is none.",
+            #[allow(clippy::cast_precision_loss, reason = "an age in seconds is exactly representable as f64")]
             Box::new(move || age() as f64),
         )?;
         let bytes = IntGauge::new("hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
         let failing = IntGauge::new(
             "hearth_backup_failing",
-            "1 while the last scheduled backup that this node tried is one that failed; its log says why.",
+            "1 if this node's last scheduled backup attempt failed. The cause is in its log.",
         )?;
         registry.register(Box::new(age))?;
         registry.register(Box::new(bytes.clone()))?;
@@ -76,8 +72,8 @@ impl BackupMetrics {
         Ok(Self { written_unix_seconds, bytes, failing })
     }
 
-    fn note(&self, newest: &Written) {
-        if let Some(at) = newest.at {
+    fn record(&self, newest: &BackupFile) {
+        if let Some(at) = newest.modified {
             self.written_unix_seconds.store(unix_seconds(at), Ordering::Relaxed);
         }
         self.bytes.set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
@@ -86,16 +82,16 @@ impl BackupMetrics {
 
 /// A backup in the directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Written {
-    /// First, so that they sort by it. `None`, which is before every time, when the file is from the future.
-    at: Option<SystemTime>,
+struct BackupFile {
+    /// Modification time, and the first field so that backups sort by it. `None`, which sorts first, if the time is in the future.
+    modified: Option<SystemTime>,
     name: String,
     bytes: u64,
 }
 
-/// Writes backups of `store` whenever it is time and up to this node. Ends only when it is dropped.
-pub(crate) async fn keep(
-    schedule: Schedule,
+/// Writes a backup of `store` whenever one is due and this node is the writer. Runs until dropped.
+pub(crate) async fn run_schedule(
+    schedule: BackupSchedule,
     directory: BackupDirectory,
     store: Arc<Store>,
     metrics: BackupMetrics,
@@ -106,17 +102,17 @@ pub(crate) async fn keep(
         remove_unfinished(directory, &prefix, &identity.name);
     }
     let own_suffix = format!("-{}{SUFFIX}", identity.name);
-    let mut tick = tokio::time::interval((schedule.interval / 10).clamp(LOOK_MIN, LOOK_MAX));
+    let mut tick = tokio::time::interval((schedule.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         // If listing fails, the backup is attempted and reports the cause.
-        let newest = schedule.written(&directory, &prefix).await.ok().and_then(|mut written| written.pop());
+        let newest = schedule.list_backups(&directory, &prefix).await.ok().and_then(|mut written| written.pop());
         if let Some(newest) = &newest {
-            metrics.note(newest);
+            metrics.record(newest);
         }
         let is_own = newest.as_ref().is_some_and(|newest| newest.name.ends_with(&own_suffix));
-        let written_at = newest.and_then(|newest| newest.at);
+        let written_at = newest.and_then(|newest| newest.modified);
         if written_at.is_some_and(|at| at.elapsed().unwrap_or_default() < schedule.interval) {
             // This node's own backup may exist although verifying or pruning failed.
             if !is_own {
@@ -124,7 +120,7 @@ pub(crate) async fn keep(
             }
             continue;
         }
-        if !is_up_to_us(&store).await {
+        if !is_backup_writer(&store).await {
             metrics.failing.set(0);
             continue;
         }
@@ -132,7 +128,7 @@ pub(crate) async fn keep(
         audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
         match written {
             Ok(newest) => {
-                metrics.note(&newest);
+                metrics.record(&newest);
                 metrics.failing.set(0);
                 tracing::info!(file = newest.name, bytes = newest.bytes, "wrote a backup");
             }
@@ -144,37 +140,37 @@ pub(crate) async fn keep(
     }
 }
 
-/// See the module.
-async fn is_up_to_us(store: &Store) -> bool {
-    let own = store.identity().node_id;
+/// Returns whether this node should write the next backup. See the module documentation.
+async fn is_backup_writer(store: &Store) -> bool {
+    let own_id = store.identity().node_id;
     let status = store.status();
     let Some((leader, _)) = status.leader.filter(|_| status.quarantine.is_none()) else { return false };
     let members = store.members().await;
     let followers = members.iter().filter(|member| member.id != leader && member.report.is_ok());
-    for follower in followers.map(|member| member.id).filter(|id| own == leader || *id < own) {
+    for follower in followers.map(|member| member.id).filter(|id| own_id == leader || *id < own_id) {
         // The follower has just reported its status: if it is slow now, assume that it writes the backup.
-        let obstacle = store.ask(follower, TOPIC, Bytes::new(), ANSWER_MAX).await.unwrap_or_default();
-        if obstacle.is_empty() {
+        let reason = store.query_member(follower, TOPIC, Bytes::new(), QUERY_TIMEOUT).await.unwrap_or_default();
+        if reason.is_empty() {
             return false;
         }
     }
     true
 }
 
-/// The topic under which members ask each other what keeps them from writing a backup.
+/// The RPC topic on which members query whether a peer can write a backup.
 pub(crate) const TOPIC: &str = "backup";
 
-/// What keeps this node from writing a backup as long as it lasts, in words; nothing when it can.
-pub(crate) fn obstacle(store: &Store) -> String {
+/// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
+pub(crate) fn unavailable_reason(store: &Store) -> String {
     store.status().quarantine.map(|difference| difference.to_string()).unwrap_or_default()
 }
 
 async fn write(
-    schedule: &Schedule,
+    schedule: &BackupSchedule,
     directory: &BackupDirectory,
     prefix: &str,
     store: &Store,
-) -> anyhow::Result<Written> {
+) -> anyhow::Result<BackupFile> {
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
     let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     let backup = store.backup(store.linearizable_view().await?);
@@ -182,7 +178,7 @@ async fn write(
     schedule.rotate(directory, prefix, &name).await
 }
 
-impl Schedule {
+impl BackupSchedule {
     /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
     ///
     /// Only backups older than `verified` are deleted. Otherwise two nodes could each delete the other's.
@@ -191,25 +187,25 @@ impl Schedule {
         directory: &BackupDirectory,
         prefix: &str,
         verified: &str,
-    ) -> anyhow::Result<Written> {
-        let mut all = self.written(directory, prefix).await?;
-        let at = all.iter().position(|written| written.name == verified);
-        let at = at.with_context(|| format!("{verified} is missing from {directory}"))?;
+    ) -> anyhow::Result<BackupFile> {
+        let mut backups = self.list_backups(directory, prefix).await?;
+        let position = backups.iter().position(|written| written.name == verified);
+        let position = position.with_context(|| format!("{verified} is missing from {directory}"))?;
         let mut result = Ok(());
-        for old in &all[..at.min(all.len().saturating_sub(self.keep))] {
+        for old in &backups[..position.min(backups.len().saturating_sub(self.keep))] {
             result = result.and(directory.delete(&old.name).await);
         }
-        result.map(|()| all.swap_remove(at))
+        result.map(|()| backups.swap_remove(position))
     }
 
-    /// The backups of a cluster, the oldest first.
-    async fn written(&self, directory: &BackupDirectory, prefix: &str) -> anyhow::Result<Vec<Written>> {
-        // Clocks of machines that share a directory differ a little.
+    /// Lists a cluster's backups, oldest first.
+    async fn list_backups(&self, directory: &BackupDirectory, prefix: &str) -> anyhow::Result<Vec<BackupFile>> {
+        // Allow for clock skew between machines that share the directory.
         let future = SystemTime::now() + self.interval;
         let entries = directory.list(prefix).await?.into_iter();
-        let mut written: Vec<Written> = entries
-            .map(|entry| Written {
-                at: Some(entry.modified).filter(|at| *at < future),
+        let mut written: Vec<BackupFile> = entries
+            .map(|entry| BackupFile {
+                modified: Some(entry.modified).filter(|at| *at < future),
                 name: entry.name,
                 bytes: entry.bytes,
             })
@@ -219,16 +215,16 @@ impl Schedule {
     }
 }
 
-/// Removes what a killed process left of a backup of this node.
+/// Removes partial backup files that a killed process of this node left behind.
 fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
-    let ending = format!("-{node}{SUFFIX}.part");
+    let suffix = format!("-{node}{SUFFIX}.part");
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix)
-            && name.ends_with(&ending)
+            && name.ends_with(&suffix)
             && let Err(error) = std::fs::remove_file(entry.path())
         {
-            tracing::warn!(%error, file = name, "an unfinished backup was not removed");
+            tracing::warn!(%error, file = name, "cannot remove an unfinished backup");
         }
     }
 }
@@ -245,8 +241,8 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// A directory with backups: the day in the name, and how many hours ago the file was written.
-    fn schedule(keep: usize, files: &[(&str, i32)]) -> (tempfile::TempDir, Schedule) {
+    /// Creates a directory of backups, each given as the day in its name and the file's age in hours.
+    fn schedule(keep: usize, files: &[(&str, i32)]) -> (tempfile::TempDir, BackupSchedule) {
         let directory = tempfile::tempdir().unwrap();
         for (day, hours_ago) in files {
             let age = HOUR * hours_ago.unsigned_abs();
@@ -257,7 +253,7 @@ mod tests {
         let path = directory.path().to_owned();
         (
             directory,
-            Schedule { interval: HOUR, directory: BackupLocation::Path(path), keep, disk_free_min: 0 },
+            BackupSchedule { interval: HOUR, directory: BackupLocation::Path(path), keep, disk_free_min: 0 },
         )
     }
 
@@ -266,18 +262,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_from_the_future_is_the_oldest() {
+    async fn future_dated_backup_sorts_oldest() {
         let (_directory, schedule) = schedule(2, &[("2", 2), ("1", 3), ("9", -48)]);
-        let written = schedule.written(&schedule.directory.directory().unwrap(), "hearth-1-").await.unwrap();
+        let written = schedule.list_backups(&schedule.directory.directory().unwrap(), "hearth-1-").await.unwrap();
         let names: Vec<_> = written.iter().map(|written| written.name.clone()).collect();
         assert_eq!(names, ["9", "1", "2"].map(name));
-        assert_eq!(written[0].at, None);
-        assert!(written[2].at.unwrap().elapsed().unwrap() >= 2 * HOUR);
+        assert_eq!(written[0].modified, None);
+        assert!(written[2].modified.unwrap().elapsed().unwrap() >= 2 * HOUR);
     }
 
     #[tokio::test]
-    async fn the_newest_backup_is_kept_whatever_the_clocks_say() {
-        for (keep, files, left) in [
+    async fn keeps_newest_backup_despite_clock_skew() {
+        for (keep, files, expected) in [
             (2, &[("1", 3), ("2", 2), ("3", 0)][..], &["2", "3"][..]),
             (1, &[("9", -48), ("3", 0)], &["3"]),
             // Another node has just written "4", and will delete "3" when it has verified its own.
@@ -298,7 +294,7 @@ mod tests {
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
                 .collect();
             names.sort();
-            assert_eq!(names, left.iter().map(|day| name(day)).collect::<Vec<_>>(), "{files:?}");
+            assert_eq!(names, expected.iter().map(|day| name(day)).collect::<Vec<_>>(), "{files:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `hearthd`: one node of a Hearth cluster, or a whole cluster for trying things out.
+//! `hearthd`: runs one node of a Hearth cluster, or a complete development cluster.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -11,21 +11,21 @@ use hearth_node::config::{self, Task};
 use hearth_node::{dev, node, orphans, recovery, runtime};
 use rustix::fs::Mode;
 
-/// How long work that is left over may hold up the end of this process. Nothing depends on it.
-const LEFT_WORK_MAX: Duration = Duration::from_secs(1);
+/// Maximum time that remaining background work may delay process exit. Nothing depends on that work finishing.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     let task = match config::load(std::env::args_os()) {
         Ok(task) => task,
         Err(error) => {
-            complain(&error);
+            print_error(&error);
             return ExitCode::from(2);
         }
     };
-    let done = match task {
+    let result = match task {
         Task::Print(text) => print(&text),
         Task::Check(options) => node::check(&options).and_then(|()| {
-            options.doubts().for_each(|doubt| complain(&format!("warning: {doubt}")));
+            options.warnings().for_each(|warning| print_error(&format!("warning: {warning}")));
             print("the configuration is valid\n")
         }),
         Task::VeryImportantValue { lock } => Ok(ExitCode::from(very_important_value::run(lock.into_iter()))),
@@ -35,28 +35,28 @@ fn main() -> ExitCode {
         Task::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
         Task::Node(options) => run(node::run(*options)),
     };
-    done.unwrap_or_else(|error| {
-        complain(&one_line(&error));
+    result.unwrap_or_else(|error| {
+        print_error(&one_line(&error));
         ExitCode::FAILURE
     })
 }
 
 fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    // Data and logs are for the user of this process alone, whatever it was started with.
+    // Make data and logs accessible only to this user, regardless of the inherited umask.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let runtime = runtime::new()?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
-            ended = task => ended,
+            result = task => result,
             never = orphans::reap() => match never {},
         }
     });
-    // Dropping it would wait for work that cannot be broken off, such as a state that loads.
-    runtime.shutdown_timeout(LEFT_WORK_MAX);
-    ended
+    // Dropping the runtime would wait for work that cannot be cancelled, such as loading the state.
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    result
 }
 
-/// Writes a result. That nobody reads it any more, as in `hearthd --help | head`, is no failure.
+/// Writes `text` to stdout. A broken pipe, as in `hearthd --help | head`, is not an error.
 fn print(text: &str) -> anyhow::Result<ExitCode> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -65,13 +65,13 @@ fn print(text: &str) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Tells the user what is wrong.
-fn complain(what: &impl Display) {
-    // A closed stderr leaves nowhere to complain to.
-    let _ = writeln!(io::stderr(), "hearthd: {what}");
+/// Prints an error or warning to stderr.
+fn print_error(message: &impl Display) {
+    // If stderr is closed, there is nowhere to report the failure.
+    let _ = writeln!(io::stderr(), "hearthd: {message}");
 }
 
-/// The error and its causes; many texts already end with that of their cause.
+/// Formats the error and its causes on one line, skipping a cause that the message already ends with.
 fn one_line(error: &anyhow::Error) -> String {
     let mut line = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

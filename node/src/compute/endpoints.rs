@@ -1,4 +1,4 @@
-//! `/cpu` and `/local_program`, set up together.
+//! Sets up `/cpu` and `/local_program`.
 
 use prometheus::Registry;
 
@@ -7,14 +7,14 @@ use crate::compute::local_program::LocalProgram;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::pool::ComputeMetrics;
 
-/// The two endpoints, set up.
+/// The backends of the two compute endpoints.
 pub(crate) struct Compute {
     pub(crate) cpu: Cpu,
     pub(crate) local_program: LocalProgram,
 }
 
 impl Compute {
-    /// Within a Tokio runtime.
+    /// Creates both backends. Must be called within a Tokio runtime.
     pub(crate) fn new(
         cpu: &CpuConfig,
         local_program: LocalProgramConfig,

@@ -1,16 +1,12 @@
-//! Compute: what the node answers by working, not by looking up.
+//! The compute endpoints, which do work instead of reading the store.
 //!
-//! # Idea
-//! `/cpu` sums random numbers on threads of its own ([`cpu`]); `/local_program` runs a fixed executable in a
-//! process group of its own ([`local_program`]). [`very_important_value`] is the executable as shipped. Both
-//! keep a [`pool`] of results that producers compute ahead while there is nothing better to do.
+//! # Overview
+//! `/cpu` sums random numbers on dedicated threads ([`cpu`]). `/local_program` runs a fixed executable in its own process group ([`local_program`]), by default the bundled [`very_important_value`]. Both endpoints keep a [`pool`] of results that producers precompute while the node is idle.
 //!
 //! # Invariants
-//! - Compute never sees the store: nothing here depends on `hearth-raft`, or on HTTP.
-//! - Every queue is bounded, and its bound is a configuration key.
-//! - Compute never starves consensus: it happens on other threads than the asynchronous ones, which are
-//!   nicer than those, and producers are the nicest. Only what takes microseconds may happen at once, while nothing
-//!   is written.
+//! - This module never accesses the store, and depends on neither `hearth-raft` nor HTTP.
+//! - Every queue has a configurable limit.
+//! - Compute never starves consensus. It runs on threads with a lower priority than the async threads, and producers have the lowest priority. Only work that takes microseconds may run inline, and only while there are no writes.
 
 pub mod cpu;
 pub(crate) mod endpoints;
@@ -20,13 +16,11 @@ pub mod very_important_value;
 mod wakeups;
 mod workers;
 
-/// How much nicer than this process the threads are that compute for callers, and the programs that they start.
-/// Consensus has thirty times their weight then: it has to go on while a node computes all it can, also where the
-/// scheduler knows no idle threads (see [`workers`]).
+/// Niceness, relative to this process, of the threads that serve requests and of the programs they start. It gives consensus thirty times their scheduling weight, so that it makes progress under full compute load even if the scheduler has no idle policy (see [`workers`]).
 const NICENESS: i32 = 15;
 
-/// How much nicer than this process producers are, and the programs that they start: as nice as can be.
+/// Niceness, relative to this process, of producers and the programs they start. This is the lowest priority.
 const PRODUCER_NICENESS: i32 = 19;
 
-/// How often an idle producer looks whether something is missing.
+/// Interval at which an idle producer checks whether the pool needs refilling.
 const PRODUCER_TICK: std::time::Duration = std::time::Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! Results computed ahead, each handed out once: how many are ready, and where answers came from.
+//! A pool of precomputed results, each returned once, and its metrics.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
-/// Where an answer came from: the header `Hearth-Source`.
+/// The origin of a result, reported in the `Hearth-Source` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// Computed ahead, and handed out to nobody else.
+    /// Precomputed, and returned only to this request.
     Pool,
     /// Computed for this request.
     Live,
 }
 
 impl Source {
-    /// `pool` or `live`.
+    /// Returns `pool` or `live`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pool => "pool",
@@ -25,62 +25,60 @@ impl Source {
     }
 }
 
-/// An answer, and where it came from.
+/// A computed value and its origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer<T> {
+pub struct ComputeResult<T> {
     /// The result.
     pub value: T,
-    /// Pool or live.
+    /// The origin of the value.
     pub source: Source,
 }
 
-/// Bounds of a pool.
+/// Limits of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolConfig {
-    /// How many results are kept ready; none turns the pool off.
+    /// Number of results to keep ready. Zero disables the pool.
     pub size: usize,
-    /// How old a result may be when it is handed out.
+    /// Maximum age of a result when it is returned.
     pub age_max: Duration,
-    /// How much of one core producing may take, in percent, 1 to 100.
+    /// Maximum share of one core that the producer may use, in percent (1 to 100).
     pub cpu_percent: u32,
 }
 
 impl PoolConfig {
-    /// No pool.
+    /// A disabled pool.
     pub const OFF: Self = Self { size: 0, age_max: Duration::from_secs(1), cpu_percent: 1 };
 
-    /// How long a producer rests after work that took `used` of a processor.
-    pub(super) fn rest_after(&self, used: Duration) -> Duration {
+    /// Returns the time a producer must sleep after using `cpu_time` to stay within its CPU share.
+    pub(super) fn pause_after(&self, cpu_time: Duration) -> Duration {
         let percent = self.cpu_percent.clamp(1, 100);
-        used * (100 - percent) / percent
+        cpu_time * (100 - percent) / percent
     }
 }
 
-/// How often taking a result tries the lock. Others that take one hold it for some 20 ns; only a producer that
-/// has lost its processor holds it for longer.
-const TRIES: u32 = 64;
+/// Number of attempts to acquire the lock when taking a result. Other consumers hold it for about 20 ns. Only a preempted producer holds it longer.
+const LOCK_ATTEMPTS: u32 = 64;
 
-/// Results that are ready.
+/// A pool of precomputed results.
 ///
-/// Invariants: at most `size` of them; none older than `age_max` is handed out; none twice. Taking one never
-/// waits: a producer has a low priority and may lose its processor while it holds the lock.
+/// Invariants: it holds at most `size` results, never returns one older than `age_max`, and never returns one twice. Taking a result never blocks, because the low-priority producer may be preempted while holding the lock.
 pub(super) struct Pool<T> {
     config: PoolConfig,
-    ready: Mutex<Ready<T>>,
+    ready: Mutex<PoolState<T>>,
     /// Signalled when the pool closes.
     closing: Condvar,
     metrics: EndpointMetrics,
 }
 
-struct Ready<T> {
-    /// The oldest first, each with the time when it was made.
+struct PoolState<T> {
+    /// Results with their creation times, oldest first.
     results: VecDeque<(Instant, T)>,
     closed: bool,
 }
 
 impl<T> Pool<T> {
     pub(super) fn new(config: PoolConfig, metrics: EndpointMetrics) -> Self {
-        let ready = Ready { results: VecDeque::with_capacity(config.size), closed: false };
+        let ready = PoolState { results: VecDeque::with_capacity(config.size), closed: false };
         Self { config, ready: Mutex::new(ready), closing: Condvar::new(), metrics }
     }
 
@@ -88,13 +86,13 @@ impl<T> Pool<T> {
         &self.config
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ready<T>> {
-        // Nothing panics while it holds the lock.
+    fn lock(&self) -> MutexGuard<'_, PoolState<T>> {
+        // No code panics while holding the lock.
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn try_lock(&self) -> Option<MutexGuard<'_, Ready<T>>> {
-        for _ in 0..TRIES {
+    fn try_lock(&self) -> Option<MutexGuard<'_, PoolState<T>>> {
+        for _ in 0..LOCK_ATTEMPTS {
             match self.ready.try_lock() {
                 Ok(ready) => return Some(ready),
                 Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
@@ -104,7 +102,7 @@ impl<T> Pool<T> {
         None
     }
 
-    /// A result that nobody else gets, counted; none when there is none, or when it is not to be had at once.
+    /// Removes a result and counts it in the metrics. Returns `None` if the pool is empty or the lock is contended.
     pub(super) fn take(&self) -> Option<T> {
         let taken = self.take_unexpired(Instant::now())?;
         self.metrics.count(Source::Pool);
@@ -117,8 +115,8 @@ impl<T> Pool<T> {
         }
         let mut ready = self.try_lock()?;
         let mut taken = None;
-        while let Some((made, result)) = ready.results.pop_front() {
-            if now.saturating_duration_since(made) <= self.config.age_max {
+        while let Some((created, result)) = ready.results.pop_front() {
+            if now.saturating_duration_since(created) <= self.config.age_max {
                 taken = Some(result);
                 break;
             }
@@ -127,54 +125,54 @@ impl<T> Pool<T> {
         taken
     }
 
-    /// Counts an answer that was computed for its request.
+    /// Counts a result that was computed on demand.
     pub(super) fn count_live(&self) {
         self.metrics.count(Source::Live);
     }
 
-    /// Adds results made now, as far as there is room.
+    /// Adds new results, up to the pool's capacity.
     pub(super) fn fill(&self, results: impl IntoIterator<Item = T>) {
         let now = Instant::now();
         let mut ready = self.lock();
-        let room = self.config.size.saturating_sub(ready.results.len());
-        ready.results.extend(results.into_iter().take(room).map(|result| (now, result)));
+        let free = self.config.size.saturating_sub(ready.results.len());
+        ready.results.extend(results.into_iter().take(free).map(|result| (now, result)));
         self.metrics.set_ready(ready.results.len());
     }
 
-    /// How many results are missing, after the expired ones were thrown away.
+    /// Discards expired results and returns the number needed to fill the pool.
     pub(super) fn missing(&self) -> usize {
         let now = Instant::now();
         let mut ready = self.lock();
         let expired = ready
             .results
-            .partition_point(|(made, _)| now.saturating_duration_since(*made) > self.config.age_max);
+            .partition_point(|(created, _)| now.saturating_duration_since(*created) > self.config.age_max);
         ready.results.drain(..expired);
         self.metrics.set_ready(ready.results.len());
         self.config.size.saturating_sub(ready.results.len())
     }
 
-    /// Rests on a thread of one's own. Returns false when the pool was closed.
-    pub(super) fn rest(&self, pause: Duration) -> bool {
+    /// Blocks the producer's thread for `pause`. Returns false if the pool was closed.
+    pub(super) fn sleep(&self, pause: Duration) -> bool {
         let ready = self.lock();
         let wait = self.closing.wait_timeout_while(ready, pause, |ready| !ready.closed);
         let (ready, _) = wait.unwrap_or_else(PoisonError::into_inner);
         !ready.closed
     }
 
-    /// Ends the producers.
+    /// Stops the producers.
     pub(super) fn close(&self) {
         self.lock().closed = true;
         self.closing.notify_all();
     }
 }
 
-/// The families that both endpoints share.
+/// The metric families shared by both endpoints.
 pub struct ComputeMetrics {
     ready: IntGaugeVec,
     sources: IntCounterVec,
 }
 
-/// Those of one endpoint.
+/// The metrics of one endpoint.
 pub(super) struct EndpointMetrics {
     ready: IntGauge,
     from_pool: IntCounter,
@@ -185,16 +183,16 @@ impl ComputeMetrics {
     /// Registers `hearth_compute_pool_ready{endpoint}` and `hearth_compute_source_total{endpoint,source}`.
     ///
     /// # Errors
-    /// When they are registered already.
+    /// Fails if the metrics are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let ready = IntGaugeVec::new(
-            Opts::new("hearth_compute_pool_ready", "Results computed ahead and not yet handed out."),
+            Opts::new("hearth_compute_pool_ready", "Number of precomputed results available in the pool."),
             &["endpoint"],
         )?;
         let sources = IntCounterVec::new(
             Opts::new(
                 "hearth_compute_source_total",
-                "Requests by where their answer came from: the pool, or computed for them.",
+                "Number of compute requests by the source of their result: precomputed (pool) or computed on demand (live).",
             ),
             &["endpoint", "source"],
         )?;
@@ -203,7 +201,7 @@ impl ComputeMetrics {
         Ok(Self { ready, sources })
     }
 
-    /// Present from the start, so that rates begin at zero.
+    /// Creates an endpoint's series up front so that rates start from zero.
     pub(super) fn endpoint(&self, endpoint: &'static str) -> EndpointMetrics {
         EndpointMetrics {
             ready: self.ready.with_label_values(&[endpoint]),
@@ -238,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn each_result_is_handed_out_once_and_the_oldest_first() {
+    fn returns_each_result_once_oldest_first() {
         let pool = pool(3, MINUTE);
         assert_eq!((pool.take(), pool.missing()), (None, 3));
         pool.fill([1, 2]);
@@ -250,13 +248,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_is_not_handed_out() {
+    fn discards_expired_results() {
         let pool = pool(3, MINUTE);
         pool.fill([1]);
-        let made = Instant::now();
+        let created = Instant::now();
         pool.fill([2]);
-        assert_eq!(pool.take_unexpired(made + MINUTE / 2), Some(1));
-        assert_eq!(pool.take_unexpired(made + MINUTE * 2), None);
+        assert_eq!(pool.take_unexpired(created + MINUTE / 2), Some(1));
+        assert_eq!(pool.take_unexpired(created + MINUTE * 2), None);
         assert_eq!(pool.missing(), 3);
     }
 
@@ -271,25 +269,25 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_of_none_is_off() {
+    fn zero_size_disables_pool() {
         let pool = pool(0, MINUTE);
         pool.fill([1]);
         assert_eq!((pool.take(), pool.missing()), (None, 0));
     }
 
     #[test]
-    fn producers_rest_in_proportion() {
-        let rest = |cpu_percent| {
-            PoolConfig { cpu_percent, ..PoolConfig::OFF }.rest_after(Duration::from_millis(10)).as_millis()
+    fn pause_matches_cpu_share() {
+        let pause_ms = |cpu_percent| {
+            PoolConfig { cpu_percent, ..PoolConfig::OFF }.pause_after(Duration::from_millis(10)).as_millis()
         };
-        assert_eq!([rest(100), rest(50), rest(10), rest(1)], [0, 10, 90, 990]);
+        assert_eq!([pause_ms(100), pause_ms(50), pause_ms(10), pause_ms(1)], [0, 10, 90, 990]);
     }
 
     #[test]
-    fn a_closed_pool_ends_the_rest() {
+    fn closing_pool_interrupts_sleep() {
         let pool = pool(1, MINUTE);
-        assert!(pool.rest(Duration::ZERO));
+        assert!(pool.sleep(Duration::ZERO));
         pool.close();
-        assert!(!pool.rest(MINUTE));
+        assert!(!pool.sleep(MINUTE));
     }
 }

@@ -1,9 +1,6 @@
-//! Wakeups from nice threads to tasks, without a lock that both sides take: see [`workers`](crate::compute::workers) for
-//! why.
+//! Wakes tasks from low-priority threads without a lock shared by both sides. See [`workers`](crate::compute::workers) for the rationale.
 //!
-//! A wakeup is a bit on a board. Who sets one while the reader sleeps writes a byte into a pipe as well; the
-//! reader, a task, takes all bits there are and wakes the tasks that wait for them. Under load one byte goes with
-//! many bits.
+//! A wakeup is a bit in a shared bitmap. A thread that sets a bit while the reader is asleep also writes a byte to a pipe. The reader task takes all set bits and wakes the corresponding tasks. Under load, one byte covers many bits.
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,114 +9,113 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
-/// Bits of a word of the board.
+/// Number of bits in a word of the bitmap.
 const WORD_BITS: usize = 64;
-/// More places than any node has callers: 128 KiB of bits.
-const PLACES_MAX: usize = 1 << 20;
+/// Maximum number of slots, far more than a node has callers. The bitmap then takes 128 KiB.
+const SLOTS_MAX: usize = 1 << 20;
 
-/// Tasks that wait for wakeups, each for that of a place of its own.
+/// A registry of tasks that wait for wakeups, each in its own slot.
 pub(super) struct Wakeups {
-    board: Arc<Board>,
-    /// The reader ends when all of these are gone.
+    bitmap: Arc<WakeupBitmap>,
+    /// The write end of the pipe. The reader exits when all clones are dropped.
     writer: Arc<PipeWriter>,
-    /// A std mutex: only asynchronous threads take it, never across an await.
-    expected: Arc<Mutex<Expected>>,
-    /// Until the reader is started.
+    /// A std mutex, locked only by async threads and never across an await.
+    waiters: Arc<Mutex<Waiters>>,
+    /// The read end of the pipe, until the reader task is started.
     reader: Mutex<Option<PipeReader>>,
 }
 
-/// Who waits.
-struct Expected {
-    /// By place.
+/// The waiting tasks.
+struct Waiters {
+    /// Indexed by slot.
     senders: Vec<Option<oneshot::Sender<()>>>,
-    /// Places below the number of senders that nobody has.
+    /// Unused indexes in `senders`.
     free: Vec<usize>,
-    places_max: usize,
+    slots_max: usize,
 }
 
-/// What was sent and is not passed on yet.
-struct Board {
-    /// A bit for each place.
+/// Wakeups that have been sent but not yet delivered.
+struct WakeupBitmap {
+    /// One bit per slot.
     sent: Box<[AtomicU64]>,
-    /// A byte is in the pipe, or about to be.
+    /// True if a byte is in the pipe or about to be written.
     woken: AtomicBool,
 }
 
-/// Sent when it is dropped, by whatever thread.
+/// A wakeup that is sent when dropped, from any thread.
 pub(super) struct Wakeup {
-    place: usize,
-    /// The bit is set, and the reader is about to be woken with others.
+    slot: usize,
+    /// True if the bit is already set and another wakeup in the batch will notify the reader.
     posted: bool,
-    board: Arc<Board>,
+    bitmap: Arc<WakeupBitmap>,
     writer: Arc<PipeWriter>,
 }
 
 impl Wakeups {
-    /// For up to `places` wakeups at a time.
+    /// Creates a registry for up to `slots` pending wakeups.
     ///
     /// # Errors
-    /// When there is no pipe to be had.
-    pub(super) fn new(places: usize) -> io::Result<Self> {
-        let places_max = places.min(PLACES_MAX);
+    /// Fails if the pipe cannot be created.
+    pub(super) fn new(slots: usize) -> io::Result<Self> {
+        let slots_max = slots.min(SLOTS_MAX);
         let (reader, writer) = io::pipe()?;
-        let sent = (0..places_max.div_ceil(WORD_BITS)).map(|_| AtomicU64::new(0)).collect();
-        let expected = Expected { senders: Vec::new(), free: Vec::new(), places_max };
+        let sent = (0..slots_max.div_ceil(WORD_BITS)).map(|_| AtomicU64::new(0)).collect();
+        let waiters = Waiters { senders: Vec::new(), free: Vec::new(), slots_max };
         Ok(Self {
-            board: Arc::new(Board { sent, woken: AtomicBool::new(false) }),
+            bitmap: Arc::new(WakeupBitmap { sent, woken: AtomicBool::new(false) }),
             writer: Arc::new(writer),
-            expected: Arc::new(Mutex::new(expected)),
+            waiters: Arc::new(Mutex::new(waiters)),
             reader: Mutex::new(Some(reader)),
         })
     }
 
-    /// A wakeup, and what ends when it is sent; nothing when all places are taken. Within a Tokio runtime, always
-    /// the same.
+    /// Returns a wakeup and a receiver that completes when it is sent, or `None` if all slots are in use. Must always be called within the same Tokio runtime.
     ///
     /// # Errors
-    /// When the runtime cannot watch the pipe.
-    pub(super) fn expect(&self) -> io::Result<Option<(Wakeup, oneshot::Receiver<()>)>> {
+    /// Fails if the pipe cannot be registered with the runtime.
+    pub(super) fn register(&self) -> io::Result<Option<(Wakeup, oneshot::Receiver<()>)>> {
         if let Some(reader) = lock(&self.reader).take() {
             let reader = pipe::Receiver::from_owned_fd(reader.into())?;
-            tokio::spawn(deliver(reader, Arc::clone(&self.board), Arc::clone(&self.expected)));
+            tokio::spawn(deliver(reader, Arc::clone(&self.bitmap), Arc::clone(&self.waiters)));
         }
         let (sender, woken) = oneshot::channel();
-        let Some(place) = lock(&self.expected).take_place(sender) else { return Ok(None) };
-        let (board, writer) = (self.board.clone(), self.writer.clone());
-        Ok(Some((Wakeup { place, posted: false, board, writer }, woken)))
+        let Some(slot) = lock(&self.waiters).allocate_slot(sender) else { return Ok(None) };
+        let (bitmap, writer) = (self.bitmap.clone(), self.writer.clone());
+        Ok(Some((Wakeup { slot, posted: false, bitmap, writer }, woken)))
     }
 }
 
-impl Expected {
-    fn take_place(&mut self, sender: oneshot::Sender<()>) -> Option<usize> {
-        if let Some(place) = self.free.pop() {
-            self.senders[place] = Some(sender);
-            return Some(place);
+impl Waiters {
+    fn allocate_slot(&mut self, sender: oneshot::Sender<()>) -> Option<usize> {
+        if let Some(slot) = self.free.pop() {
+            self.senders[slot] = Some(sender);
+            return Some(slot);
         }
-        let place = self.senders.len();
-        (place < self.places_max).then(|| self.senders.push(Some(sender)))?;
-        Some(place)
+        let slot = self.senders.len();
+        (slot < self.slots_max).then(|| self.senders.push(Some(sender)))?;
+        Some(slot)
     }
 
-    /// Whoever waits, or comes later, would do so for ever.
+    /// Fails all current and future waiters, which would otherwise wait forever.
     fn close(&mut self) {
         self.senders.clear();
         self.free.clear();
-        self.places_max = 0;
+        self.slots_max = 0;
     }
 
-    fn pass_on(&mut self, place: usize) {
-        if let Some(sender) = self.senders.get_mut(place).and_then(Option::take) {
-            self.free.push(place);
-            // Who waited may have gone away.
+    fn wake(&mut self, slot: usize) {
+        if let Some(sender) = self.senders.get_mut(slot).and_then(Option::take) {
+            self.free.push(slot);
+            // The receiver may have been dropped.
             let _ = sender.send(());
         }
     }
 }
 
 impl Wakeup {
-    /// Sends several at the cost of one.
+    /// Sends several wakeups with one pipe write.
     pub(super) fn send_all(wakeups: &mut Vec<Self>) {
-        // The last one wakes the reader when the bits of all are set.
+        // The last wakeup notifies the reader after all bits are set.
         let last = wakeups.pop();
         for wakeup in wakeups.iter_mut() {
             wakeup.post();
@@ -129,8 +125,8 @@ impl Wakeup {
     }
 
     fn post(&mut self) {
-        let bit = 1 << (self.place % WORD_BITS);
-        self.board.sent[self.place / WORD_BITS].fetch_or(bit, Ordering::Release);
+        let bit = 1 << (self.slot % WORD_BITS);
+        self.bitmap.sent[self.slot / WORD_BITS].fetch_or(bit, Ordering::Release);
         self.posted = true;
     }
 }
@@ -141,16 +137,16 @@ impl Drop for Wakeup {
             return;
         }
         self.post();
-        // The reader takes the bits after it has taken this back, see `deliver`.
-        if !self.board.woken.swap(true, Ordering::AcqRel) {
-            // It fails when nobody reads any more: then nobody waits.
+        // The reader takes the bits only after clearing this flag. See `deliver`.
+        if !self.bitmap.woken.swap(true, Ordering::AcqRel) {
+            // The write fails only if the reader has exited, in which case no task is waiting.
             let _ = (&*self.writer).write_all(&[0]);
         }
     }
 }
 
-/// Passes wakeups on until nobody can send one any more.
-async fn deliver(reader: pipe::Receiver, board: Arc<Board>, expected: Arc<Mutex<Expected>>) {
+/// Delivers wakeups until all senders are dropped.
+async fn deliver(reader: pipe::Receiver, bitmap: Arc<WakeupBitmap>, waiters: Arc<Mutex<Waiters>>) {
     let mut bytes = [0; 64];
     while reader.readable().await.is_ok() {
         match reader.try_read(&mut bytes) {
@@ -158,21 +154,21 @@ async fn deliver(reader: pipe::Receiver, board: Arc<Board>, expected: Arc<Mutex<
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => {
-                tracing::error!(%error, "cannot read what the computing threads have done");
-                // Who waits is told so by the end of the channel.
-                lock(&expected).close();
+                tracing::error!(%error, "cannot read completion notifications from the compute threads");
+                // Closing the channels notifies the waiters.
+                lock(&waiters).close();
                 return;
             }
         }
-        board.woken.swap(false, Ordering::AcqRel);
-        let mut expected = lock(&expected);
-        for (word, sent) in board.sent.iter().enumerate() {
+        bitmap.woken.swap(false, Ordering::AcqRel);
+        let mut waiters = lock(&waiters);
+        for (word, sent) in bitmap.sent.iter().enumerate() {
             if sent.load(Ordering::Relaxed) == 0 {
                 continue;
             }
             let mut bits = sent.swap(0, Ordering::Acquire);
             while bits != 0 {
-                expected.pass_on(word * WORD_BITS + bits.trailing_zeros() as usize);
+                waiters.wake(word * WORD_BITS + bits.trailing_zeros() as usize);
                 bits &= bits - 1;
             }
         }
@@ -180,7 +176,7 @@ async fn deliver(reader: pipe::Receiver, board: Arc<Board>, expected: Arc<Mutex<
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while it holds one.
+    // No code panics while holding these locks.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -189,27 +185,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nobody_waits_when_nobody_reads() {
+    async fn close_fails_all_waiters() {
         let wakeups = Wakeups::new(2).unwrap();
-        let (sent, woken) = wakeups.expect().unwrap().unwrap();
-        let (_unsent, waits) = wakeups.expect().unwrap().unwrap();
+        let (sent, woken) = wakeups.register().unwrap().unwrap();
+        let (_unsent, pending) = wakeups.register().unwrap().unwrap();
         drop(sent);
         woken.await.unwrap();
-        lock(&wakeups.expected).close();
-        assert!(waits.await.is_err());
-        assert!(wakeups.expect().unwrap().is_none());
+        lock(&wakeups.waiters).close();
+        assert!(pending.await.is_err());
+        assert!(wakeups.register().unwrap().is_none());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn each_gets_its_own_from_whatever_thread() {
-        const PLACES: usize = 1000;
-        let wakeups = Wakeups::new(PLACES).unwrap();
-        let (first, mut first_woken) = wakeups.expect().unwrap().unwrap();
+    async fn delivers_each_wakeup_across_threads() {
+        const SLOTS: usize = 1000;
+        let wakeups = Wakeups::new(SLOTS).unwrap();
+        let (first, mut first_woken) = wakeups.register().unwrap().unwrap();
         for _ in 0..50 {
-            let others: Vec<_> = (1..PLACES).map(|_| wakeups.expect().unwrap().unwrap()).collect();
-            assert!(wakeups.expect().unwrap().is_none());
+            let others: Vec<_> = (1..SLOTS).map(|_| wakeups.register().unwrap().unwrap()).collect();
+            assert!(wakeups.register().unwrap().is_none());
             let (mut senders, woken): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-            let half = senders.split_off(PLACES / 2);
+            let half = senders.split_off(SLOTS / 2);
             let threads = [senders, half].map(|senders| std::thread::spawn(move || drop(senders)));
             for woken in woken {
                 woken.await.unwrap();
@@ -221,30 +217,30 @@ mod tests {
         assert!(first_woken.try_recv().is_err());
         drop(first);
         first_woken.await.unwrap();
-        assert_eq!(lock(&wakeups.expected).free.len(), PLACES);
+        assert_eq!(lock(&wakeups.waiters).free.len(), SLOTS);
     }
 
     #[tokio::test]
-    async fn who_has_gone_away_leaves_its_place() {
+    async fn slot_is_freed_after_receiver_is_dropped() {
         let wakeups = Wakeups::new(1).unwrap();
-        let (wakeup, woken) = wakeups.expect().unwrap().unwrap();
+        let (wakeup, woken) = wakeups.register().unwrap().unwrap();
         drop(woken);
-        assert!(wakeups.expect().unwrap().is_none());
+        assert!(wakeups.register().unwrap().is_none());
         drop(wakeup);
-        while wakeups.expect().unwrap().is_none() {
+        while wakeups.register().unwrap().is_none() {
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test]
-    async fn the_reader_ends_with_the_last_sender() {
+    async fn reader_exits_after_last_sender_is_dropped() {
         let wakeups = Wakeups::new(1).unwrap();
-        let (wakeup, woken) = wakeups.expect().unwrap().unwrap();
-        let expected = Arc::downgrade(&wakeups.expected);
+        let (wakeup, woken) = wakeups.register().unwrap().unwrap();
+        let waiters = Arc::downgrade(&wakeups.waiters);
         drop(wakeups);
         drop(wakeup);
         woken.await.unwrap();
-        while expected.strong_count() > 0 {
+        while waiters.strong_count() > 0 {
             tokio::task::yield_now().await;
         }
     }

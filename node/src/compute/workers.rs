@@ -1,14 +1,10 @@
-//! Threads for work that must not run on the asynchronous ones, behind one bounded queue.
+//! A thread pool with one bounded queue, for work that must not run on the async threads.
 //!
-//! The threads are nicer than the asynchronous ones ([`be_nice`]), so that one of them may lose its processor for long and
-//! at any moment, also while it holds a lock. So that no asynchronous thread ever waits for it then, neither
-//! side takes a lock that the other may hold:
-//! - who brings a job tries the queue's lock, and comes back later when it is taken;
-//! - who has done one leaves a wakeup for a task of the runtime, which wakes who waits. Waking from outside the
-//!   runtime would take locks of it, behind which all of its threads would wait.
+//! Workers have a lower priority than the async threads ([`lower_priority`]), so a worker may be preempted at any point for a long time, even while holding a lock. To keep async threads from blocking on a worker:
+//! - A submitter only tries the queue's lock, and retries later if it is contended.
+//! - A worker that finishes a job posts a wakeup, which a task in the runtime delivers. Waking a task from outside the runtime would take runtime locks, which could block all async threads.
 //!
-//! Not `tokio::task::spawn_blocking`: its queue has no bound, its threads have no state and no niceness, and
-//! measured on two cores it cost twice as much for a job of 25 µs.
+//! `tokio::task::spawn_blocking` is unsuitable: its queue is unbounded, its threads have no state or niceness, and a 25 µs job cost twice as much when measured on two cores.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,67 +19,64 @@ use tokio::sync::oneshot;
 use crate::compute::wakeups::{Wakeup, Wakeups};
 
 /// A job in the queue.
-struct Waits<S> {
+struct QueuedJob<S> {
     units: usize,
-    rest_after: Duration,
+    pause_after: Duration,
     job: Job<S>,
 }
 
-/// A piece of work with its reply channel inside. Gives what wakes its caller.
+/// A unit of work that captures its reply channel and returns the wakeup for its caller.
 type Job<S> = Box<dyn FnOnce(&mut S) -> Wakeup + Send>;
 
-/// How often who brings a job tries for the lock before it comes back later. It is held for less.
-const TRIES: u32 = 64;
-/// When that is.
-const LATER: Duration = Duration::from_millis(1);
+/// Number of attempts to acquire the lock before a submitter backs off. The lock is normally held for less time than these take.
+const LOCK_ATTEMPTS: u32 = 64;
+/// Delay before a submitter tries the lock again.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Threads with a state `S` each, which take jobs from one queue in the order of arrival.
+/// Worker threads, each with a state `S`, that take jobs from one FIFO queue.
 ///
 /// Invariants:
-/// - Jobs of at most `waiting_max` units wait, whatever a unit is, except that one job may always wait; a
-///   further one is refused, not delayed.
-/// - A thread takes several jobs at once when there are several for each thread, and says once that they are
-///   done.
-/// - A job whose caller has gone away is skipped.
-/// - A job that panics ends neither its thread nor the process; its caller gets [`Refused::Lost`].
+/// - Queued jobs total at most `waiting_max` caller-defined units, but an empty queue accepts any job. Further jobs are rejected, not delayed.
+/// - If there are several jobs per thread, a thread takes a batch and signals its completion once.
+/// - A job whose caller has been dropped is skipped.
+/// - A panicking job terminates neither its thread nor the process. Its caller gets [`JobError::Lost`].
 pub(super) struct Workers<S> {
     queue: Arc<Queue<S>>,
     wakeups: Wakeups,
 }
 
 struct Queue<S> {
-    /// A std mutex: held for a push or a pop, never across an await or a job.
-    waiting: Mutex<Waiting<S>>,
+    /// A std mutex, held for a push or pop and never across an await or a job.
+    waiting: Mutex<QueueState<S>>,
     /// Signalled for each job, and when the queue closes.
     changed: Condvar,
     waiting_max: usize,
-    /// How many jobs a thread takes at once.
+    /// Maximum number of jobs that a thread takes at once.
     batch_max: usize,
     threads: usize,
-    /// Jobs that wait or run: for those who must not wait for the lock.
+    /// Number of queued or running jobs, readable without the lock.
     unfinished: AtomicUsize,
 }
 
-struct Waiting<S> {
-    jobs: VecDeque<Waits<S>>,
-    /// Of all jobs together.
+struct QueueState<S> {
+    jobs: VecDeque<QueuedJob<S>>,
+    /// Total units of all queued jobs.
     units: usize,
-    /// Set when the [`Workers`] are dropped: the threads end.
+    /// Set when the [`Workers`] are dropped, which makes the threads exit.
     closed: bool,
 }
 
-/// Why a job has no result.
+/// The reason why a job produced no result.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refused {
-    /// As many jobs wait as may.
+pub(super) enum JobError {
+    /// The queue is full.
     Full,
-    /// The job panicked, or its thread ended before its turn.
+    /// The job panicked, or its thread exited before running it.
     Lost,
 }
 
 impl<S: Send + 'static> Workers<S> {
-    /// Starts one thread for each of `states`, called `name`, each `niceness` nicer than this process. Jobs that
-    /// take microseconds are cheaper in batches; each then waits for those that are taken with it.
+    /// Starts one thread named `name` for each of `states`, with `niceness` added to this process's nice value. Batching makes microsecond jobs cheaper, but each job then waits for the rest of its batch.
     pub(super) fn start(
         name: &str,
         niceness: i32,
@@ -91,60 +84,59 @@ impl<S: Send + 'static> Workers<S> {
         batch_max: usize,
         states: Vec<S>,
     ) -> io::Result<Self> {
-        let waiting = Mutex::new(Waiting { jobs: VecDeque::new(), units: 0, closed: false });
-        // Those that wait, of which each has one unit at least, those at work, and one that is larger than all.
-        let places = waiting_max.saturating_add(states.len()).saturating_add(1);
-        // From here on dropping it ends the threads, those started before one fails to start.
+        let waiting = Mutex::new(QueueState { jobs: VecDeque::new(), units: 0, closed: false });
+        // One slot per queued job (each has at least one unit), one per running job, and one for an oversized job.
+        let slots = waiting_max.saturating_add(states.len()).saturating_add(1);
+        // If a thread fails to spawn, dropping `workers` stops the threads that were already started.
         let unfinished = AtomicUsize::new(0);
         let threads = states.len();
         let queue = Queue { waiting, changed: Condvar::new(), waiting_max, batch_max, threads, unfinished };
-        let workers = Self { queue: Arc::new(queue), wakeups: Wakeups::new(places)? };
+        let workers = Self { queue: Arc::new(queue), wakeups: Wakeups::new(slots)? };
         for state in states {
             let queue = workers.queue.clone();
             thread::Builder::new().name(name.to_owned()).spawn(move || {
-                be_nice(niceness);
+                lower_priority(niceness);
                 queue.work(state);
             })?;
         }
         Ok(workers)
     }
 
-    /// Whether no job waits or runs. Never waits.
+    /// Returns whether no job is queued or running. Never blocks.
     pub(super) fn is_idle(&self) -> bool {
         self.queue.unfinished.load(Ordering::Relaxed) == 0
     }
 
-    /// Runs `work`, which counts as so many units while it waits, on one of the threads. Dropping the future
-    /// before its turn cancels it. Within a Tokio runtime with I/O and time.
+    /// Runs `work` on a worker thread. It counts as `units` while queued. Dropping the future before the job starts cancels it. Requires a Tokio runtime with I/O and time enabled.
     ///
-    /// The thread rests for `rest_after` when it has done the jobs that it took together.
+    /// The thread sleeps for `pause_after` after finishing the batch that contains this job.
     pub(super) async fn run<R: Send + 'static>(
         &self,
         units: usize,
-        rest_after: Duration,
+        pause_after: Duration,
         work: impl FnOnce(&mut S) -> R + Send + 'static,
-    ) -> Result<R, Refused> {
-        // Nobody is woken by this channel: it is looked into once the wakeup has come.
+    ) -> Result<R, JobError> {
+        // This channel is never awaited. It is read after the wakeup arrives.
         let (reply, mut result) = oneshot::channel();
-        let expected = self.wakeups.expect().map_err(|_| Refused::Lost)?;
-        let (wakeup, woken) = expected.ok_or(Refused::Full)?;
+        let registration = self.wakeups.register().map_err(|_| JobError::Lost)?;
+        let (wakeup, woken) = registration.ok_or(JobError::Full)?;
         let job = move |state: &mut S| {
-            // A panic sends it.
+            // On a panic, unwinding drops the wakeup and thereby sends it.
             let wakeup: Wakeup = wakeup;
             if !reply.is_closed() {
-                // When the caller has gone away meanwhile, the result is dropped here.
+                // If the caller has been dropped in the meantime, the result is discarded.
                 let _ = reply.send(work(state));
             }
             wakeup
         };
-        let mut waits = Waits { units, rest_after, job: Box::new(job) };
-        while let Err(back) = self.queue.try_push(waits)? {
-            waits = back;
-            tokio::time::sleep(LATER).await;
+        let mut queued = QueuedJob { units, pause_after, job: Box::new(job) };
+        while let Err(returned) = self.queue.try_push(queued)? {
+            queued = returned;
+            tokio::time::sleep(LOCK_RETRY_DELAY).await;
         }
-        // An error means that the runtime stops.
+        // An error means that the runtime is shutting down.
         let _ = woken.await;
-        result.try_recv().map_err(|_| Refused::Lost)
+        result.try_recv().map_err(|_| JobError::Lost)
     }
 }
 
@@ -159,13 +151,13 @@ impl<S> Drop for Workers<S> {
 }
 
 impl<S> Queue<S> {
-    fn lock(&self) -> MutexGuard<'_, Waiting<S>> {
-        // Jobs run without the lock, so that a poisoned one guards nothing half done.
+    fn lock(&self) -> MutexGuard<'_, QueueState<S>> {
+        // Jobs run without the lock, so a poisoned lock never guards inconsistent state.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn try_lock(&self) -> Option<MutexGuard<'_, Waiting<S>>> {
-        for _ in 0..TRIES {
+    fn try_lock(&self) -> Option<MutexGuard<'_, QueueState<S>>> {
+        for _ in 0..LOCK_ATTEMPTS {
             match self.waiting.try_lock() {
                 Ok(waiting) => return Some(waiting),
                 Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
@@ -175,14 +167,14 @@ impl<S> Queue<S> {
         None
     }
 
-    /// Adds a job; gives it back when one of the threads holds the lock.
-    fn try_push(&self, job: Waits<S>) -> Result<Result<(), Waits<S>>, Refused> {
+    /// Queues a job, or returns it if a worker holds the lock.
+    fn try_push(&self, job: QueuedJob<S>) -> Result<Result<(), QueuedJob<S>>, JobError> {
         let Some(mut waiting) = self.try_lock() else { return Ok(Err(job)) };
-        let together = waiting.units.saturating_add(job.units);
-        if together > self.waiting_max && !waiting.jobs.is_empty() {
-            return Err(Refused::Full);
+        let total_units = waiting.units.saturating_add(job.units);
+        if total_units > self.waiting_max && !waiting.jobs.is_empty() {
+            return Err(JobError::Full);
         }
-        waiting.units = together;
+        waiting.units = total_units;
         waiting.jobs.push_back(job);
         self.unfinished.fetch_add(1, Ordering::Relaxed);
         drop(waiting);
@@ -190,8 +182,8 @@ impl<S> Queue<S> {
         Ok(Ok(()))
     }
 
-    /// Moves this thread's share of the jobs to `batch`, at least one. False when the queue is closed.
-    fn pop(&self, batch: &mut Vec<Waits<S>>) -> bool {
+    /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue is closed.
+    fn pop(&self, batch: &mut Vec<QueuedJob<S>>) -> bool {
         let mut waiting = self.lock();
         loop {
             if waiting.closed {
@@ -213,23 +205,23 @@ impl<S> Queue<S> {
     fn work(&self, mut state: S) {
         let (mut batch, mut done) = (Vec::new(), Vec::new());
         while self.pop(&mut batch) {
-            let mut rest = Duration::ZERO;
-            for Waits { rest_after, job, .. } in batch.drain(..) {
-                rest = rest.max(rest_after);
-                // The panic hook has told the panic. The state may be half changed: ours stay usable.
+            let mut pause = Duration::ZERO;
+            for QueuedJob { pause_after, job, .. } in batch.drain(..) {
+                pause = pause.max(pause_after);
+                // The panic hook has already reported a panic. The state may be partly updated, but all state types in use remain valid.
                 done.extend(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
                 self.unfinished.fetch_sub(1, Ordering::Relaxed);
             }
             Wakeup::send_all(&mut done);
-            if !rest.is_zero() {
-                thread::sleep(rest);
+            if !pause.is_zero() {
+                thread::sleep(pause);
             }
         }
     }
 }
 
 /// Lowers the priority of the calling thread if `niceness` is positive. A failure only affects latency.
-pub(super) fn be_nice(niceness: i32) {
+pub(super) fn lower_priority(niceness: i32) {
     if niceness > 0
         && let Err(error) = crate::sys::lower_thread_priority(niceness)
     {
@@ -245,37 +237,37 @@ mod tests {
     #[tokio::test]
     async fn threads_keep_their_state() {
         let workers = Workers::start("test", 0, 10, 4, vec![0]).unwrap();
-        for wanted in 1..=3 {
+        for expected in 1..=3 {
             let count = |state: &mut u32| {
                 *state += 1;
                 *state
             };
-            assert_eq!(workers.run(1, Duration::ZERO, count).await, Ok(wanted));
+            assert_eq!(workers.run(1, Duration::ZERO, count).await, Ok(expected));
         }
     }
 
     #[tokio::test]
-    async fn the_queue_is_bounded_and_skips_callers_that_are_gone() {
+    async fn queue_is_bounded_and_skips_cancelled_jobs() {
         let workers = Arc::new(Workers::start("test", 0, 1, 4, vec![()]).unwrap());
         let (release, held) = mpsc::channel::<()>();
-        let (begun, busy) = oneshot::channel();
+        let (started, busy) = oneshot::channel();
         let first = tokio::spawn({
             let workers = workers.clone();
             async move {
                 let hold = move |_: &mut ()| {
-                    let _ = begun.send(());
+                    let _ = started.send(());
                     let _ = held.recv();
                 };
                 workers.run(1, Duration::ZERO, hold).await
             }
         });
         busy.await.unwrap();
-        // The thread is held: one job waits, the next is refused.
-        let (gone, skipped) = mpsc::channel::<()>();
-        let mut second = Box::pin(workers.run(1, Duration::ZERO, move |_| gone.send(()).unwrap()));
+        // The thread is blocked, so one job is queued and the next is rejected.
+        let (ran, skipped) = mpsc::channel::<()>();
+        let mut second = Box::pin(workers.run(1, Duration::ZERO, move |_| ran.send(()).unwrap()));
         let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(second.as_mut().poll(&mut no_waker).is_pending());
-        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(Refused::Full));
+        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::Full));
         assert!(!workers.is_idle());
         drop(second);
         release.send(()).unwrap();
@@ -286,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_job_larger_than_the_queue_may_wait() {
+    async fn empty_queue_accepts_oversized_job() {
         let workers = Workers::start("test", 0, 2, 4, vec![()]).unwrap();
         assert_eq!(workers.run(3, Duration::ZERO, |_| 7).await, Ok(7));
         let (release, held) = mpsc::channel::<()>();
@@ -298,28 +290,28 @@ mod tests {
         }
         let mut large = Box::pin(workers.run(3, Duration::ZERO, |_| 8));
         assert!(large.as_mut().poll(&mut no_waker).is_pending());
-        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(Refused::Full));
+        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::Full));
         release.send(()).unwrap();
         assert_eq!((first.await, large.await), (Ok(()), Ok(8)));
     }
 
     #[tokio::test]
-    async fn a_thread_rests_when_it_is_asked_to() {
-        const REST: Duration = Duration::from_millis(50);
+    async fn worker_pauses_after_job() {
+        const PAUSE: Duration = Duration::from_millis(50);
         let workers = Workers::start("test", 0, 10, 4, vec![()]).unwrap();
-        let begun = std::time::Instant::now();
-        assert_eq!(workers.run(1, REST, |_| 1).await, Ok(1));
-        // The answer does not wait for the rest; the next one does.
+        let started = std::time::Instant::now();
+        assert_eq!(workers.run(1, PAUSE, |_| 1).await, Ok(1));
+        // The pause delays the next job, not the result of this job.
         assert_eq!(workers.run(1, Duration::ZERO, |_| 2).await, Ok(2));
-        assert!(begun.elapsed() >= REST);
+        assert!(started.elapsed() >= PAUSE);
     }
 
     #[tokio::test]
-    async fn a_panic_loses_one_job_only() {
+    async fn panic_fails_only_one_job() {
         let workers = Workers::start("test", 0, 1, 4, vec![()]).unwrap();
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| panic!("on purpose")).await,
-            Err::<(), _>(Refused::Lost)
+            Err::<(), _>(JobError::Lost)
         );
         assert_eq!(workers.run(1, Duration::ZERO, |_| 7).await, Ok(7));
     }

@@ -1,28 +1,28 @@
-//! The TOML file, flattened to the names that the keys have.
+//! Reads the TOML file and flattens its tables into setting names.
 
 use std::path::Path;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::config::sources::documented;
+use crate::config::sources::documented_name;
 
-/// A key of the file.
+/// A key in the configuration file.
 pub(super) struct Entry {
-    /// Its name: a table `[raft]` with `x` is the key `raft_x`.
+    /// The flattened name: `x` in the table `[raft]` becomes `raft_x`.
     pub(super) key: String,
-    /// Its value as text; an array is several values.
+    /// The value as text, or one value per element of an array.
     pub(super) values: Vec<String>,
-    /// Where it is, counted from 1.
+    /// The line number, starting at 1.
     pub(super) line: usize,
 }
 
-/// The file's keys, from its first line to its last. An error begins with the line that it is about.
+/// Returns the file's keys in order. A parse error starts with its line number.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
     let table = DeTable::parse(&text).map_err(|error| {
-        // The whole message draws the line with a caret; one line is enough.
+        // The full error shows the source line with a caret, but one line is enough.
         let line = error.span().map_or(1, |span| line(span.start));
         format!("line {line}: {}", error.message().replace('\n', " "))
     })?;
@@ -54,14 +54,14 @@ fn flatten(
             _ => scalar(value).map(|value| vec![value]),
         };
         let values =
-            values.map_err(|reason| format!("line {line_of_name}: {}: {reason}", documented(&key)))?;
+            values.map_err(|reason| format!("line {line_of_name}: {}: {reason}", documented_name(&key)))?;
         entries.push(Entry { key, values, line: line_of_name });
     }
     Ok(())
 }
 
-/// A list as it would be in the file, `["-c", "exit 3"]`, for a value that stands alone.
-pub(super) fn list(text: &str) -> Result<Vec<String>, String> {
+/// Parses a standalone TOML array such as `["-c", "exit 3"]`.
+pub(super) fn parse_list(text: &str) -> Result<Vec<String>, String> {
     let value = DeValue::parse(text).map_err(|error| error.message().replace('\n', " "))?;
     let items = value.get_ref().as_array().ok_or("is not a list")?;
     items.iter().map(scalar).collect()
@@ -75,18 +75,18 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
             .map_err(|error| error.to_string()),
         DeValue::Float(number) => Ok(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Ok(flag.to_string()),
-        other => Err(format!("a {} is not a value here", other.type_str())),
+        other => Err(format!("a value of type {} is not allowed here", other.type_str())),
     }
 }
 
-/// `; did you mean …?` when a key is close.
+/// Returns `; did you mean …?` if a known key is similar, or else an empty string.
 pub(super) fn suggestion(key: &str, keys: &clap::Command) -> String {
     let closest = keys
         .get_arguments()
         .map(|arg| (strsim::jaro_winkler(key, arg.get_id().as_str()), arg.get_id().as_str()))
         .max_by(|(a, _), (b, _)| a.total_cmp(b));
     match closest {
-        Some((likeness, name)) if likeness > 0.8 => format!("; did you mean {}?", documented(name)),
+        Some((similarity, name)) if similarity > 0.8 => format!("; did you mean {}?", documented_name(name)),
         _ => String::new(),
     }
 }

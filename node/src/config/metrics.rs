@@ -1,13 +1,12 @@
-//! `hearth_limit{key}`: what bounds the figures beside it, so that alerts and dashboards need not know a
-//! node's configuration.
+//! `hearth_limit{key}`: exports the configured limits, so that alerts and dashboards need not know a node's configuration.
 
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 use crate::config::options::NodeOptions;
 
-/// Registers the limits of `options`, by the names of their keys.
+/// Registers the limits in `options`, labelled with their setting names.
 pub(crate) fn register(options: &NodeOptions, registry: &Registry) -> Result<(), prometheus::Error> {
-    let limits = IntGaugeVec::new(Opts::new("hearth_limit", "What a configuration key allows."), &["key"])?;
+    let limits = IntGaugeVec::new(Opts::new("hearth_limit", "Configured value of a limit, by configuration key."), &["key"])?;
     registry.register(Box::new(limits.clone()))?;
     let store = &options.store;
     let backup_interval = options.backups.as_ref().map_or(0, |schedule| schedule.interval.as_secs());

@@ -1,4 +1,4 @@
-//! The keys, checked together, as what the parts of a node take.
+//! The validated settings, grouped into the options of each node component.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,97 +9,93 @@ use hearth_monitoring::logs::{self, LogConfig};
 use hearth_monitoring::traces::{self, TraceOptions};
 use hearth_raft::{BootstrapPolicy, Member, MemberOptions, StoreOptions, TRANSFER_TIMEOUT};
 
-use crate::addresses::Trust;
+use crate::addresses::TrustConfig;
 use crate::audit;
-use crate::backups::Schedule;
+use crate::backups::BackupSchedule;
 use crate::backups::location::BackupLocation;
 use crate::compute::cpu::CpuConfig;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::pool::PoolConfig;
 use crate::compute::very_important_value;
 use crate::compute::very_important_value::steps::LOCK_VARIABLE;
-use crate::config::checks::{self, Leads, Wrong};
+use crate::config::checks::{self, AddressScope, InvalidSetting};
 use crate::config::print::{self, Secrets};
 use crate::config::settings::Settings;
 use crate::config::values::Bootstrap;
 use crate::limits::{AdmissionLimits, RequestLimits, StreamLimits};
 use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 
-/// Runs of the shipped program that are made ahead unless the configuration says otherwise: with results at
-/// most 10 s old that is 1.6 runs a second, or 0.2 % of a core.
-const SHIPPED_PROGRAM_POOL: usize = 16;
+/// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6 runs per second, or 0.2% of a core.
+const BUNDLED_PROGRAM_POOL: usize = 16;
 
-/// Names of backups have the second in them.
+/// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How long the only initial member listens for an existing cluster before it bootstraps. A leader calls a
-/// member at least every 400 ms, and a member without a leader every 2 s.
+/// Time that a sole initial member listens for an existing cluster before it bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
 const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
-/// The same for a node without `initial_cluster`, which is on loopback and usually a trial.
+/// The listen time for a node without `initial_cluster`, which runs on loopback and is usually a trial.
 const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
 
-/// What a node is started with. Everything is checked that does not depend on the disk and on who else listens.
+/// The options a node is started with. They are fully validated, except for the state of the disk and the availability of ports.
 #[derive(Debug)]
 pub struct NodeOptions {
     pub(crate) name: String,
     pub(crate) http_listen: String,
     pub(crate) peer_listen: String,
-    /// Absent when the address that is listened on is told, which may get its port only then.
+    /// `None` to advertise the listen address, whose port may be known only after binding.
     pub(crate) http_advertise: Option<String>,
-    /// How long load balancers have to notice that this node stops.
+    /// Time for load balancers to notice that this node is shutting down.
     pub(crate) stop_delay: Duration,
     pub(crate) stop_timeout: Duration,
     pub(crate) log: LogConfig,
     pub(crate) slow_request: Duration,
-    /// Where no request is traced, there is nothing.
+    /// `None` if tracing is disabled.
     pub(crate) traces: Option<TraceOptions>,
-    /// Requests for logs and diagnoses at once.
+    /// Maximum number of concurrent log and diagnostics requests.
     pub(crate) log_readers_max: usize,
-    /// All keys as a file, without secrets: for diagnoses.
-    pub(crate) shown: String,
+    /// The configuration as TOML with secrets redacted, for diagnostics.
+    pub(crate) redacted_toml: String,
     pub(crate) connections_max: usize,
     pub(crate) requests: RequestLimits,
     pub(crate) admission: AdmissionLimits,
     pub(crate) streams: StreamLimits,
-    pub(crate) trust: Trust,
-    /// Where what is for operators is answered; with the rest when it is absent.
+    pub(crate) trust: TrustConfig,
+    /// The address of the admin endpoints. If `None`, they are served on the main listener.
     pub(crate) admin_listen: Option<String>,
     pub(crate) security: SecurityFiles,
-    pub(crate) backups: Option<Schedule>,
+    pub(crate) backups: Option<BackupSchedule>,
     pub(crate) bootstrap_backup: Option<BackupLocation>,
-    /// Whether damaged data is to be replaced.
+    /// If set, damaged data is replaced by rejoining the cluster.
     pub(crate) rejoin: bool,
     pub(crate) cpu: CpuConfig,
     pub(crate) local_program: LocalProgramConfig,
-    /// What the shipped program waits for; absent when another one runs.
+    /// The lock file of the bundled program. `None` if another program is configured.
     pub(crate) lock_file: Option<PathBuf>,
-    /// Without `http_advertise`.
+    /// The store's options, with `http_advertise` not yet set.
     pub(crate) store: StoreOptions,
-    doubts: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl NodeOptions {
-    /// What a node can start with, and is hardly meant: a line each, which names what was typed.
-    pub fn doubts(&self) -> impl Iterator<Item = &str> {
-        self.doubts.iter().map(String::as_str)
+    /// Returns warnings about settings that are valid but probably unintended. Each is one line and names the source of the setting.
+    pub fn warnings(&self) -> impl Iterator<Item = &str> {
+        self.warnings.iter().map(String::as_str)
     }
 
-    /// How long a stop may take from the signal on, all of its parts together: load balancers notice, leadership goes to
-    /// another node, requests end, the store closes, the last traces are sent, the last lines are logged. A supervisor has to wait longer before it
-    /// kills.
-    pub fn stop_max(&self) -> Duration {
+    /// Returns the maximum duration of a graceful shutdown, measured from the signal. It covers the delay for load balancers, leadership transfer, draining requests, closing the store, and flushing traces and logs. A supervisor must wait longer than this before killing the process.
+    pub fn shutdown_duration_max(&self) -> Duration {
         let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::CLOSE_WAIT_MAX);
         let parts =
             [self.stop_delay, TRANSFER_TIMEOUT, self.stop_timeout, self.stop_timeout, logs::FLUSH_WAIT_MAX];
         parts.into_iter().chain([traces]).fold(Duration::ZERO, Duration::saturating_add)
     }
 
-    /// Checks `s` and sorts it by who needs it; `name_of` tells how a key was given.
-    pub(super) fn new(s: &Settings, name_of: impl Fn(&str) -> String) -> Result<Self, Wrong> {
+    /// Validates `s` and groups it by component. `name_of` returns a key's name as the user specified it.
+    pub(super) fn new(s: &Settings, name_of: impl Fn(&str) -> String) -> Result<Self, InvalidSetting> {
         checks::check(s)?;
-        let http_advertise = s.http_advertise.clone().or_else(|| beside_peer(s));
-        let doubts = checks::doubts(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
-        let say = |Wrong { key, reason }: Wrong| format!("{}: {reason}", name_of(key));
+        let http_advertise = s.http_advertise.clone().or_else(|| derive_http_advertise(s));
+        let warnings = checks::warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
+        let format_warning = |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
         Ok(Self {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
@@ -112,7 +108,7 @@ impl NodeOptions {
             slow_request: s.log_slow_request,
             traces: traces(s),
             log_readers_max: s.log_readers_max,
-            shown: print::to_toml(s, Secrets::Hidden),
+            redacted_toml: print::to_toml(s, Secrets::Redact),
             connections_max: s.http_connections_max,
             requests: requests(s)?,
             admission: admission(s)?,
@@ -120,9 +116,9 @@ impl NodeOptions {
                 streams_max: s.watch_streams_max,
                 heartbeat_interval: s.watch_heartbeat_interval,
             },
-            trust: Trust {
+            trust: TrustConfig {
                 cors_origins: s.http_cors_origins.clone(),
-                hosts: own_hosts(s),
+                hosts: allowed_hosts(s),
                 hosts_everywhere: !s.http_hosts.is_empty(),
                 proxies: s.http_proxies.clone(),
             },
@@ -134,32 +130,32 @@ impl NodeOptions {
             local_program: local_program(s)?,
             lock_file: lock_file(s),
             store: store(s),
-            doubts: doubts.into_iter().map(say).collect(),
+            warnings: warnings.into_iter().map(format_warning).collect(),
         })
     }
 }
 
-/// Where HTTP is answered when that is on every address: on the host that the other nodes reach this one at.
-fn beside_peer(s: &Settings) -> Option<String> {
-    let peer = s.peer_told();
+/// Derives the advertised HTTP address for a wildcard listener from the host of the advertised peer address.
+fn derive_http_advertise(s: &Settings) -> Option<String> {
+    let peer = s.advertised_peer_address();
     let (host, _) = peer.rsplit_once(':')?;
     let (_, port) = s.http_listen.rsplit_once(':')?;
-    let is_useful = Leads::of(&s.http_listen) == Leads::ToWhoeverAsks && Leads::of(&peer) == Leads::Elsewhere;
+    let is_useful = AddressScope::of(&s.http_listen) == AddressScope::Wildcard && AddressScope::of(&peer) == AddressScope::Remote;
     (is_useful && port != "0").then(|| format!("{host}:{port}"))
 }
 
-/// The names under which clients are told to find this node, and those of `http.hosts`.
-fn own_hosts(s: &Settings) -> Vec<String> {
+/// Returns this node's listen and advertised HTTP hosts, plus those in `http.hosts`.
+fn allowed_hosts(s: &Settings) -> Vec<String> {
     let addresses = [Some(&s.http_listen), s.http_advertise.as_ref()];
-    let told = addresses.into_iter().flatten().filter_map(|address| address.rsplit_once(':'));
-    told.map(|(host, _)| host.to_owned()).chain(s.http_hosts.iter().cloned()).collect()
+    let host_ports = addresses.into_iter().flatten().filter_map(|address| address.rsplit_once(':'));
+    host_ports.map(|(host, _)| host.to_owned()).chain(s.http_hosts.iter().cloned()).collect()
 }
 
-fn bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, Wrong> {
-    usize::try_from(size.as_u64()).map_err(|_| Wrong::new(key, "is more than this machine can address"))
+fn bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSetting> {
+    usize::try_from(size.as_u64()).map_err(|_| InvalidSetting::new(key, "exceeds the address space of this machine"))
 }
 
-fn requests(s: &Settings) -> Result<RequestLimits, Wrong> {
+fn requests(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
     Ok(RequestLimits {
         head_bytes_max: bytes("http.head_bytes_max", s.http_head_bytes_max)?,
         headers_max: s.http_headers_max,
@@ -171,7 +167,7 @@ fn requests(s: &Settings) -> Result<RequestLimits, Wrong> {
     })
 }
 
-fn admission(s: &Settings) -> Result<AdmissionLimits, Wrong> {
+fn admission(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
     Ok(AdmissionLimits {
         writes_max: s.http_writes_max,
         reads_max: s.http_reads_max,
@@ -186,10 +182,10 @@ fn admission(s: &Settings) -> Result<AdmissionLimits, Wrong> {
 /// Returns host names, of which the HTTPS certificate must cover at least one. Empty if the node does not know its address.
 fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
     let host = http_address.rsplit_once(':').map_or(http_address, |(host, _)| host).trim_matches(['[', ']']);
-    let mut hosts = match Leads::of(http_address) {
-        Leads::ToWhoeverAsks => return Vec::new(),
-        Leads::Elsewhere => vec![host.to_owned()],
-        Leads::ToThisMachine => [host, "localhost", "127.0.0.1"].map(str::to_owned).to_vec(),
+    let mut hosts = match AddressScope::of(http_address) {
+        AddressScope::Wildcard => return Vec::new(),
+        AddressScope::Remote => vec![host.to_owned()],
+        AddressScope::Loopback => [host, "localhost", "127.0.0.1"].map(str::to_owned).to_vec(),
     };
     hosts.extend(s.http_hosts.iter().filter(|host| *host != "*").cloned());
     hosts.sort();
@@ -221,25 +217,25 @@ fn security(s: &Settings, http_address: &str) -> SecurityFiles {
     }
 }
 
-/// The schedule, when there is one.
-fn backups(s: &Settings) -> Result<Option<Schedule>, Wrong> {
+/// Returns the backup schedule, if one is configured.
+fn backups(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
     let Some(interval) = s.backup_interval else { return Ok(None) };
-    let wrong = |key, reason: &str| Err(Wrong::new(key, reason));
+    let invalid = |key, reason: &str| Err(InvalidSetting::new(key, reason));
     let Some(directory) = s.backup_directory.clone() else {
-        return wrong("backup.directory", "is needed with backup.interval");
+        return invalid("backup.directory", "is required when backup.interval is set");
     };
     if interval < BACKUP_INTERVAL_MIN {
-        return wrong("backup.interval", "is less than 1s");
+        return invalid("backup.interval", "must be at least 1s");
     }
     if s.backup_keep == 0 {
-        return wrong("backup.keep", "must be at least 1");
+        return invalid("backup.keep", "must be at least 1");
     }
     let disk_free_min = s.storage_disk_free_min.as_u64();
-    Ok(Some(Schedule { interval, directory, keep: s.backup_keep, disk_free_min }))
+    Ok(Some(BackupSchedule { interval, directory, keep: s.backup_keep, disk_free_min }))
 }
 
-fn log(s: &Settings) -> Result<LogConfig, Wrong> {
-    let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+fn log(s: &Settings) -> Result<LogConfig, InvalidSetting> {
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     Ok(LogConfig {
         level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
         format: s.log_format,
@@ -251,7 +247,7 @@ fn log(s: &Settings) -> Result<LogConfig, Wrong> {
             bytes_max: bytes("log.recent_bytes_max", s.log_recent_bytes_max)?,
         },
         node: s.name.clone(),
-        colour: std::io::IsTerminal::is_terminal(&std::io::stdout()) && !is_refused,
+        colour: std::io::IsTerminal::is_terminal(&std::io::stdout()) && !no_color,
     })
 }
 
@@ -261,12 +257,9 @@ fn traces(s: &Settings) -> Option<TraceOptions> {
     Some(TraceOptions { endpoint, percent, node, version: env!("CARGO_PKG_VERSION") })
 }
 
-/// A bare level means Hearth's own lines; libraries then only speak up when something is wrong. What openraft
-/// warns of is each attempt that it will make again: hearth_raft says when a peer is lost and when it is back.
-/// Its `raft_inner` and `stream_append` only say that Raft has ended, to whoever asked: the asker gets that as an error,
-/// and hearth_raft says it once. Peers still ask while a node stops, which is no error at all. Its `management` says that
-/// another node leads by now: whoever wanted to change the members gets that as well.
-/// Anything else is taken as directives, as it is.
+/// Expands a bare level into filter directives. Any other value is returned unchanged.
+///
+/// A bare level applies to Hearth's own crates, and libraries log only problems. openraft's warnings are suppressed because it warns on every retry, whereas hearth_raft logs once when a peer is lost and once when it returns. `raft_inner` and `stream_append` only log that Raft has stopped, which the caller receives as an error and hearth_raft logs once. Peer requests during shutdown trigger this harmlessly. `management` only logs that leadership has changed, which the caller of a membership change also receives as an error.
 fn log_directives(level: &str) -> String {
     match level.parse::<tracing::Level>() {
         Ok(_) => {
@@ -290,17 +283,17 @@ fn cpu(s: &Settings) -> CpuConfig {
     }
 }
 
-fn local_program(s: &Settings) -> Result<LocalProgramConfig, Wrong> {
+fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
     let (program, args) = match &s.compute_local_program_path {
         Some(program) => (program.clone(), s.compute_local_program_args.clone()),
         None => very_important_value::command(&s.compute_local_program_args).map_err(|error| {
-            let reason = format!("cannot find the shipped program, which is beside this one: {error}");
-            Wrong::new("compute.local_program.path", reason)
+            let reason = format!("cannot locate the bundled program next to this executable: {error}");
+            InvalidSetting::new("compute.local_program.path", reason)
         })?,
     };
-    let shipped = s.compute_local_program_path.is_none();
-    let pool_default = if shipped { SHIPPED_PROGRAM_POOL } else { 0 };
-    // A default must not be what makes another key wrong.
+    let is_bundled = s.compute_local_program_path.is_none();
+    let pool_default = if is_bundled { BUNDLED_PROGRAM_POOL } else { 0 };
+    // The default must not make another setting invalid.
     let pool_default = if s.compute_local_program_running_max < 4 { 0 } else { pool_default };
     let env = s.compute_local_program_env.iter().map(|v| (v.name.clone(), v.value.clone())).collect();
     let config = LocalProgramConfig {
@@ -324,11 +317,11 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, Wrong> {
             cpu_percent: s.compute_pool_cpu_percent,
         },
     };
-    config.check().map_err(|error| Wrong::new(error.key, error.reason))?;
+    config.check().map_err(|error| InvalidSetting::new(error.key, error.reason))?;
     Ok(config)
 }
 
-/// Where the shipped program looks for its lock file, if that is what runs.
+/// Returns the lock file of the bundled program, or `None` if another program is configured.
 fn lock_file(s: &Settings) -> Option<PathBuf> {
     let argument = s.compute_local_program_args.first().map(OsString::from);
     let variables = || s.compute_local_program_env.iter().rev();
@@ -337,11 +330,10 @@ fn lock_file(s: &Settings) -> Option<PathBuf> {
     s.compute_local_program_path.is_none().then(|| s.compute_local_program_working_dir.join(lock))
 }
 
-/// The members that an empty node forms a cluster with. Nobody, when none are named and others could reach this node: it
-/// may be a member whose disk is lost, or not mounted.
-fn founders(s: &Settings) -> Vec<Member> {
+/// Returns the members that an empty node bootstraps a cluster with. The list is empty if none are configured and other machines can reach this node, because it may be an existing member whose disk is lost or not mounted.
+fn bootstrap_members(s: &Settings) -> Vec<Member> {
     match &s.initial_cluster {
-        None if Leads::of(&s.peer_told()) != Leads::ToThisMachine => Vec::new(),
+        None if AddressScope::of(&s.advertised_peer_address()) != AddressScope::Loopback => Vec::new(),
         _ => s.initial_members(),
     }
 }
@@ -350,7 +342,7 @@ fn store(s: &Settings) -> StoreOptions {
     StoreOptions {
         name: s.name.clone(),
         data_dir: s.data_dir.clone(),
-        initial_cluster: founders(s),
+        initial_cluster: bootstrap_members(s),
         bootstrap: BootstrapPolicy {
             // With a backup, an empty cluster is never the intended result.
             is_manual: s.bootstrap == Bootstrap::Manual || s.bootstrap_backup.is_some(),
@@ -361,8 +353,8 @@ fn store(s: &Settings) -> StoreOptions {
                 None => LOCAL_BOOTSTRAP_LISTEN_TIME,
             },
         },
-        peer_advertise: s.peer_told(),
-        // Read when the node starts.
+        peer_advertise: s.advertised_peer_address(),
+        // Loaded at startup.
         peer_security: None,
         join: s.join.clone(),
         replace: s.replace.clone(),
@@ -393,7 +385,7 @@ fn store(s: &Settings) -> StoreOptions {
         history_events: s.watch_history_events,
         history_bytes: s.watch_history_bytes.as_u64(),
         backlog_bytes: s.watch_backlog_bytes.as_u64(),
-        // Made when the node starts.
+        // Created at startup.
         tracer: None,
     }
 }

@@ -1,4 +1,4 @@
-//! The effective configuration as a file that would give the same.
+//! Prints the effective configuration as an equivalent TOML file.
 
 use std::fmt::Write;
 
@@ -6,36 +6,36 @@ use toml::Value;
 
 use crate::config::settings::{SECTIONS, Settings, section};
 
-/// Keys whose values may hold a password: a program is told it there.
-const SECRET: [&str; 2] = ["compute_local_program_args", "compute_local_program_env"];
+/// Keys whose values may contain passwords for the local program.
+const SECRET_KEYS: [&str; 2] = ["compute_local_program_args", "compute_local_program_env"];
 
-/// Whether secrets are printed.
+/// The treatment of secrets when printing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Secrets {
-    /// For whoever gave them.
-    Shown,
-    /// For others: `hidden` stands in their place.
-    Hidden,
+    /// Print them, for the operator who configured them.
+    Include,
+    /// Replace them with `hidden`.
+    Redact,
 }
 
-/// Every key with its help as a comment; a key without a value is commented out.
+/// Formats every key with its help text as a comment. Keys without a value are commented out.
 pub(super) fn to_toml(settings: &Settings, secrets: Secrets) -> String {
     let mut top = String::new();
     let mut sections = SECTIONS.map(|section| format!("\n[{section}]\n"));
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
         let (out, key) = match section(id) {
-            Some((place, key)) => (&mut sections[place], key),
+            Some((index, key)) => (&mut sections[index], key),
             None => (&mut top, id),
         };
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        // Writing to a string does not fail.
+        // Writing to a string cannot fail.
         let _ = match settings.in_file(id) {
-            // A node that joins nobody has no such list.
+            // Print an empty `join` list as unset.
             Some(Value::Array(values)) if id == "join" && values.is_empty() => {
                 writeln!(out, "# {help}\n# {key} =")
             }
-            Some(Value::Array(values)) if secrets == Secrets::Hidden && SECRET.contains(&id) => {
+            Some(Value::Array(values)) if secrets == Secrets::Redact && SECRET_KEYS.contains(&id) => {
                 let hidden = Value::Array(vec!["hidden".into(); values.len()]);
                 writeln!(out, "# {help}\n{key} = {hidden}")
             }

@@ -1,47 +1,46 @@
-//! Where the value of each key was typed, so that an error can name it.
+//! Tracks the source of each setting, so that errors can name it.
 
 use std::collections::BTreeMap;
 
 use crate::config::settings::{SECTIONS, section};
 
-/// What was typed for a key.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     /// A flag.
     Flag,
     /// An environment variable.
     Variable(String),
-    /// A line of the file, counted from 1.
+    /// A file name and a line number, starting at 1.
     Line(String, usize),
 }
 
-/// The keys that were typed. What is not here has its default.
+/// The sources of all explicitly set keys. Any other key has its default value.
 #[derive(Debug, Default)]
 pub(super) struct Sources(BTreeMap<String, Source>);
 
 impl Sources {
-    pub(super) fn note(&mut self, id: &str, source: Source) {
+    pub(super) fn insert(&mut self, id: &str, source: Source) {
         self.0.insert(id.to_owned(), source);
     }
 
-    /// Whether the key, by the name of its field, was typed anywhere.
-    pub(super) fn has(&self, id: &str) -> bool {
+    /// Returns whether the key with this field name was set explicitly.
+    pub(super) fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
     }
 
-    /// A key as it was typed: `--http-listen`, `HEARTH_HTTP_LISTEN`, `hearth.toml: line 3: http.listen`. With its default
-    /// as the documentation names it. `key` may be in that form, or be the name of its field.
+    /// Returns a key's name as the user specified it: `--http-listen`, `HEARTH_HTTP_LISTEN` or `hearth.toml: line 3: http.listen`. For a key that was not set, returns its documented name. `key` may be a documented name or a field name.
     pub(super) fn name_of(&self, key: &str) -> String {
         let id = key.replace('.', "_");
         match self.0.get(&id) {
             Some(Source::Flag) => format!("--{}", id.replace('_', "-")),
             Some(Source::Variable(name)) => name.clone(),
-            Some(Source::Line(file, line)) => format!("{file}: line {line}: {}", documented(&id)),
-            None => documented(&id),
+            Some(Source::Line(file, line)) => format!("{file}: line {line}: {}", documented_name(&id)),
+            None => documented_name(&id),
         }
     }
 
-    /// What a flag of the parser stands for: variables and lines of the file are handed to it as flags.
+    /// Returns the original source of a flag, because variables and file entries reach the parser as flags.
     pub(super) fn name_of_flag(&self, flag: &str) -> String {
         let id = flag.trim_start_matches('-').replace('-', "_");
         match self.0.get(&id) {
@@ -51,9 +50,9 @@ impl Sources {
     }
 }
 
-/// `raft.heartbeat_interval` for the field `raft_heartbeat_interval`.
-pub(super) fn documented(id: &str) -> String {
-    // At the top of the file, because they have a sibling for peers.
+/// Returns a field's documented name, such as `raft.heartbeat_interval` for `raft_heartbeat_interval`.
+pub(super) fn documented_name(id: &str) -> String {
+    // These are top-level keys, like their `peer_` counterparts.
     if ["http_listen", "http_advertise"].contains(&id) {
         return id.to_owned();
     }
@@ -64,5 +63,5 @@ pub(super) fn documented(id: &str) -> String {
             return format!("{part}.{key}");
         }
     }
-    section(id).map_or_else(|| id.to_owned(), |(place, key)| format!("{}.{key}", SECTIONS[place]))
+    section(id).map_or_else(|| id.to_owned(), |(index, key)| format!("{}.{key}", SECTIONS[index]))
 }

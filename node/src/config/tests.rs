@@ -3,12 +3,12 @@ use std::time::Duration;
 
 use super::*;
 
-/// What `hearthd ARGS` asks for with these variables.
-fn given(variables: &[(&str, &str)], args: &[&str]) -> Result<Task, ConfigError> {
+/// Parses `hearthd ARGS` with the given environment variables.
+fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Task, ConfigError> {
     let args = std::iter::once("hearthd").chain(args.iter().copied()).map(OsString::from).collect();
     let value =
         |name: &OsStr| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
-    task(args, value)
+    parse_task(args, value)
 }
 
 fn file(content: &str) -> tempfile::NamedTempFile {
@@ -17,28 +17,28 @@ fn file(content: &str) -> tempfile::NamedTempFile {
     file
 }
 
-fn printed(variables: &[(&str, &str)], args: &[&str]) -> String {
-    match given(variables, &[args, &["--print-config"]].concat()) {
+fn print_config(variables: &[(&str, &str)], args: &[&str]) -> String {
+    match parse(variables, &[args, &["--print-config"]].concat()) {
         Ok(Task::Print(text)) => text,
         other => panic!("{other:?}"),
     }
 }
 
-/// The error for these variables and arguments, which has to be one line.
-fn refused(variables: &[(&str, &str)], args: &[&str]) -> String {
-    let error = given(variables, args).unwrap_err().to_string();
+/// Returns the error for these variables and arguments, and asserts that it is one line.
+fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
+    let error = parse(variables, args).unwrap_err().to_string();
     assert!(!error.contains('\n'), "{error}");
     error
 }
 
 #[test]
-fn flags_go_over_variables_over_the_file() {
+fn flags_override_environment_overrides_file() {
     let file = file(
         "name = 'file'\nrequest_timeout = '2s'\nlog.level = 'debug'\n[raft]\nlog_keep_entries = 0x5\n[compute.local_program]\nargs = ['-x', 'y']\n",
     );
     let path = file.path().to_str().unwrap();
     let variables = [("HEARTH_CONFIG", path), ("HEARTH_NAME", "variable"), ("HEARTH_LOG_LEVEL", "warn")];
-    let text = printed(&variables, &["--name", "flag"]);
+    let text = print_config(&variables, &["--name", "flag"]);
     for line in [
         "name = \"flag\"",
         "level = \"warn\"",
@@ -53,32 +53,32 @@ fn flags_go_over_variables_over_the_file() {
 }
 
 #[test]
-fn a_node_without_a_name_has_that_of_its_data_or_of_its_machine() {
+fn name_defaults_to_stored_name_or_hostname() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().to_str().unwrap();
-    let named = |args: &[&str]| {
-        let text = printed(&[("HEARTH_DATA_DIR", data_dir)], args);
+    let name_for = |args: &[&str]| {
+        let text = print_config(&[("HEARTH_DATA_DIR", data_dir)], args);
         text.lines().find_map(|line| line.strip_prefix("name = ")).unwrap().to_owned()
     };
-    assert_eq!(named(&[]), "\"n1\"");
-    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    assert_eq!(name_for(&[]), "\"n1\"");
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     assert_eq!(
-        named(&["--join", "10.0.0.1:7080", "--peer-advertise", "10.0.0.2:7080"]),
-        format!("{machine:?}")
+        name_for(&["--join", "10.0.0.1:7080", "--peer-advertise", "10.0.0.2:7080"]),
+        format!("{hostname:?}")
     );
 
     let identity = r#"{"format":5,"cluster_id":"00000000000000a1","node_id":3,"name":"n3","initial_members":[],"to_found":[]}"#;
     std::fs::write(dir.path().join("identity.json"), identity).unwrap();
-    assert_eq!(named(&[]), "\"n3\"");
-    assert_eq!(named(&["--name", "other"]), "\"other\"");
+    assert_eq!(name_for(&[]), "\"n3\"");
+    assert_eq!(name_for(&["--name", "other"]), "\"other\"");
 }
 
 #[test]
-fn variables_hold_switches_and_lists() {
+fn parses_switches_and_lists_from_environment() {
     for (value, expected) in
         [("1", true), ("yes", true), ("On", true), ("TRUE", true), ("0", false), ("", false)]
     {
-        let text = printed(&[("HEARTH_INSECURE", value)], &[]);
+        let text = print_config(&[("HEARTH_INSECURE", value)], &[]);
         assert!(text.contains(&format!("\ninsecure = {expected}\n")), "{value}");
     }
     for (value, expected) in [
@@ -86,7 +86,7 @@ fn variables_hold_switches_and_lists() {
         (r#"["-c", "echo a,b"]"#, r#"["-c", "echo a,b"]"#),
         ("-v", r#"["-v"]"#),
     ] {
-        let text = printed(&[("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", value)], &[]);
+        let text = print_config(&[("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", value)], &[]);
         assert!(text.contains(&format!("\nlocal_program_args = {expected}\n")), "{value}: {text}");
     }
     for (name, value, expected) in [
@@ -94,44 +94,44 @@ fn variables_hold_switches_and_lists() {
         ("HEARTH_COMPUTE_LOCAL_PROGRAM_ENV", "A=1, B=2", r#"local_program_env = ["A=1", "B=2"]"#),
         ("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", "a, b", r#"local_program_args = ["a", " b"]"#),
     ] {
-        let text = printed(&[(name, value)], &[]);
+        let text = print_config(&[(name, value)], &[]);
         assert!(text.contains(&format!("\n{expected}\n")), "{name}={value}: {text}");
     }
-    // A flag is one argument, whatever is in it.
-    let text = printed(&[], &["--compute-local-program-args=a,b"]);
+    // A flag's value is one argument, even if it contains commas.
+    let text = print_config(&[], &["--compute-local-program-args=a,b"]);
     assert!(text.contains("\nlocal_program_args = [\"a,b\"]\n"), "{text}");
 }
 
 #[test]
-fn wrong_flags_are_named() {
-    let in_args: [(&[&str], &str); 59] = [
-        (&["--idempotency-window", "9s"], "--idempotency-window: 9s is below twice request_timeout, 10s"),
-        (&["--backup-interval", "1h"], "backup.directory: is needed with backup.interval"),
+fn errors_name_the_flag() {
+    let cases: [(&[&str], &str); 59] = [
+        (&["--idempotency-window", "9s"], "--idempotency-window: 9s is less than twice request_timeout (10s)"),
+        (&["--backup-interval", "1h"], "backup.directory: is required when backup.interval is set"),
         (&["--compute-pool-cpu-percent", "0"], "invalid value \"0\" for --compute-pool-cpu-percent: "),
         (&["--compute-cpu-pool", "1000001"], "must be a number from 0 to 1000000"),
         (&["--trace-percent", "101"], "must be a number from 0 to 100"),
         (&["--trace-endpoint", "https://h"], "must begin with http://"),
-        (&["--compute-cpu-pool-age", "1ms"], "--compute-cpu-pool-age: 1ms is less than 10ms"),
+        (&["--compute-cpu-pool-age", "1ms"], "--compute-cpu-pool-age: must be at least 10ms, got 1ms"),
         (&["--nmae", "x"], "unexpected argument --nmae; did you mean --name?"),
-        (&["--name"], "--name needs a value"),
+        (&["--name"], "--name requires a value"),
         (&["--name", "a", "--name", "b"], "--name is given more than once"),
-        (&["--insecure=1"], "--insecure takes no value, and has \"1\""),
+        (&["--insecure=1"], "--insecure takes no value, got \"1\""),
         (&["start"], "unexpected argument start"),
         (&["--name", "a b"], "invalid value \"a b\" for --name: "),
         (&["--request-timeout", "5"], "for --request-timeout: "),
-        (&["--request-timeout", "1ms"], "--request-timeout: 1ms is less than 10ms"),
+        (&["--request-timeout", "1ms"], "--request-timeout: must be at least 10ms, got 1ms"),
         (&["--storage-data-bytes-max", "much"], "for --storage-data-bytes-max: "),
         (&["--log-level", "warning"], "for --log-level: \"warning\" is not a level"),
         (
             &["--compute-local-program-path", "bin/x"],
             "--compute-local-program-path: bin/x is not an absolute path",
         ),
-        (&["--compute-local-program-running-max", "0"], "--compute-local-program-running-max: is zero"),
-        (&["--http-listen", "::1:80"], "an IPv6 address goes in brackets"),
+        (&["--compute-local-program-running-max", "0"], "--compute-local-program-running-max: must be greater than zero"),
+        (&["--http-listen", "::1:80"], "enclose an IPv6 address in brackets"),
         (&["--http-listen", "0.0.0.0:8080"], "--http-listen: 0.0.0.0:8080 is reachable from outside"),
         (
             &["--http-listen", "0.0.0.0:8080", "--insecure"],
-            "set security.tokens for who may do what (or no_auth)",
+            "set security.tokens for client authentication (or no_auth)",
         ),
         (
             &["--http-listen", "0.0.0.0:8080", "--no-auth"],
@@ -139,84 +139,84 @@ fn wrong_flags_are_named() {
         ),
         (
             &["--peer-listen", "[::]:1", "--no-auth"],
-            "set security.peer_secret for who is a node (or insecure)",
+            "set security.peer_secret for peer authentication (or insecure)",
         ),
         (&["--http-admin-listen", "0.0.0.0:1"], "--http-admin-listen: 0.0.0.0:1 is reachable from outside"),
         (
             &["--peer-listen", "[::]:1", "--security-peer-secret", "s", "--security-peer-plain"],
-            "set insecure, which security.peer_plain makes it",
+            "set insecure, because security.peer_plain allows unauthenticated peers",
         ),
-        (&["--security-tls-cert", "c"], "--security-tls-cert: needs security.tls_key"),
-        (&["--security-client-ca", "c"], "--security-client-ca: needs security.tls_cert"),
+        (&["--security-tls-cert", "c"], "--security-tls-cert: requires security.tls_key"),
+        (&["--security-client-ca", "c"], "--security-client-ca: requires security.tls_cert"),
         (
             &["--security-peer-cert", "c", "--security-peer-key", "k"],
-            "--security-peer-cert: needs security.peer_ca",
+            "--security-peer-cert: requires security.peer_ca",
         ),
-        (&["--security-tokens", "t", "--no-auth"], "--no-auth: contradicts security.tokens"),
+        (&["--security-tokens", "t", "--no-auth"], "--no-auth: conflicts with security.tokens"),
         (
             &["--http-cors-origins", "*"],
-            "--http-cors-origins: * lets every page in every browser do what its user may",
+            "--http-cors-origins: * would let any web page act with its visitor's access",
         ),
         (
             &["--http-listen", "127.0.0.1:7080"],
-            "peer_listen: 127.0.0.1:7080 is taken by http_listen, 127.0.0.1:7080",
+            "peer_listen: 127.0.0.1:7080 conflicts with http_listen (127.0.0.1:7080)",
         ),
-        (&["--peer-listen", "127.0.0.1:8080"], "--peer-listen: 127.0.0.1:8080 is taken by http_listen"),
+        (&["--peer-listen", "127.0.0.1:8080"], "--peer-listen: 127.0.0.1:8080 conflicts with http_listen"),
         (
             &["--http-listen", "[::]:1", "--peer-listen", "127.0.0.1:1", "--insecure", "--no-auth"],
-            "--peer-listen: 127.0.0.1:1 is taken by http_listen, [::]:1",
+            "--peer-listen: 127.0.0.1:1 conflicts with http_listen ([::]:1)",
         ),
         (&["--http-writes-max", "0"], "--http-writes-max: must be at least 1"),
         (&["--watch-history-events", "0"], "--watch-history-events: must be at least 1"),
-        (&["--watch-heartbeat-interval", "1ms"], "--watch-heartbeat-interval: 1ms is less than 10ms"),
+        (&["--watch-heartbeat-interval", "1ms"], "--watch-heartbeat-interval: must be at least 10ms, got 1ms"),
         (&["--http-uri-bytes-max", "64KiB"], "--http-uri-bytes-max: must be at most http.head_bytes_max"),
         (&["--http-cors-origins", "https://App.example"], "in lower case and without a path"),
         (&["--http-hosts", "node.example:80"], "without a port"),
-        (&["--http-proxies", "10.0.0.0/40"], "or a block like 10.0.0.0/8"),
+        (&["--http-proxies", "10.0.0.0/40"], "or a CIDR block such as 10.0.0.0/8"),
         (&["--initial-cluster", "n1=a:1,n1=b:2"], "n1 is listed twice"),
         (&["--initial-cluster", "n1=a:1,n2=a:1"], "n1 and n2 have the same address"),
-        (&["--initial-cluster", "n2=a:1"], "--initial-cluster: it does not list this node, n1"),
+        (&["--initial-cluster", "n2=a:1"], "--initial-cluster: does not include this node (n1)"),
         (
             &["--initial-cluster", "n1=a:1,n2=b:1", "--peer-advertise", "b:1"],
-            "--peer-advertise: b:1 is the address of n2 by initial_cluster, and this node is n1",
+            "--peer-advertise: b:1 is the address of n2 in initial_cluster, but this node is n1",
         ),
-        (&["--initial-cluster", "n1=a:1,n2=b:0"], "--initial-cluster: n2=b:0: nobody can connect to port 0"),
+        (&["--initial-cluster", "n1=a:1,n2=b:0"], "--initial-cluster: n2=b:0: peers cannot connect to port 0"),
         (
             &["--initial-cluster", "n1=0.0.0.0:1,n2=10.0.0.2:1"],
-            "--initial-cluster: n1=0.0.0.0:1 leads each machine to itself, but n2 is on another one",
+            "--initial-cluster: n1=0.0.0.0:1 is a loopback or wildcard address, but n2 is on another machine",
         ),
-        (&["--initial-cluster", "n1=a:1,n2=localhost:1"], "n2=localhost:1 leads each machine to itself"),
-        // A list of founders does not matter to a node that joins.
+        (&["--initial-cluster", "n1=a:1,n2=localhost:1"], "n2=localhost:1 is a loopback or wildcard address"),
+        // A joining node ignores `initial_cluster`.
         (&["--join", "a:1", "--initial-cluster", "n2=a:1", "--raft-heartbeat-interval=1s"], "is not between"),
         (&["--join", "a:1,b"], "invalid value \"b\" for --join: \"b\" is not HOST:PORT"),
-        (&["--join", "a:0"], "for --join: nobody can connect to port 0"),
-        (&["--replace", "n2"], "--replace: needs join"),
+        (&["--join", "a:0"], "for --join: cannot connect to port 0"),
+        (&["--replace", "n2"], "--replace: requires join"),
         (&["--cluster-role", "leader"], "for --cluster-role: must be voter or learner"),
         (&["--cluster-auto-promote", "maybe"], "for --cluster-auto-promote"),
         (
             &["--cluster-remove-dead-after", "5s"],
-            "--cluster-remove-dead-after: 5s is below ten times raft.election_timeout_max, 6s",
+            "--cluster-remove-dead-after: 5s is less than ten times raft.election_timeout_max (6s)",
         ),
         (&["--raft-heartbeat-interval", "200ms"], "--raft-heartbeat-interval: 200ms is not between"),
-        (&["--raft-election-timeout-max", "300ms"], "--raft-election-timeout-max: 300ms is not above"),
-        (&["--raft-election-timeout-max", "300ms 9us"], "300ms is not above"),
-        (&["--storage-stall-timeout", "500ms"], "--storage-stall-timeout: 500ms is below"),
+        (&["--raft-election-timeout-max", "300ms"], "--raft-election-timeout-max: 300ms must be greater than"),
+        (&["--raft-election-timeout-max", "300ms 9us"], "300ms must be greater than"),
+        (&["--storage-stall-timeout", "500ms"], "--storage-stall-timeout: 500ms is less than"),
     ];
-    for (args, message) in in_args {
-        // A start and a check say the same.
+    for (args, message) in cases {
+        // Startup and --check-config report the same error.
         for args in [args, &[args, &["--check-config"]].concat()] {
-            let error = refused(&[], args);
+            let error = parse_error(&[], args);
             assert!(error.contains(message), "{args:?}: {error}");
         }
     }
     assert_eq!(
-        refused(&[], &["--config", "/nowhere.toml"]),
+        parse_error(&[], &["--config", "/nowhere.toml"]),
         "/nowhere.toml: No such file or directory (os error 2)"
     );
 }
 
 #[test]
-fn wrong_variables_are_named() {
+fn errors_name_the_environment_variable() {
     for (name, value, message) in [
         ("HEARTH_INSECURE", "maybe", "HEARTH_INSECURE: \"maybe\" is neither true nor false"),
         ("HEARTH_NAME", "a b", "invalid value \"a b\" for HEARTH_NAME: "),
@@ -226,20 +226,20 @@ fn wrong_variables_are_named() {
         ("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", "[\"a", "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS: "),
         ("HEARTH_CONFIG", "/nowhere.toml", "HEARTH_CONFIG: /nowhere.toml: No such file or directory"),
     ] {
-        let error = refused(&[(name, value)], &[]);
+        let error = parse_error(&[(name, value)], &[]);
         assert!(error.starts_with(message), "{name}={value}: {error}");
         assert!(!error.contains("--"), "{error}");
     }
-    // What a flag says instead does not matter.
-    given(&[("HEARTH_NAME", "a b")], &["--name", "n1"]).unwrap();
+    // An invalid variable is ignored if a flag overrides it.
+    parse(&[("HEARTH_NAME", "a b")], &["--name", "n1"]).unwrap();
 }
 
 #[test]
-fn other_commands_read_variables_as_a_node_does() {
+fn subcommands_read_environment_variables() {
     let variables = [("HEARTH_NAME", "n7"), ("HEARTH_DATA_DIR", ""), ("HEARTH_PEER_ADVERTISE", "h:1")];
-    let Ok(Task::Restore(options)) = given(&variables, &["restore", "file", "--peer-advertise", "i:2"])
+    let Ok(Task::Restore(options)) = parse(&variables, &["restore", "file", "--peer-advertise", "i:2"])
     else {
-        panic!("refused")
+        panic!("expected a restore task")
     };
     let options = format!("{options:?}");
     for part in [r#""file""#, r#""n7""#, r#""./hearth-data""#, r#""i:2""#] {
@@ -249,48 +249,48 @@ fn other_commands_read_variables_as_a_node_does() {
         (("HEARTH_NAME", "a b"), "invalid value \"a b\" for HEARTH_NAME: "),
         (("HEARTH_PEER_ADVERTISE", "h"), "invalid value \"h\" for HEARTH_PEER_ADVERTISE: "),
     ] {
-        let error = refused(&[variable], &["restore", "file"]);
+        let error = parse_error(&[variable], &["restore", "file"]);
         assert!(error.starts_with(message), "{error}");
-        // It is of no use there.
-        given(&[variable], &["recover"]).unwrap();
+        // `recover` does not use this variable.
+        parse(&[variable], &["recover"]).unwrap();
     }
-    let error = refused(&[], &["restore", "file", "--name", "a b"]);
+    let error = parse_error(&[], &["restore", "file", "--name", "a b"]);
     assert!(error.starts_with("invalid value \"a b\" for --name: "), "{error}");
 }
 
 #[test]
-fn wrong_lines_are_named() {
+fn errors_name_the_line_in_the_file() {
     for (content, message) in [
         ("nmae = 'x'", "line 1: unknown key nmae; did you mean name?"),
         (
             "[raft]\nheartbeet_interval = '1s'",
             "line 2: unknown key raft.heartbeet_interval; did you mean raft.heartbeat_interval?",
         ),
-        ("name = 2026-12-22", "line 1: name: a datetime is not a value here"),
+        ("name = 2026-12-22", "line 1: name: a value of type datetime is not allowed here"),
         ("\nname = 'x", "line 2: "),
         ("insecure = 'yes'", "line 1: insecure: must be true or false"),
         ("\n[log]\nformat = 'xml'", "log.format: must be text or json"),
         ("[http]\n\nwrites_max = 0", "line 3: http.writes_max: must be at least 1"),
         (
             "raft_proposals_max = 1\n[raft]\nproposals_max = 2",
-            "line 3: raft.proposals_max is there twice, first in line 1",
+            "line 3: duplicate key raft.proposals_max, first defined on line 1",
         ),
     ] {
         let file = file(content);
         let path = file.path().to_str().unwrap();
-        let error = refused(&[], &["--config", path]);
+        let error = parse_error(&[], &["--config", path]);
         assert!(error.contains(message) && error.contains(path), "{content}: {error}");
     }
 }
 
 #[test]
-fn what_is_hardly_meant_is_said() {
-    let doubts = |args: &[&str]| match given(&[], args) {
-        Ok(Task::Node(options)) => options.doubts().collect::<Vec<_>>().join("\n"),
+fn warns_about_suspicious_settings() {
+    let warnings_for = |args: &[&str]| match parse(&[], args) {
+        Ok(Task::Node(options)) => options.warnings().collect::<Vec<_>>().join("\n"),
         other => panic!("{args:?}: {other:?}"),
     };
     let open = ["--insecure", "--no-auth"];
-    let of_three = ["--initial-cluster", "n1=a:1,n2=b:1,n3=c:1"];
+    let three_members = ["--initial-cluster", "n1=a:1,n2=b:1,n3=c:1"];
     for (args, message) in [
         (&[][..], ""),
         (&["--initial-cluster", "n1=127.0.0.1:1,n2=127.0.0.1:2"], ""),
@@ -302,44 +302,44 @@ fn what_is_hardly_meant_is_said() {
         (&["--compute-local-program-path", "/etc/passwd"], "/etc/passwd: is not an executable file"),
         (
             &[&open[..], &["--http-listen", "0.0.0.0:1"]].concat(),
-            "answers at 0.0.0.0:1, which leads each machine to itself",
+            "advertises 0.0.0.0:1, a loopback or wildcard address",
         ),
         (
             &[&open[..], &["--peer-listen", "0.0.0.0:1"]].concat(),
-            "n1 is at 0.0.0.0:1, which leads each of them to itself",
+            "n1 is advertised at 0.0.0.0:1, a wildcard address",
         ),
         (
             &["--initial-cluster", "n1=0.0.0.0:1,n2=0.0.0.0:2"],
-            "--initial-cluster: the others are told that n1",
+            "--initial-cluster: n1 is advertised at",
         ),
-        (&of_three, "peer_listen: 127.0.0.1:7080 takes connections of this machine only"),
-        (&[&open[..], &of_three, &["--peer-listen", "0.0.0.0:1", "--http-listen", "0.0.0.0:2"]].concat(), ""),
+        (&three_members, "peer_listen: 127.0.0.1:7080 accepts only local connections"),
+        (&[&open[..], &three_members, &["--peer-listen", "0.0.0.0:1", "--http-listen", "0.0.0.0:2"]].concat(), ""),
         (&["--join", "127.0.0.1:7081"], ""),
-        (&["--join", "b:1"], "127.0.0.1:7080 takes connections of this machine only, but join has members"),
+        (&["--join", "b:1"], "127.0.0.1:7080 accepts only local connections, but join lists members"),
         (
             &[&open[..], &["--name", "n1", "--join", "b:1", "--peer-listen", "0.0.0.0:1"]].concat(),
-            "peer_advertise: the others are told that n1 is at 0.0.0.0:1",
+            "peer_advertise: n1 is advertised at 0.0.0.0:1",
         ),
     ] {
-        let said = doubts(args);
-        assert!(said.contains(message) && said.is_empty() == message.is_empty(), "{args:?}: {said}");
+        let warnings = warnings_for(args);
+        assert!(warnings.contains(message) && warnings.is_empty() == message.is_empty(), "{args:?}: {warnings}");
     }
 }
 
-/// Without a list it may be a member whose disk is not mounted.
+/// Without a member list, the node may be an existing member whose disk is not mounted.
 #[test]
-fn a_node_that_others_reach_founds_a_cluster_only_when_told() {
-    let founders = |args: &[&str]| match given(&[], args) {
+fn reachable_node_bootstraps_only_with_initial_cluster() {
+    let member_count = |args: &[&str]| match parse(&[], args) {
         Ok(Task::Node(options)) => options.store.initial_cluster.len(),
         other => panic!("{args:?}: {other:?}"),
     };
-    assert_eq!(founders(&[]), 1);
-    assert_eq!(founders(&["--peer-advertise", "h:1"]), 0);
-    assert_eq!(founders(&["--peer-advertise", "h:1", "--initial-cluster", "n1=h:1"]), 1);
+    assert_eq!(member_count(&[]), 1);
+    assert_eq!(member_count(&["--peer-advertise", "h:1"]), 0);
+    assert_eq!(member_count(&["--peer-advertise", "h:1", "--initial-cluster", "n1=h:1"]), 1);
 }
 
 #[test]
-fn what_is_printed_gives_the_same_again() {
+fn printed_config_round_trips() {
     let args = [
         "--name=n2",
         "--initial-cluster=n1=h:1,n2=[2001:db8::1]:2",
@@ -377,9 +377,9 @@ fn what_is_printed_gives_the_same_again() {
         "--security-peer-key=/pk",
         "--security-peer-ca=/pca",
     ];
-    let text = printed(&[], &args);
+    let text = print_config(&[], &args);
     let file = file(&text);
-    assert_eq!(printed(&[], &["--config", file.path().to_str().unwrap()]), text);
+    assert_eq!(print_config(&[], &["--config", file.path().to_str().unwrap()]), text);
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
         if ["security_peer_secret", "bootstrap_backup"].contains(&id) {
@@ -401,13 +401,13 @@ fn what_is_printed_gives_the_same_again() {
     }
 }
 
-/// The table of the keys to know: each of them is one, and giving it the default that stands there changes nothing.
+/// Every key in the documented table must exist, and setting it to its documented default must change nothing.
 #[test]
-fn the_documentation_has_the_keys_and_their_defaults() {
+fn documented_keys_and_defaults_match() {
     let documentation = include_str!("../../../docs/configuration.md");
     let keys = Settings::keys();
-    let usual = Settings::from_arg_matches(&keys.clone().get_matches_from(["hearthd"])).unwrap();
-    let printed_usually = printed(&[], &[]);
+    let default_settings = Settings::from_arg_matches(&keys.clone().get_matches_from(["hearthd"])).unwrap();
+    let default_config = print_config(&[], &[]);
     let mut compared = 0;
     for row in documentation.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
@@ -423,14 +423,14 @@ fn the_documentation_has_the_keys_and_their_defaults() {
             known.push(name);
         }
         let defaults: Vec<&str> = cells[2].split(", ").map(|default| default.trim_matches('`')).collect();
-        for (place, id) in known.iter().map(|name| name.replace('.', "_")).enumerate() {
-            assert!(keys.get_arguments().any(|arg| arg.get_id() == id.as_str()), "{row}: {id} is no key");
-            let default = defaults.get(place).filter(|_| defaults.len() == known.len());
-            let Some(default) = default.filter(|_| usual.in_file(&id).is_some()) else { continue };
-            // Others are in words, for people.
+        for (index, id) in known.iter().map(|name| name.replace('.', "_")).enumerate() {
+            assert!(keys.get_arguments().any(|arg| arg.get_id() == id.as_str()), "{row}: {id} is not a configuration key");
+            let default = defaults.get(index).filter(|_| defaults.len() == known.len());
+            let Some(default) = default.filter(|_| default_settings.in_file(&id).is_some()) else { continue };
+            // Skip defaults that are described in prose.
             if !default.contains(' ') && !["", "none", "never", "off"].contains(default) {
                 let flag = format!("--{}={default}", id.replace('_', "-"));
-                assert_eq!(printed(&[], &[flag.as_str()]), printed_usually, "{row}");
+                assert_eq!(print_config(&[], &[flag.as_str()]), default_config, "{row}");
                 compared += 1;
             }
         }
@@ -438,19 +438,19 @@ fn the_documentation_has_the_keys_and_their_defaults() {
     assert!(compared > 30, "{compared}");
 }
 
-/// Else whoever tries one after the other in the same place is refused.
+/// Otherwise, running one after the other in the same directory would fail.
 #[test]
-fn a_cluster_for_trying_things_out_and_a_node_keep_their_data_apart() {
-    let (Ok(Task::Dev(dev)), Ok(Task::Node(node))) = (given(&[], &["dev"]), given(&[], &[])) else {
-        panic!("refused")
+fn dev_cluster_and_node_use_separate_data_dirs() {
+    let (Ok(Task::Dev(dev)), Ok(Task::Node(node))) = (parse(&[], &["dev"]), parse(&[], &[])) else {
+        panic!("expected a dev task and a node task")
     };
     let (dev, node) = (dev.data_dir, node.store.data_dir);
     assert!(!dev.starts_with(&node) && !node.starts_with(&dev), "{dev:?}, {node:?}");
 }
 
 #[test]
-fn the_shipped_program_looks_for_one_file() {
-    let lock_file = |args: &[&str]| match given(&[], args) {
+fn resolves_lock_file_of_bundled_program() {
+    let lock_file = |args: &[&str]| match parse(&[], args) {
         Ok(Task::Node(options)) => options.lock_file,
         other => panic!("{args:?}: {other:?}"),
     };
@@ -466,24 +466,24 @@ fn the_shipped_program_looks_for_one_file() {
 }
 
 #[test]
-fn help_and_version_are_no_errors() {
+fn help_and_version_are_not_errors() {
     for flag in ["--help", "--version"] {
-        // A variable that is wrong does not keep anybody from reading about it.
-        let asked = given(&[("HEARTH_NAME", "a b")], &[flag]);
-        assert!(matches!(asked, Ok(Task::Print(text)) if text.contains("hearthd")));
+        // An invalid variable must not prevent the user from reading the help.
+        let result = parse(&[("HEARTH_NAME", "a b")], &[flag]);
+        assert!(matches!(result, Ok(Task::Print(text)) if text.contains("hearthd")));
     }
 }
 
-/// What `text` has behind `key`, up to the end of the word.
+/// Returns the word that follows `key` in `text`.
 fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
     let (_, rest) = text.split_once(key).unwrap_or_else(|| panic!("no {key:?}"));
     rest.split(|c: char| c.is_whitespace() || c == '}').next().unwrap()
 }
 
 #[test]
-fn supervisors_wait_longer_than_a_stop_may_take() {
-    let stop_max = |variables: &[(&str, &str)], args: &[&str]| match given(variables, args) {
-        Ok(Task::Node(options)) => options.stop_max(),
+fn supervisor_grace_period_exceeds_shutdown_time() {
+    let stop_max = |variables: &[(&str, &str)], args: &[&str]| match parse(variables, args) {
+        Ok(Task::Node(options)) => options.shutdown_duration_max(),
         other => panic!("{other:?}"),
     };
     assert_eq!(
@@ -497,10 +497,10 @@ fn supervisors_wait_longer_than_a_stop_may_take() {
     let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/systemd/hearthd.toml");
     for file in [compose, kubernetes, unit] {
         let is_set = ["STOP_TIMEOUT: ", "STOP_TIMEOUT, value"].iter().any(|setting| file.contains(setting));
-        assert!(!is_set, "read it here as well");
+        assert!(!is_set, "the file sets STOP_TIMEOUT: update this test to read it");
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
-    for (waits, takes) in [
+    for (grace_period, shutdown_time) in [
         (
             value_of(compose, "stop_grace_period: "),
             stop_max(&[("HEARTH_STOP_DELAY", value_of(compose, "HEARTH_STOP_DELAY: "))], &[]),
@@ -511,15 +511,15 @@ fn supervisors_wait_longer_than_a_stop_may_take() {
         ),
         (value_of(unit, "TimeoutStopSec="), stop_max(&[], &["--config", toml])),
     ] {
-        assert!(seconds(waits) > takes, "a supervisor waits {waits}, a stop may take {takes:?}");
+        assert!(seconds(grace_period) > shutdown_time, "the supervisor waits {grace_period}, but shutdown may take {shutdown_time:?}");
     }
 }
 
 #[test]
-fn what_is_printed_for_others_has_no_secrets() {
+fn redacted_config_has_no_secrets() {
     let args = ["--compute-local-program-args=--password=s3cret", "--compute-local-program-env=TOKEN=s3cret"];
-    let Ok(Task::Node(options)) = given(&[], &args) else { panic!("refused") };
-    assert!(printed(&[], &args).contains("s3cret"));
-    assert!(!options.shown.contains("s3cret"), "{}", options.shown);
-    assert!(options.shown.contains("\nlocal_program_env = [\"hidden\"]\n"), "{}", options.shown);
+    let Ok(Task::Node(options)) = parse(&[], &args) else { panic!("expected a node task") };
+    assert!(print_config(&[], &args).contains("s3cret"));
+    assert!(!options.redacted_toml.contains("s3cret"), "{}", options.redacted_toml);
+    assert!(options.redacted_toml.contains("\nlocal_program_env = [\"hidden\"]\n"), "{}", options.redacted_toml);
 }

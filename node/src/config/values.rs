@@ -1,4 +1,4 @@
-//! What keys can hold: how each kind of value is read, and how it is written into the file.
+//! The value types of settings: how each is parsed, and how it is written as TOML.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,19 +11,19 @@ use hearth_raft::{Member, Role};
 use ipnet::IpNet;
 use toml::Value;
 
-use crate::addresses::{address, name};
+use crate::addresses::{parse_address, parse_name};
 use crate::backups::location::BackupLocation;
 
-/// A value that can be written into the file.
-pub(super) trait InFile {
-    /// `None` when there is none.
+/// A value that can be written to the configuration file.
+pub(super) trait ToToml {
+    /// Returns the TOML value, or `None` if the setting is unset.
     fn in_file(&self) -> Option<Value>;
 }
 
-/// Declares how the values of each type are written.
+/// Implements the TOML conversion for each listed type.
 macro_rules! in_file {
     ($($type:ty: |$value:ident| $written:expr;)*) => {
-        $(impl InFile for $type {
+        $(impl ToToml for $type {
             fn in_file(&self) -> Option<Value> {
                 let $value = self;
                 Some(Value::from($written))
@@ -38,7 +38,7 @@ in_file! {
     u32: |number| *number;
     u64: |number| i64::try_from(*number).unwrap_or(i64::MAX);
     usize: |number| i64::try_from(*number).unwrap_or(i64::MAX);
-    ByteSize: |size| exact(size.as_u64());
+    ByteSize: |size| format_size(size.as_u64());
     Duration: |time| humantime::format_duration(*time).to_string();
     String: |text| text.clone();
     PathBuf: |path| path.display().to_string();
@@ -51,20 +51,20 @@ in_file! {
     Variable: |variable| format!("{}={}", variable.name, variable.value);
 }
 
-impl<T: InFile> InFile for Option<T> {
+impl<T: ToToml> ToToml for Option<T> {
     fn in_file(&self) -> Option<Value> {
         self.as_ref().and_then(T::in_file)
     }
 }
 
-impl<T: InFile> InFile for Vec<T> {
+impl<T: ToToml> ToToml for Vec<T> {
     fn in_file(&self) -> Option<Value> {
         Some(Value::Array(self.iter().filter_map(T::in_file).collect()))
     }
 }
 
-/// `4GiB`, as the documentation writes sizes; plain bytes for what is no whole number of any unit.
-fn exact(bytes: u64) -> String {
+/// Formats a size in the largest unit that divides it exactly, such as `4GiB`, or else as a number of bytes.
+fn format_size(bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let unit = units.into_iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
     unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
@@ -75,11 +75,11 @@ fn exact(bytes: u64) -> String {
 pub enum Bootstrap {
     /// Empty nodes create a cluster as soon as they agree that none exists.
     Auto,
-    /// They also wait for `hearth cluster bootstrap`.
+    /// Empty nodes also wait for `hearth cluster bootstrap`.
     Manual,
 }
 
-pub(super) fn bootstrap(text: &str) -> Result<Bootstrap, String> {
+pub(super) fn parse_bootstrap(text: &str) -> Result<Bootstrap, String> {
     match text {
         "auto" => Ok(Bootstrap::Auto),
         "manual" => Ok(Bootstrap::Manual),
@@ -87,12 +87,12 @@ pub(super) fn bootstrap(text: &str) -> Result<Bootstrap, String> {
     }
 }
 
-/// `NAME=VALUE` of an environment.
+/// An environment variable, written as `NAME=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Variable {
-    /// Before the first `=`.
+    /// The text before the first `=`.
     pub name: String,
-    /// After it.
+    /// The text after the first `=`.
     pub value: String,
 }
 
@@ -107,7 +107,7 @@ impl FromStr for InitialCluster {
         let member = |item: &str| {
             let (name_part, peer) =
                 item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=HOST:PORT"))?;
-            Ok(Member::new(name(name_part.trim())?, address(peer.trim())?))
+            Ok(Member::new(parse_name(name_part.trim())?, parse_address(peer.trim())?))
         };
         let members: Vec<Member> = list.split(',').map(member).collect::<Result<_, String>>()?;
         for (position, member) in members.iter().enumerate() {
@@ -130,16 +130,16 @@ impl fmt::Display for InitialCluster {
     }
 }
 
-/// The same, where somebody can be reached.
-pub(super) fn reachable(text: &str) -> Result<String, String> {
-    match address(text.trim())? {
-        text if text.ends_with(":0") => Err("nobody can connect to port 0".to_owned()),
+/// Parses a `host:port` address that can be connected to, which excludes port 0.
+pub(super) fn parse_peer_address(text: &str) -> Result<String, String> {
+    match parse_address(text.trim())? {
+        text if text.ends_with(":0") => Err("cannot connect to port 0".to_owned()),
         text => Ok(text),
     }
 }
 
-/// What people write for yes and no.
-pub(super) fn truth(text: &str) -> Result<bool, String> {
+/// Parses the common spellings of true and false.
+pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "yes" | "on" | "true" => Ok(true),
         "0" | "no" | "off" | "false" => Ok(false),
@@ -147,7 +147,7 @@ pub(super) fn truth(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) fn role(text: &str) -> Result<Role, String> {
+pub(super) fn parse_role(text: &str) -> Result<Role, String> {
     match text {
         "voter" => Ok(Role::Voter),
         "learner" => Ok(Role::Learner),
@@ -155,33 +155,33 @@ pub(super) fn role(text: &str) -> Result<Role, String> {
     }
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; write it like 500ms or 5s"))
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text).map_err(|error| format!("{error}; use a duration such as 500ms or 5s"))
 }
 
-pub(super) fn size(text: &str) -> Result<ByteSize, String> {
-    text.parse().map_err(|error| format!("{error}; write it like 64MiB, or as plain bytes"))
+pub(super) fn parse_size(text: &str) -> Result<ByteSize, String> {
+    text.parse().map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
 }
 
-/// `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case, without a path.
-pub(super) fn origin(text: &str) -> Result<String, String> {
-    let plain = |host: &str| {
+/// Parses `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case and without a path.
+pub(super) fn parse_origin(text: &str) -> Result<String, String> {
+    let is_valid_part = |host: &str| {
         !host.is_empty()
             && host.bytes().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
             && !host.contains(['/', '?', '#', '@', ','])
     };
     match text.split_once("://") {
-        Some((scheme, host)) if plain(scheme) && plain(host) => Ok(text.to_owned()),
+        Some((scheme, host)) if is_valid_part(scheme) && is_valid_part(host) => Ok(text.to_owned()),
         None if text == "*" => Ok(text.to_owned()),
-        _ => Err("must be * or like https://app.example, in lower case and without a path".to_owned()),
+        _ => Err("must be * or an origin such as https://app.example, in lower case and without a path".to_owned()),
     }
 }
 
-pub(super) fn log_level(text: &str) -> Result<String, String> {
+pub(super) fn parse_log_level(text: &str) -> Result<String, String> {
     check_level(text).map(|()| text.to_owned())
 }
 
-pub(super) fn variable(text: &str) -> Result<Variable, String> {
+pub(super) fn parse_variable(text: &str) -> Result<Variable, String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => {
             Ok(Variable { name: name.to_owned(), value: value.to_owned() })
@@ -190,14 +190,14 @@ pub(super) fn variable(text: &str) -> Result<Variable, String> {
     }
 }
 
-/// A part of a hundred.
-pub(super) fn percent(text: &str) -> Result<f64, String> {
+/// Parses a percentage from 0 to 100.
+pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
     let percent = text.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
     percent.ok_or_else(|| "must be a number from 0 to 100".to_owned())
 }
 
-/// A number of results small enough to have room for all of them.
-pub(super) fn pool_size(text: &str) -> Result<usize, String> {
+/// Parses a pool size, which must be small enough to preallocate.
+pub(super) fn parse_pool_size(text: &str) -> Result<usize, String> {
     const MAX: usize = 1_000_000;
     let size = text.parse::<usize>().ok().filter(|size| *size <= MAX);
     size.ok_or_else(|| format!("must be a number from 0 to {MAX}"))

@@ -1,12 +1,8 @@
-//! One node as a child process.
+//! Runs a node as a child process.
 //!
-//! Invariant: no child outlives the supervisor, also when that is killed with SIGKILL. Each child receives
-//! SIGTERM when its parent ends ([`sys::spawn_supervised`]). On Linux the parent is the *thread* that
-//! forked, not the process: tokio's worker threads come and go, so all children are started by one thread
-//! that lives as long as the [`Spawner`].
+//! Invariant: no child outlives the supervisor, even if the supervisor is killed with SIGKILL. Each child receives SIGTERM when its parent exits ([`sys::spawn_supervised`]). On Linux the parent is the *thread* that forked, not the process. Tokio's worker threads can exit, so all children are spawned by one thread that lives as long as the [`Spawner`].
 //!
-//! A child leads a process group of its own: Ctrl-C in the terminal reaches the supervisor alone, which then
-//! stops the children in order.
+//! Each child leads its own process group, so Ctrl-C in the terminal reaches only the supervisor, which then shuts the children down gracefully.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -20,31 +16,31 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::dev::output::Source;
+use crate::dev::output::LineSender;
 use crate::sys;
 
-/// How long output may still come after a child ended: what it started may hold the pipes open.
+/// Maximum time to wait for output after a child exits, because its descendants may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How urgently everything is to stop.
+/// The requested kind of shutdown, in order of increasing urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stop {
-    /// Not at all.
-    No,
-    /// In order, within a bound.
-    Ordered,
-    /// At once.
-    Now,
+pub(super) enum StopMode {
+    /// Keep running.
+    KeepRunning,
+    /// Shut down gracefully, with a timeout.
+    Graceful,
+    /// Kill immediately.
+    Immediate,
 }
 
-impl Stop {
-    /// Waits until `stop` is at least this urgent, or nobody is left to say so.
+impl StopMode {
+    /// Waits until `stop` is at least as urgent as `self`, or its sender is dropped.
     pub(super) async fn wait(self, stop: &mut watch::Receiver<Self>) {
         let _ = stop.wait_for(|stop| *stop >= self).await;
     }
 }
 
-/// The thread that starts children. Clones share it; it ends with the last of them.
+/// A handle to the thread that spawns children. The thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Spawner {
     requests: mpsc::Sender<Request>,
@@ -55,21 +51,21 @@ struct Request {
     reply: oneshot::Sender<io::Result<Child>>,
 }
 
-/// A child that was started, and the tasks that print its output.
-pub(super) struct Running {
+/// A running child and the tasks that forward its output.
+pub(super) struct ChildProcess {
     child: Child,
-    copying: JoinSet<()>,
+    output_tasks: JoinSet<()>,
 }
 
 impl Spawner {
-    /// Starts the thread. Within a tokio runtime only: the children are waited for there.
+    /// Starts the thread. Must be called within a Tokio runtime, which reaps the children.
     pub(super) fn start() -> Self {
         let runtime = Handle::current();
         let (requests, queue) = mpsc::channel::<Request>();
         std::thread::spawn(move || {
             let _context = runtime.enter();
             for mut request in queue {
-                // Who asked may be gone; the child is killed on drop then.
+                // If the requester has been dropped, the child is killed on drop.
                 let _ = request.reply.send(sys::spawn_supervised(&mut request.command));
             }
         });
@@ -77,53 +73,52 @@ impl Spawner {
     }
 
     async fn spawn(&self, command: Command) -> io::Result<Child> {
-        let gone = || io::Error::other("the spawning thread ended");
+        let thread_exited = || io::Error::other("the spawner thread exited");
         let (reply, child) = oneshot::channel();
-        self.requests.send(Request { command, reply }).map_err(|_| gone())?;
-        child.await.map_err(|_| gone())?
+        self.requests.send(Request { command, reply }).map_err(|_| thread_exited())?;
+        child.await.map_err(|_| thread_exited())?
     }
 }
 
-impl Running {
-    /// Starts `command` with its output going to `source` and nothing to read.
-    pub(super) async fn start(spawner: &Spawner, mut command: Command, source: &Source) -> io::Result<Self> {
+impl ChildProcess {
+    /// Starts `command` with its output forwarded to `source` and stdin set to `/dev/null`.
+    pub(super) async fn start(spawner: &Spawner, mut command: Command, source: &LineSender) -> io::Result<Self> {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
         let mut child = spawner.spawn(command).await?;
-        let mut copying = JoinSet::new();
+        let mut output_tasks = JoinSet::new();
         if let Some(stdout) = child.stdout.take() {
-            copying.spawn(source.clone().copy(stdout));
+            output_tasks.spawn(source.clone().copy(stdout));
         }
         if let Some(stderr) = child.stderr.take() {
-            copying.spawn(source.clone().copy(stderr));
+            output_tasks.spawn(source.clone().copy(stderr));
         }
-        Ok(Self { child, copying })
+        Ok(Self { child, output_tasks })
     }
 
-    /// The process id, until the child's end was waited for.
+    /// Returns the PID, or `None` once the child has been reaped.
     pub(super) fn pid(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Waits until the child ended and its output is printed. May be dropped and called again.
+    /// Waits until the child has exited and its output has been printed. Cancel safe.
     pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await?;
-        let drained = async { while self.copying.join_next().await.is_some() {} };
+        let drained = async { while self.output_tasks.join_next().await.is_some() {} };
         let _ = timeout(DRAIN_TIMEOUT, drained).await;
         Ok(status)
     }
 
-    /// Asks the child to end with SIGTERM; when it has not after `grace`, or `stop` says now, kills its whole
-    /// process group. Whether it ended by itself.
-    pub(super) async fn stop(mut self, grace: Duration, stop: &mut watch::Receiver<Stop>) -> bool {
-        // Signalling fails when the child has just ended: the wait says so.
+    /// Sends SIGTERM to the child. Kills its process group if it has not exited after `grace`, or if `stop` requests an immediate stop. Returns whether the child exited without being killed.
+    pub(super) async fn stop(mut self, grace: Duration, stop: &mut watch::Receiver<StopMode>) -> bool {
+        // Signalling fails if the child has just exited, which the wait below detects.
         if let Some(pid) = self.group() {
             let _ = kill_process(pid, Signal::TERM);
         }
         let in_time = tokio::select! {
             _ = self.wait() => true,
             () = tokio::time::sleep(grace) => false,
-            () = Stop::Now.wait(stop) => false,
+            () = StopMode::Immediate.wait(stop) => false,
         };
         if !in_time {
             if let Some(pid) = self.group() {
@@ -134,8 +129,7 @@ impl Running {
         in_time
     }
 
-    /// The child's id, which is also its process group's. Safe to signal: the id cannot be in use again as
-    /// long as the child was not waited for.
+    /// Returns the child's PID, which is also its process group ID. It is safe to signal, because it cannot be reused until the child is reaped.
     fn group(&self) -> Option<Pid> {
         Pid::from_raw(i32::try_from(self.child.id()?).ok()?)
     }

@@ -1,15 +1,12 @@
-//! `hearthd dev`: a cluster of several nodes on this machine, each a process of its own.
+//! `hearthd dev`: runs a multi-node cluster on this machine, with one process per node.
 //!
-//! One process, the supervisor, starts this same program once per node, merges what the nodes print, waits
-//! until all are ready, and starts a node again that dies. It never takes part in the cluster: a node can
-//! be killed like any other process, and the others do not notice the supervisor.
+//! The supervisor process starts this executable once per node, merges the nodes' output, waits until all are ready, and restarts nodes that exit. It is not part of the cluster: a node can be killed like any other process, and the nodes are unaware of the supervisor.
 //!
-//! - Nothing is started unless all ports are free and the folder fits: `ports`, `folder`.
-//! - No node outlives the supervisor, however that ends: `child`.
-//! - A line of output is printed whole or not at all: `output`.
+//! - Nothing is started unless all ports are free and the data directory matches the options (`ports`, `data_dir`).
+//! - No node outlives the supervisor, however the supervisor exits (`child`).
+//! - A line of output is printed completely or not at all (`output`).
 //!
-//! Known shortcomings: a folder belongs to one number of nodes and one
-//! range of peer ports, because the members' addresses are part of the cluster's data.
+//! Known limitation: a data directory is tied to one node count and one range of peer ports, because member addresses are stored in the cluster's data.
 
 mod child;
 mod folder;
@@ -31,35 +28,32 @@ use tokio::sync::mpsc;
 use crate::dev::node::{Limits, Program};
 use crate::dev::options::DevOptions;
 use crate::dev::output::Output;
-use crate::dev::supervise::{Cluster, Ended};
+use crate::dev::supervise::{Cluster, StopReason};
 use crate::dev::welcome::Welcome;
 
-/// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, and stops it: success. A second signal kills what
-/// has not stopped yet.
+/// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second signal kills any nodes that are still running. Must be called within a Tokio runtime.
 ///
-/// An error, with nothing left running, when a port stays in use, the folder does not fit, not all nodes are
-/// ready within 30 s, or a node keeps failing: exits with code 2, or five times within 10 s. Its text is
-/// one line for the user; nothing else prints it. Must be called within a tokio runtime.
+/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the nodes are not all ready within 30 s, or a node exits with code 2 or five times within 10 s. The error is a single line that the caller must print.
 pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let options = options.validated()?;
-    let executable = std::env::current_exe().context("cannot find this program's own file")?;
+    let executable = std::env::current_exe().context("cannot determine the path of the current executable")?;
     let output = Output::to_stdout();
-    ports::await_free(&options, ports::IN_USE_MAX, &output.source("dev", None)).await?;
-    folder::claim(&options)?;
+    ports::await_free(&options, ports::PORT_WAIT_TIMEOUT, &output.source("dev", None)).await?;
+    folder::prepare(&options)?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
     let welcome = Welcome::new(&options, &executable);
     let program = Program { path: executable, leading_args: Vec::new() };
     let cluster = Cluster::new(&options, program, Limits::default(), &output);
-    let ended = cluster.run(&welcome, stop_requests).await;
+    let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;
-    match ended {
-        Ended::Asked => Ok(ExitCode::SUCCESS),
-        Ended::Failed(reason) => Err(anyhow::Error::msg(reason)),
+    match outcome {
+        StopReason::Requested => Ok(ExitCode::SUCCESS),
+        StopReason::Failed(reason) => Err(anyhow::Error::msg(reason)),
     }
 }
 
-/// The signals that ask to stop, by name, as they come.
+/// Returns a channel that receives the name of each shutdown signal.
 fn stop_signals() -> io::Result<mpsc::Receiver<&'static str>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -1,4 +1,4 @@
-//! One node of a development cluster: how it is started, and started again when it dies.
+//! Starts a node of a development cluster, and restarts it when it exits.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -12,15 +12,15 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::dev::child::{Running, Spawner, Stop};
+use crate::dev::child::{ChildProcess, Spawner, StopMode};
 use crate::dev::folder::local_program_lock;
 use crate::dev::options::{DevOptions, node_name};
-use crate::dev::output::{Output, Source};
+use crate::dev::output::{Output, LineSender};
 
-/// The exit code of a node whose command line or configuration is wrong: it would fail again.
+/// A node's exit code for an invalid command line or configuration. A restart would fail again.
 const EXIT_USAGE: i32 = 2;
-/// Variables that are about one node: with them all nodes would be the same. The others are for each of them.
-const OF_ONE_NODE: [&str; 12] = [
+/// Node-specific environment variables, which are removed so that the nodes do not share them. All other variables are inherited.
+const PER_NODE_VARIABLES: [&str; 12] = [
     "HEARTH_CONFIG",
     "HEARTH_NAME",
     "HEARTH_DATA_DIR",
@@ -35,31 +35,31 @@ const OF_ONE_NODE: [&str; 12] = [
     "HEARTH_LOG_DIR",
 ];
 
-/// What is started as a node.
+/// The program to run as a node.
 #[derive(Debug, Clone)]
 pub(super) struct Program {
     /// The executable.
     pub(super) path: PathBuf,
-    /// Arguments that go before those of the node.
+    /// Arguments that precede the node's arguments.
     pub(super) leading_args: Vec<String>,
 }
 
-/// How patient the supervisor is.
+/// The supervisor's timeouts and restart limits.
 #[derive(Debug, Clone)]
 pub(super) struct Limits {
-    /// The delay before a node is started again; it doubles each time.
+    /// Initial restart delay, which doubles after each failure.
     pub(super) restart_delay_min: Duration,
-    /// The longest such delay.
+    /// Maximum restart delay.
     pub(super) restart_delay_max: Duration,
-    /// With so many failures of a node within `failures_window`, everything stops.
+    /// Number of failures of one node within `failures_window` that stops the cluster.
     pub(super) failures_max: usize,
-    /// How long a failure counts; a node that lives longer starts anew with the shortest delay.
+    /// Period over which failures are counted. The restart delay is reset for a node that runs longer.
     pub(super) failures_window: Duration,
-    /// How long a node may take to end after SIGTERM.
+    /// Maximum time for a node to exit after SIGTERM.
     pub(super) stop_timeout: Duration,
-    /// How long all nodes may take to become ready.
+    /// Maximum time for all nodes to become ready.
     pub(super) ready_timeout: Duration,
-    /// The pause between two questions whether a node is ready.
+    /// Interval between readiness probes.
     pub(super) ready_poll: Duration,
 }
 
@@ -77,7 +77,7 @@ impl Default for Limits {
     }
 }
 
-/// One node: how it is started, and as what it runs at the moment.
+/// A node's launch parameters and current process.
 #[derive(Clone)]
 pub(super) struct Node {
     pub(super) name: String,
@@ -85,24 +85,24 @@ pub(super) struct Node {
     program: Program,
     args: Vec<String>,
     data_dir: PathBuf,
-    /// Those of the others.
+    /// Data directories of the other nodes.
     other_dirs: Vec<PathBuf>,
-    /// Whether there was data of any node before this one is started for the first time.
-    is_founded: bool,
-    lines: Source,
-    own: Source,
-    /// The process id, 0 while there is no process.
+    /// True if another node already had data before this node's first start.
+    is_bootstrapped: bool,
+    node_output: LineSender,
+    supervisor_output: LineSender,
+    /// The PID, or 0 while the node is not running.
     pub(super) pid: Arc<AtomicU32>,
 }
 
 impl Node {
-    /// The node with this index, from 0; `own` is where the supervisor's lines about it go.
+    /// Creates the node with the zero-based `index`. `supervisor_output` receives the supervisor's messages about it.
     pub(super) fn new(
         options: &DevOptions,
         index: u16,
         program: Program,
         output: &Output,
-        own: Source,
+        supervisor_output: LineSender,
     ) -> Self {
         let name = node_name(index);
         let others = (0..options.nodes).filter(|other| *other != index);
@@ -112,54 +112,54 @@ impl Node {
             program,
             args: node_args(options, index),
             data_dir: options.data_dir.join(&name),
-            is_founded: other_dirs.iter().any(|dir| dir.exists()),
+            is_bootstrapped: other_dirs.iter().any(|dir| dir.exists()),
             other_dirs,
-            lines: output.source(&name, Some(index)),
-            own,
+            node_output: output.source(&name, Some(index)),
+            supervisor_output,
             pid: Arc::default(),
             name,
         }
     }
 
-    /// Keeps the node running until `stop` says otherwise. An error when it keeps failing.
+    /// Keeps the node running until `stop` requests a shutdown. Fails if the node keeps exiting.
     pub(super) async fn keep_running(
         self,
         spawner: Spawner,
         limits: Limits,
-        mut stop: watch::Receiver<Stop>,
+        mut stop: watch::Receiver<StopMode>,
     ) -> Result<(), String> {
         let name = &self.name;
-        let mut failures = Failures::new(limits.clone());
-        let mut is_founded = self.is_founded;
+        let mut failures = RestartBackoff::new(limits.clone());
+        let mut is_bootstrapped = self.is_bootstrapped;
         loop {
             let mut command = self.command();
-            // Without the data of any other there is nothing to get: it begins anew.
-            if is_founded && !self.data_dir.exists() && self.other_dirs.iter().any(|dir| dir.exists()) {
-                self.own.say(&format!("{name} has lost its data, and gets it from the others"));
+            // Rejoin only if another node has data to recover from. Otherwise start from scratch.
+            if is_bootstrapped && !self.data_dir.exists() && self.other_dirs.iter().any(|dir| dir.exists()) {
+                self.supervisor_output.print(&format!("{name} has lost its data and is rejoining the cluster"));
                 command.arg("--rejoin");
             }
-            is_founded = true;
-            let mut running = Running::start(&spawner, command, &self.lines)
+            is_bootstrapped = true;
+            let mut running = ChildProcess::start(&spawner, command, &self.node_output)
                 .await
-                .map_err(|error| format!("{name} cannot be started: {error}"))?;
+                .map_err(|error| format!("cannot start {name}: {error}"))?;
             self.pid.store(running.pid().unwrap_or(0), Ordering::Relaxed);
-            let began = Instant::now();
-            let ended = tokio::select! {
-                ended = running.wait() => ended,
-                () = Stop::Ordered.wait(&mut stop) => {
+            let started = Instant::now();
+            let status = tokio::select! {
+                status = running.wait() => status,
+                () = StopMode::Graceful.wait(&mut stop) => {
                     if !running.stop(limits.stop_timeout, &mut stop).await {
-                        self.own.say(&format!("{name} did not stop and was killed"));
+                        self.supervisor_output.print(&format!("{name} did not stop and was killed"));
                     }
                     return Ok(());
                 }
             };
             self.pid.store(0, Ordering::Relaxed);
-            let ended = ended.map_err(|error| format!("{name} cannot be waited for: {error}"))?;
-            let delay = failures.add(began, ended).map_err(|reason| format!("{name} {reason}"))?;
-            self.own.say(&format!("{name} ended ({ended}) and is started again in {delay:?}"));
+            let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
+            let delay = failures.record_exit(started, status).map_err(|reason| format!("{name} {reason}"))?;
+            self.supervisor_output.print(&format!("{name} exited ({status}); restarting in {delay:?}"));
             tokio::select! {
                 () = sleep(delay) => {}
-                () = Stop::Ordered.wait(&mut stop) => return Ok(()),
+                () = StopMode::Graceful.wait(&mut stop) => return Ok(()),
             }
         }
     }
@@ -167,16 +167,16 @@ impl Node {
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.program.path);
         command.args(&self.program.leading_args).args(&self.args);
-        for name in OF_ONE_NODE {
+        for name in PER_NODE_VARIABLES {
             command.env_remove(name);
         }
         command
     }
 }
 
-/// The command line of the node with this index, from 0, without the program itself.
+/// Returns the arguments for the node with the zero-based `index`, excluding the program name.
 ///
-/// `options.data_dir` should be absolute: the node may not share the working directory.
+/// `options.data_dir` should be absolute, because the node may have a different working directory.
 pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
     let name = node_name(index);
     let initial_cluster: Vec<String> = (0..options.nodes)
@@ -194,33 +194,32 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
     flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }
 
-/// How often a node failed lately.
-struct Failures {
-    /// When, within the window, oldest first.
+/// A node's recent failures and its restart backoff.
+struct RestartBackoff {
+    /// Times of the failures within the window, oldest first.
     recent: VecDeque<Instant>,
     /// The delay before the next start.
     delay: Duration,
     limits: Limits,
 }
 
-impl Failures {
+impl RestartBackoff {
     fn new(limits: Limits) -> Self {
         Self { recent: VecDeque::new(), delay: limits.restart_delay_min, limits }
     }
 
-    /// Counts the end of a node that was started at `began`: the delay before it is started again, or why
-    /// it is not.
-    fn add(&mut self, began: Instant, ended: ExitStatus) -> Result<Duration, String> {
-        if ended.code() == Some(EXIT_USAGE) {
-            return Err(format!("ended ({ended}): its lines above say what is wrong with its configuration"));
+    /// Records the exit of a node that was started at `started`. Returns the restart delay, or the reason for not restarting.
+    fn record_exit(&mut self, started: Instant, status: ExitStatus) -> Result<Duration, String> {
+        if status.code() == Some(EXIT_USAGE) {
+            return Err(format!("exited ({status}) because of a configuration error. See its output above"));
         }
         let window = self.limits.failures_window;
         self.recent.retain(|failure| failure.elapsed() < window);
         self.recent.push_back(Instant::now());
         if self.recent.len() >= self.limits.failures_max {
-            return Err(format!("ended {} times within {window:?}, now with {ended}", self.recent.len()));
+            return Err(format!("exited {} times within {window:?}, most recently with {status}", self.recent.len()));
         }
-        if began.elapsed() >= window {
+        if started.elapsed() >= window {
             self.delay = self.limits.restart_delay_min;
         }
         let delay = self.delay;

@@ -1,41 +1,41 @@
-//! The shape of a development cluster.
+//! The options of a development cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{self, PathBuf};
 
 use anyhow::{Context, ensure};
 
-/// The shape of the cluster that `hearthd dev` runs.
+/// The options of the cluster that `hearthd dev` runs.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct DevOptions {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// HTTP port of the first node; the others take the ports after it
+    /// HTTP port of the first node. The other nodes use the following ports
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     pub base_port: u16,
-    /// Peer port of the first node; the others take the ports after it
+    /// Peer port of the first node. The other nodes use the following ports
     #[arg(long, default_value_t = 7080, value_name = "PORT")]
     pub peer_base_port: u16,
-    /// Folder for the data of all nodes
+    /// Directory for the data of all nodes
     #[arg(long, default_value = "./hearth-dev", value_name = "DIR")]
     pub data_dir: PathBuf,
 }
 
-/// `n1` for index 0.
+/// Returns a node's name, such as `n1` for index 0.
 pub(super) fn node_name(index: u16) -> String {
     format!("n{}", index + 1)
 }
 
 impl DevOptions {
-    /// These options with an absolute folder, if they make sense together.
+    /// Validates the options and makes the data directory absolute.
     pub(super) fn validated(self) -> anyhow::Result<Self> {
-        ensure!((1..=9).contains(&self.nodes), "--nodes must be 1 to 9");
+        ensure!((1..=9).contains(&self.nodes), "--nodes must be between 1 and 9");
         for (flag, base) in [("--base-port", self.base_port), ("--peer-base-port", self.peer_base_port)] {
             ensure!(base > 0, "{flag} must be at least 1");
             ensure!(
                 base.checked_add(self.nodes - 1).is_some(),
-                "{flag} {base} leaves no room for {} ports below 65536",
+                "{flag} {base} is too high: {} consecutive ports must fit below 65536",
                 self.nodes
             );
         }
@@ -47,17 +47,17 @@ impl DevOptions {
             self.nodes
         );
         let data_dir = path::absolute(&self.data_dir).context("--data-dir")?;
-        // The flags of the nodes are text.
+        // The path is passed to the nodes as a string.
         ensure!(data_dir.to_str().is_some(), "--data-dir {} is not UTF-8", data_dir.display());
         Ok(Self { data_dir, ..self })
     }
 
-    /// Where the node answers HTTP. `validated` made sure that the ports exist.
+    /// Returns a node's HTTP address. `validated` has checked that the port is in range.
     pub(super) fn http_address(&self, index: u16) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.base_port.saturating_add(index)).into()
     }
 
-    /// Where the node talks to the others.
+    /// Returns a node's peer address.
     pub(super) fn peer_address(&self, index: u16) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.peer_base_port.saturating_add(index)).into()
     }

@@ -1,4 +1,4 @@
-//! Are the ports free? Asked before anything is started, so that the answer names the port.
+//! Checks that the ports are free before any node starts, so that the error can name the port.
 
 use std::io;
 use std::net::TcpListener;
@@ -8,49 +8,47 @@ use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
 use crate::dev::options::{DevOptions, node_name};
-use crate::dev::output::Source;
+use crate::dev::output::LineSender;
 
-/// How long a port may still be in use. The nodes of a supervisor that was killed stop by themselves, and that takes a
-/// moment.
-pub(super) const IN_USE_MAX: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(20);
+/// Maximum time to wait for a port to become free. The nodes of a killed supervisor take a moment to shut down.
+pub(super) const PORT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A port that somebody listens on.
-struct InUse {
-    /// The port, and what it is to be for.
+/// A port that another process is listening on.
+struct BusyPort {
+    /// A description of the port and its purpose.
     port: String,
-    /// What chooses another one.
+    /// The flag that selects a different port.
     flag: &'static str,
 }
 
-/// Waits until all ports can be listened on, at most `in_use_max`, and says so through `own`.
+/// Waits up to `timeout` until all ports can be bound, and reports the wait to `output`.
 ///
-/// The ports are free again when this returns: another program may still take one before a node does, and
-/// then that node says so.
+/// The ports are released before this returns. If another process takes one before its node binds it, the node reports the error.
 ///
 /// # Errors
-/// Names the first port that cannot be listened on.
+/// The error names the first port that cannot be bound.
 pub(super) async fn await_free(
     options: &DevOptions,
-    in_use_max: Duration,
-    own: &Source,
+    timeout: Duration,
+    output: &LineSender,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + in_use_max;
-    let mut is_told = false;
-    while let Some(InUse { port, flag }) = first_in_use(options)? {
+    let deadline = Instant::now() + timeout;
+    let mut is_reported = false;
+    while let Some(BusyPort { port, flag }) = first_in_use(options)? {
         if Instant::now() >= deadline {
-            bail!("{port} is in use: stop the program that listens there, or choose other ports with {flag}");
+            bail!("{port} is in use. Stop the process that is listening on it, or choose other ports with {flag}");
         }
-        if !is_told {
-            is_told = true;
-            own.say(&format!("{port} is in use; waiting up to {in_use_max:?}, as nodes may be stopping"));
+        if !is_reported {
+            is_reported = true;
+            output.print(&format!("{port} is in use; waiting up to {timeout:?} in case previous nodes are still shutting down"));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn first_in_use(options: &DevOptions) -> anyhow::Result<Option<InUse>> {
+fn first_in_use(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
     for index in 0..options.nodes {
         for (address, purpose, flag) in [
             (options.http_address(index), "HTTP", "--base-port"),
@@ -60,9 +58,9 @@ fn first_in_use(options: &DevOptions) -> anyhow::Result<Option<InUse>> {
             match TcpListener::bind(address) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                    return Ok(Some(InUse { port, flag }));
+                    return Ok(Some(BusyPort { port, flag }));
                 }
-                Err(error) => bail!("{port} cannot be used: {error}; choose other ports with {flag}"),
+                Err(error) => bail!("cannot bind {port}: {error}. Choose other ports with {flag}"),
             }
         }
     }

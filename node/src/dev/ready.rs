@@ -1,6 +1,6 @@
-//! Waiting until every node is ready: `GET /readyz` until it answers 200, or that the node is no member any more.
+//! Polls `GET /readyz` on every node until it returns 200 or reports that the node was removed from the cluster.
 //!
-//! A few lines of HTTP/1.1 by hand, rather than the client crate: the node does not depend on it.
+//! The HTTP/1.1 request is written by hand, because the node does not depend on the client crate.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,22 +11,21 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long one answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of an answer is read, in bytes.
-const ANSWER_BYTES_MAX: u64 = 16 * 1024;
+/// Timeout for one probe.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of response bytes to read.
+const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
-/// The check of `/readyz` that fails for good: the cluster goes on without this node.
+/// The prefix of the `/readyz` check that fails permanently once the node has been removed from the cluster.
 const MEMBER_FAILED: &str = "member failed: ";
 
-/// Waits until all `nodes`, given as name and HTTP address, are ready, and gives the names of those that the cluster has removed.
-/// After `bound`, or when it has removed all, an error that says which are not ready, and why.
+/// Waits until all `nodes` (name and HTTP address) are ready, and returns the names of those that were removed from the cluster. Fails after `ready_timeout`, or if all were removed, with the reason why each node is not ready.
 pub(super) async fn wait(
     nodes: &[(String, SocketAddr)],
     poll_interval: Duration,
-    bound: Duration,
+    ready_timeout: Duration,
 ) -> Result<Vec<String>, String> {
-    let deadline = Instant::now() + bound;
+    let deadline = Instant::now() + ready_timeout;
     let waiting = nodes.iter().map(|(name, address)| async move {
         let reason = wait_for(*address, poll_interval, deadline).await.err()?;
         Some((name, reason))
@@ -39,13 +38,13 @@ pub(super) async fn wait(
     Err(failing.join("; "))
 }
 
-/// Waits for one node; after the deadline, why it was not ready when last asked.
+/// Waits for one node. After the deadline, returns the reason from its last probe.
 async fn wait_for(address: SocketAddr, poll_interval: Duration, deadline: Instant) -> Result<(), String> {
     loop {
-        let reason = match timeout(ANSWER_TIMEOUT, get_readyz(address)).await {
-            Err(_) => "no answer".to_owned(),
+        let reason = match timeout(RESPONSE_TIMEOUT, get_readyz(address)).await {
+            Err(_) => "no response".to_owned(),
             Ok(Err(error)) => error.kind().to_string(),
-            Ok(Ok(answer)) => match verdict(&answer) {
+            Ok(Ok(response)) => match parse_readiness(&response) {
                 Ok(()) => return Ok(()),
                 Err(reason) => reason,
             },
@@ -57,23 +56,23 @@ async fn wait_for(address: SocketAddr, poll_interval: Duration, deadline: Instan
     }
 }
 
-/// The whole answer, as far as it is read.
+/// Returns the raw response, up to the size limit.
 async fn get_readyz(address: SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET /readyz?verbose HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Ready when the status is 200, else the failing checks, from lines `[-]name failed: why`.
-fn verdict(answer: &str) -> Result<(), String> {
-    let status = answer.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).unwrap_or("none");
+/// Succeeds if the status is 200. Otherwise returns the failing checks, from lines of the form `[-]name failed: reason`.
+fn parse_readiness(response: &str) -> Result<(), String> {
+    let status = response.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).unwrap_or("none");
     if status == "200" {
         return Ok(());
     }
-    let failing: Vec<&str> = answer.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
+    let failing: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
     if failing.is_empty() { Err(format!("status {status}")) } else { Err(failing.join(", ")) }
 }
 
@@ -82,14 +81,14 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    use super::{verdict, wait};
+    use super::{parse_readiness, wait};
     use crate::dev::tests::serve;
 
     const NOT_READY: &str = "HTTP/1.1 503 Service Unavailable\r\n\r\n[+]storage ok\n[-]leader failed: none\n";
 
     #[test]
-    fn an_answer_is_ready_or_says_what_fails() {
-        for (answer, expected) in [
+    fn parses_readiness_and_failing_checks() {
+        for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n[+]storage ok\n", Ok(())),
             (NOT_READY, Err("leader failed: none")),
             (
@@ -100,15 +99,15 @@ mod tests {
             ("SSH-2.0-OpenSSH\r\n", Err("status none")),
             ("", Err("status none")),
         ] {
-            assert_eq!(verdict(answer), expected.map_err(str::to_owned), "{answer}");
+            assert_eq!(parse_readiness(response), expected.map_err(str::to_owned), "{response}");
         }
     }
 
     #[tokio::test]
     async fn waits_until_every_node_is_ready() {
-        let asked = AtomicUsize::new(0);
+        let probes = AtomicUsize::new(0);
         let slow = serve(move || {
-            if asked.fetch_add(1, Ordering::Relaxed) < 3 { NOT_READY } else { "HTTP/1.1 200 OK\r\n\r\n" }
+            if probes.fetch_add(1, Ordering::Relaxed) < 3 { NOT_READY } else { "HTTP/1.1 200 OK\r\n\r\n" }
         })
         .await;
         let quick = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
@@ -117,21 +116,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_no_member_any_more_is_not_waited_for() {
+    async fn does_not_wait_for_removed_member() {
         const REMOVED: &str =
             "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]member failed: removed\n[-]leader failed: none\n";
         let nodes = [
             ("n1".to_owned(), serve(|| "HTTP/1.1 200 OK\r\n\r\n").await),
             ("n2".to_owned(), serve(|| REMOVED).await),
         ];
-        let bound = Duration::from_secs(30);
-        assert_eq!(wait(&nodes, Duration::from_millis(1), bound).await.unwrap(), ["n2"]);
-        let reason = wait(&nodes[1..], Duration::from_millis(1), bound).await.unwrap_err();
+        let ready_timeout = Duration::from_secs(30);
+        assert_eq!(wait(&nodes, Duration::from_millis(1), ready_timeout).await.unwrap(), ["n2"]);
+        let reason = wait(&nodes[1..], Duration::from_millis(1), ready_timeout).await.unwrap_err();
         assert_eq!(reason, "n2: member failed: removed, leader failed: none");
     }
 
     #[tokio::test]
-    async fn says_which_node_is_not_ready_in_time_and_why() {
+    async fn timeout_reports_unready_nodes_and_reasons() {
         let failing = serve(|| NOT_READY).await;
         let ready = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
         // Outside the ephemeral range, so no concurrent test can bind it.

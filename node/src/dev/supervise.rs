@@ -1,4 +1,4 @@
-//! The cluster as a set of child processes: start all, start again what dies, stop all.
+//! Supervises the cluster's child processes: starts them, restarts those that exit, and stops them.
 
 use std::pin::pin;
 
@@ -6,38 +6,38 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::dev::child::{Spawner, Stop};
+use crate::dev::child::{Spawner, StopMode};
 use crate::dev::node::{Limits, Node, Program};
 use crate::dev::options::DevOptions;
-use crate::dev::output::{Output, Source};
+use crate::dev::output::{Output, LineSender};
 use crate::dev::ready;
 use crate::dev::welcome::Welcome;
 
-/// Why the cluster does not run any more.
+/// The reason why the cluster stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ended {
-    /// Somebody asked for it.
-    Asked,
-    /// It cannot go on, for this reason.
+pub(super) enum StopReason {
+    /// A shutdown was requested.
+    Requested,
+    /// The cluster failed for the given reason.
     Failed(String),
 }
 
-/// The cluster before it is started.
+/// A cluster that has not been started yet.
 pub(super) struct Cluster {
     nodes: Vec<Node>,
     limits: Limits,
-    /// The supervisor's own lines.
-    own: Source,
-    began: Instant,
+    /// The sender for the supervisor's messages.
+    supervisor_output: LineSender,
+    started: Instant,
 }
 
 impl Cluster {
-    /// The cluster that `options` describe; its nodes run `program`.
+    /// Creates the cluster described by `options`, whose nodes run `program`.
     pub(super) fn new(options: &DevOptions, program: Program, limits: Limits, output: &Output) -> Self {
-        let own = output.source("dev", None);
-        let node = |index| Node::new(options, index, program.clone(), output, own.clone());
+        let supervisor_output = output.source("dev", None);
+        let node = |index| Node::new(options, index, program.clone(), output, supervisor_output.clone());
         let nodes = (0..options.nodes).map(node).collect();
-        Self { nodes, limits, own, began: Instant::now() }
+        Self { nodes, limits, supervisor_output, started: Instant::now() }
     }
 
     #[cfg(test)]
@@ -45,13 +45,13 @@ impl Cluster {
         &mut self.nodes
     }
 
-    /// Runs it until `stop_requests` has one, or until it cannot go on. Every child has ended then.
+    /// Runs the cluster until a stop request arrives or the cluster fails. All children have exited when this returns.
     pub(super) async fn run(
         self,
         welcome: &Welcome,
         mut stop_requests: mpsc::Receiver<&'static str>,
-    ) -> Ended {
-        let (stop, stopped) = watch::channel(Stop::No);
+    ) -> StopReason {
+        let (stop, stopped) = watch::channel(StopMode::KeepRunning);
         let spawner = Spawner::start();
         let mut nodes = JoinSet::new();
         for node in self.nodes.iter().cloned() {
@@ -59,60 +59,60 @@ impl Cluster {
         }
         drop(spawner);
 
-        let ended = self.watch_over(&mut nodes, welcome, &mut stop_requests).await;
-        // There is a receiver: `stopped`.
-        let _ = stop.send(Stop::Ordered);
+        let outcome = self.supervise(&mut nodes, welcome, &mut stop_requests).await;
+        // This cannot fail, because `stopped` is a live receiver.
+        let _ = stop.send(StopMode::Graceful);
         loop {
             tokio::select! {
-                ended = nodes.join_next() => if ended.is_none() { break },
+                outcome = nodes.join_next() => if outcome.is_none() { break },
                 Some(_) = stop_requests.recv() => {
-                    let _ = stop.send(Stop::Now);
+                    let _ = stop.send(StopMode::Immediate);
                 }
             }
         }
-        ended
+        outcome
     }
 
-    /// Waits for a reason to stop; says when all nodes are ready.
-    async fn watch_over(
+    /// Waits for a reason to stop, and prints the welcome message when all nodes are ready.
+    async fn supervise(
         &self,
         nodes: &mut JoinSet<Result<(), String>>,
         welcome: &Welcome,
         stop_requests: &mut mpsc::Receiver<&'static str>,
-    ) -> Ended {
+    ) -> StopReason {
         let addresses: Vec<_> = self.nodes.iter().map(|node| (node.name.clone(), node.http)).collect();
         let mut readiness = pin!(ready::wait(&addresses, self.limits.ready_poll, self.limits.ready_timeout));
         let mut starting = true;
         loop {
             tokio::select! {
                 request = stop_requests.recv() => {
-                    self.own.say(&format!("{}: stopping all nodes", request.unwrap_or("no more requests")));
-                    return Ended::Asked;
+                    self.supervisor_output.print(&format!("{}: stopping all nodes", request.unwrap_or("signal channel closed")));
+                    return StopReason::Requested;
                 }
                 Some(node) = nodes.join_next() => {
                     let reason = match node {
                         Ok(Ok(())) => continue,
                         Ok(Err(reason)) => reason,
-                        Err(error) => format!("a supervising task failed: {error}"),
+                        Err(error) => format!("a supervisor task failed: {error}"),
                     };
-                    self.own.say("stopping all nodes");
-                    return Ended::Failed(reason);
+                    self.supervisor_output.print("stopping all nodes");
+                    return StopReason::Failed(reason);
                 }
                 result = &mut readiness, if starting => {
                     starting = false;
                     let removed = match result {
                         Ok(removed) => removed,
                         Err(reason) => {
-                            self.own.say("stopping all nodes");
-                            return Ended::Failed(format!("not ready: {reason}"));
+                            self.supervisor_output.print("stopping all nodes");
+                            return StopReason::Failed(format!("not ready: {reason}"));
                         }
                     };
                     for name in &removed {
-                        self.own.say(&format!("{name} is no member of the cluster any more: it answers no requests"));
+                        self.supervisor_output.print(&format!("{name} has been removed from the cluster and does not serve requests"));
                     }
-                    let is_there = |node: &&Node| !removed.contains(&node.name);
-                    let members: Vec<Node> = self.nodes.iter().filter(is_there).cloned().collect();
-                    self.own.say(&welcome.text(self.began.elapsed(), &members));
+                    let is_member = |node: &&Node| !removed.contains(&node.name);
+                    let members: Vec<Node> = self.nodes.iter().filter(is_member).cloned().collect();
+                    self.supervisor_output.print(&welcome.text(self.started.elapsed(), &members));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What a user sees when the cluster is ready.
+//! The message shown when the cluster is ready.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use std::time::Duration;
 use crate::dev::node::Node;
 use crate::dev::options::DevOptions;
 
-/// The facts for the text that do not change.
+/// The static parts of the welcome message.
 pub(super) struct Welcome {
     data_dir: PathBuf,
-    /// How `hearth status` is typed here.
+    /// The command line for `hearth status` on this cluster.
     status_command: String,
 }
 
 impl Welcome {
-    /// For a cluster whose nodes run `executable`.
+    /// Prepares the message for a cluster whose nodes run `executable`.
     pub(super) fn new(options: &DevOptions, executable: &Path) -> Self {
         let mut status_command = client_command(executable);
-        // The client's own default is the ports from 8080 to 8082.
+        // The client uses ports 8080 to 8082 by default.
         if options.base_port != 8080 || options.nodes > 3 {
             let addresses: Vec<String> =
                 (0..options.nodes).map(|index| options.http_address(index).to_string()).collect();
@@ -29,12 +29,12 @@ impl Welcome {
         Self { data_dir: options.data_dir.clone(), status_command }
     }
 
-    /// The addresses, and what to try.
-    pub(super) fn text(&self, took: Duration, nodes: &[Node]) -> String {
+    /// Returns the message, with the node addresses and example commands.
+    pub(super) fn text(&self, elapsed: Duration, nodes: &[Node]) -> String {
         let mut text = String::new();
         let plural = if nodes.len() == 1 { "node is" } else { "nodes are" };
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{} {plural} ready after {:.2} s", nodes.len(), took.as_secs_f64());
+        let _ = writeln!(text, "{} {plural} ready after {:.2} s", nodes.len(), elapsed.as_secs_f64());
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
             let _ = writeln!(text, "  {}  http://{}  pid {pid}", node.name, node.http);
@@ -55,8 +55,8 @@ impl Welcome {
     }
 }
 
-/// How the client is called: by its name when it is installed beside the node, by cargo in a build folder.
+/// Returns the command that runs the client: `cargo run` in a build directory, or else `hearth`, which is installed next to the node.
 fn client_command(executable: &Path) -> String {
-    let in_build_folder = executable.components().any(|part| part.as_os_str() == "target");
-    if in_build_folder { "cargo run --release -p hearth-cli --".to_owned() } else { "hearth".to_owned() }
+    let in_build_dir = executable.components().any(|part| part.as_os_str() == "target");
+    if in_build_dir { "cargo run --release -p hearth-cli --".to_owned() } else { "hearth".to_owned() }
 }

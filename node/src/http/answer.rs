@@ -1,4 +1,4 @@
-//! What answers have in common: headers about the store, and bytes in JSON.
+//! Helpers shared by responses: store headers, page limits, and the encoding of bytes.
 
 use std::time::Duration;
 
@@ -10,21 +10,21 @@ use serde::{Serialize, Serializer};
 
 pub(crate) const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
 const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
-/// On local reads: how many milliseconds of writes the answer may lack at most.
+/// On local reads, an upper bound on the staleness of the response, in milliseconds.
 pub(crate) const HEARTH_STALENESS_MS: HeaderName = HeaderName::from_static("hearth-staleness-ms");
-/// `no` on answers that come piece by piece: nginx and its kin hold others back until there is much of them.
+/// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
 pub(crate) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// Headers that an answer about data has in the end. A map that grows is built anew.
-const HEADERS: usize = 12;
+/// Expected number of headers in a data response. Preallocating them avoids rebuilding the map as it grows.
+const HEADER_CAPACITY: usize = 12;
 
-/// On an answer: the client wanted to wait so long. That is no part of how long the node took.
+/// A response extension with the time spent waiting at the client's request, which is excluded from the node's latency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Waited(pub(crate) Duration);
+pub(crate) struct RequestedWait(pub(crate) Duration);
 
-/// The headers of an answer about data: the store's revision it reflects, and who leads.
+/// Returns the headers of a data response: the store revision it reflects and the current leader.
 pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(HEADERS);
+    let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
     headers.insert(HEARTH_REVISION, HeaderValue::from(revision));
     if let Some(leader) = store.leader()
         && let Ok(leader) = HeaderValue::from_str(&leader.name)
@@ -42,8 +42,7 @@ pub(crate) fn json_string_bytes(text: impl AsRef<[u8]>) -> usize {
     text.len() + 5 * escaped + 2
 }
 
-/// Takes the items of one page: at most `limit`, and none after the one that reaches 4 MiB. Returns them with
-/// their total size.
+/// Collects one page of at most `limit` items, stopping once their size reaches 4 MiB. Returns the items and their total size.
 pub(crate) fn take_page<T>(
     items: impl Iterator<Item = T>,
     limit: usize,
@@ -61,12 +60,12 @@ pub(crate) fn take_page<T>(
     (page, bytes)
 }
 
-/// Bytes that are base64 (RFC 4648) as JSON, written without a copy of its own, and bytes in CBOR.
+/// Bytes that serialize as base64 (RFC 4648) in JSON, without an intermediate copy, and as a byte string in CBOR.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Base64<T>(pub(crate) T);
 
 impl<T: AsRef<[u8]>> Base64<T> {
-    /// How long it is as JSON.
+    /// Returns the length of the JSON encoding.
     pub(crate) fn json_bytes(&self) -> usize {
         self.0.as_ref().len().div_ceil(3) * 4 + 2
     }
@@ -86,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths() {
+    fn json_bytes_matches_encoded_length() {
         for bytes in 0..10_000 {
             let value = Base64(vec![0xfb; bytes]);
             let json = serde_json::to_string(&value).unwrap();

@@ -1,17 +1,10 @@
-//! HTTP: what clients can ask, and what surrounds it.
+//! The HTTP API and its server.
 //!
-//! A request walks straight: [`edge`] accepts the connection, gives the request an id, bounds, counts and times it;
-//! [`routes`] finds the handler in [`api`], in the file named after its resource; that reads what is asked with
-//! [`request`], and calls the store or the compute endpoints in one line. Errors become problem details in
-//! [`problem`]. [`endpoints`] is the one list of what is served, and of what one needs to ask for it; the OpenAPI document
-//! is made from it.
+//! A request passes through these modules in order. [`edge`] accepts the connection, assigns a request ID, enforces limits and records metrics. [`routes`] finds the handler in [`api`], which has one file per resource. The handler parses its input with [`request`] and makes a single call to the store or the compute endpoints. [`problem`] converts errors to problem details. [`endpoints`] lists all endpoints with their required permissions, and is the source of the OpenAPI document.
 //!
-//! Imports go one way, too: [`edge`] → [`endpoints`] → [`api`] → [`openapi`] → [`routes`] → [`rights`] → [`request`] → [`app`], which is
-//! what the handlers share, → [`problem`].
+//! Dependencies also run in one direction: [`edge`] → [`endpoints`] → [`api`] → [`openapi`] → [`routes`] → [`rights`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
 //!
-//! **Invariants.** Every answer carries `Hearth-Node` and `Hearth-Request-Id`. Every error is
-//! `application/problem+json` and says whether the request was applied, also for what is not HTTP.
-//! Heads, bodies, waits and the work on the store are bounded before memory is spent on them.
+//! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is `application/problem+json` and states whether the request was applied, even if the request was not valid HTTP. Limits on headers, bodies, waits and store operations are enforced before memory is allocated for them.
 
 mod answer;
 mod api;

@@ -1,26 +1,25 @@
-//! The OpenAPI document, made from the handlers.
+//! The OpenAPI document, generated from the handlers.
 //!
-//! **To add a route**: write the handler and annotate it,
+//! **To add a route**, write the handler and annotate it:
 //!
 //! ```text
 //! errors!(PutErrors: InvalidKey, BodyTooLarge, NoLeader, Overloaded, OutcomeUnknown);
 //!
 //! /// Put a key                       (the summary)
 //! ///
-//! /// What it does, for users.        (the description)
+//! /// Explanation for users.          (the description)
 //! #[utoipa::path(
 //!     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
 //!     params(("key" = String, Path, description = "1 to 1,024 bytes of UTF-8")),
-//!     responses((status = 200, description = "Overwritten", body = Put, headers(("etag" = String))), PutErrors),
+//!     responses(
+//!         (status = 200, description = "Overwritten", body = Put, headers(("etag" = String))),
+//!         PutErrors,
+//!     ),
 //! )]
 //! pub(crate) async fn put(…) -> Result<Response, Problem> { … }
 //! ```
 //!
-//! then add `served::<kv::__path_put, _, _>(kv::put, Keys(Write, Key))` to the list in
-//! [`endpoints`](crate::http::endpoints), with what one needs to ask for it. That is all:
-//! path, method and the schemas of what is named in `body` are taken from the annotation. A path whose last parameter
-//! takes slashes is in `WHOLE_TAILS` there, too. What every route has is added here: the `Hearth-` headers,
-//! `X-Request-Id`, the errors that can meet any request, HEAD for each GET, and OPTIONS.
+//! Then add the handler and its required permission to the list in [`endpoints`](crate::http::endpoints). The path, method and `body` schemas are taken from the annotation. If the last path parameter may contain slashes, also add the path to `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers, `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
 
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
@@ -31,14 +30,14 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, Secur
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
 use crate::http::problem::{self, Code, PROBLEM_JSON};
-use crate::http::routes::{ACTS_ON_GET, Described};
+use crate::http::routes::{MUTATING_GET_PATH, OperationSpec};
 
-/// What the document calls the credentials of a client.
+/// Name of the security scheme in the document.
 const TOKEN: &str = "token";
-/// Tags of operations that answer about data.
+/// Tags of operations whose responses reflect stored data.
 const DATA_TAGS: [&str; 4] = ["keys", "ages", "sessions", "locks"];
-/// Errors that can meet a request whatever its path.
-const EVERYWHERE: [Code; 6] = [
+/// Errors that any request can return, regardless of its path.
+const COMMON_ERRORS: [Code; 6] = [
     Code::InvalidRequest,
     Code::InvalidHeader,
     Code::UriTooLong,
@@ -51,28 +50,26 @@ const EVERYWHERE: [Code; 6] = [
 #[openapi(
     info(
         title = "Hearth",
-        description = "A replicated key-value store and compute endpoints. Any node answers any request. \
-            Every error is a problem (RFC 9457) that says in `code` what is wrong, in `retryable` whether the \
-            same request may succeed later, and in `outcome` whether it was applied.",
+        description = "A replicated key-value store with compute endpoints. Any node can serve any request. Every error is a problem details object (RFC 9457): `code` identifies the error, `retryable` indicates whether the same request may succeed later, and `outcome` indicates whether it was applied.",
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
     tags(
-        (name = "ages", description = "Lists of ages by name that only grow at their end"),
-        (name = "keys", description = "Values of any bytes under keys of UTF-8"),
-        (name = "sessions", description = "Whose clients are there; keys and locks go away with them"),
-        (name = "locks", description = "Locks, semaphores and elections, with tokens that fence off who has lost them"),
-        (name = "compute", description = "Endpoints that need no leader and no store"),
-        (name = "cluster", description = "The members"),
-        (name = "health", description = "For supervisors, load balancers and Prometheus"),
-        (name = "documentation", description = "This document"),
+        (name = "ages", description = "Named, append-only lists of ages"),
+        (name = "keys", description = "Binary values stored under UTF-8 keys"),
+        (name = "sessions", description = "Client liveness. When a session ends, its keys are deleted and its locks are released"),
+        (name = "locks", description = "Locks, semaphores and elections, with fencing tokens"),
+        (name = "compute", description = "Endpoints that need neither a leader nor the store"),
+        (name = "cluster", description = "Cluster membership"),
+        (name = "health", description = "Health checks and metrics for supervisors, load balancers and Prometheus"),
+        (name = "documentation", description = "API documentation"),
     ),
     components(schemas(
-        problem::Details<'static>, problem::Code, problem::Outcome,
+        problem::ProblemDetails<'static>, problem::Code, problem::Outcome,
     )),
 )]
 struct Document;
 
-/// Declares the error answers of a handler, for `responses(…)`: `errors!(GetErrors: KeyNotFound, NoLeader)`.
+/// Declares a handler's error responses, for use in `responses(…)`: `errors!(GetErrors: KeyNotFound, NoLeader)`.
 macro_rules! errors {
     ($name:ident: $($code:ident),+ $(,)?) => {
         pub(super) struct $name;
@@ -87,47 +84,47 @@ macro_rules! errors {
 }
 pub(super) use errors;
 
-/// The answers that have these codes: one for each status.
+/// Returns the error responses for `codes`, one per status.
 pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
     let mut statuses: Vec<_> = codes.iter().map(|code| code.status()).collect();
     statuses.sort_unstable();
     statuses.dedup();
     let mut responses = ResponsesBuilder::new();
     for status in statuses {
-        let words = codes.iter().filter(|code| code.status() == status);
-        let words: Vec<_> = words.map(|code| format!("`{}`: {}", code.word(), code.title())).collect();
+        let descriptions = codes.iter().filter(|code| code.status() == status);
+        let descriptions: Vec<_> = descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
         let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
         let mut response =
-            ResponseBuilder::new().description(words.join("; ")).content(PROBLEM_JSON, content);
+            ResponseBuilder::new().description(descriptions.join("; ")).content(PROBLEM_JSON, content);
         if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
             let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
-            response = response.header("retry-after", header(seconds, "Seconds to wait"));
+            response = response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
         }
         responses = responses.response(status.as_str(), response);
     }
     responses.build()
 }
 
-/// The document as JSON.
+/// Renders the document as JSON.
 ///
-/// `asks` says whether the node asks who sends a request.
-pub(super) fn json(operations: Vec<Described>, asks: bool) -> anyhow::Result<Vec<u8>> {
+/// `requires_auth` is whether the node authenticates clients.
+pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyhow::Result<Vec<u8>> {
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
-    if asks {
+    if requires_auth {
         let bearer = Http::builder().scheme(HttpAuthScheme::Bearer).bearer_format("hearth_ID_SECRET");
         components.add_security_scheme(TOKEN, SecurityScheme::Http(bearer.build()));
     }
-    for Described { path, method, mut operation, right, schemas } in operations {
+    for OperationSpec { path, method, mut operation, permission: right, schemas } in operations {
         components.schemas.extend(schemas);
-        if let Some(role) = right.role().filter(|_| asks) {
+        if let Some(role) = right.role().filter(|_| requires_auth) {
             merge(&mut operation, problems(&[Code::Unauthenticated, Code::Forbidden, Code::TooManyAttempts]));
             operation.security = Some(vec![SecurityRequirement::new(TOKEN, [role.to_string()])]);
         }
-        if method != HttpMethod::Get || path == ACTS_ON_GET {
+        if method != HttpMethod::Get || path == MUTATING_GET_PATH {
             merge(&mut operation, problems(&[Code::ForeignOrigin]));
         }
-        complete(&mut operation);
+        add_common_parts(&mut operation);
         let mut item = PathItem::default();
         if method == HttpMethod::Get {
             item.head = Some(head(&operation));
@@ -135,16 +132,15 @@ pub(super) fn json(operations: Vec<Described>, asks: bool) -> anyhow::Result<Vec
         item.merge_operations(PathItem::new(method, operation));
         document.paths.paths.entry(path).or_default().merge_operations(item);
     }
-    document.components.iter_mut().flat_map(|components| components.schemas.values_mut()).for_each(close);
+    document.components.iter_mut().flat_map(|components| components.schemas.values_mut()).for_each(deny_additional_properties);
     for (path, item) in &mut document.paths.paths {
         item.options = Some(options(path));
     }
     Ok(document.to_json()?.into_bytes())
 }
 
-/// Says of each variant of an enum that it has no other fields. utoipa tells that of a struct only, and every enum here
-/// that is read refuses them.
-fn close(schema: &mut RefOr<Schema>) {
+/// Sets `additionalProperties: false` on each variant of an enum. utoipa does this only for structs, but every request enum here rejects unknown fields.
+fn deny_additional_properties(schema: &mut RefOr<Schema>) {
     let RefOr::T(Schema::OneOf(variants)) = schema else { return };
     for variant in &mut variants.items {
         if let RefOr::T(Schema::Object(object)) = variant
@@ -155,13 +151,13 @@ fn close(schema: &mut RefOr<Schema>) {
     }
 }
 
-/// Adds what every operation has.
-fn complete(operation: &mut Operation) {
+/// Adds the parameters, errors and headers common to all operations.
+fn add_common_parts(operation: &mut Operation) {
     let id = ParameterBuilder::new()
         .name("X-Request-Id")
         .parameter_in(ParameterIn::Header)
         .required(Required::False)
-        .description(Some("Taken over as Hearth-Request-Id when it is 1 to 128 visible ASCII characters"))
+        .description(Some("Used as Hearth-Request-Id if it consists of 1 to 128 visible ASCII characters"))
         .schema(Some(text()))
         .build();
     operation.parameters.get_or_insert_default().push(RefOr::<Parameter>::T(id));
@@ -173,9 +169,9 @@ fn complete(operation: &mut Operation) {
     } else {
         merge(operation, problems(&[Code::InvalidBody]));
     }
-    merge(operation, problems(&EVERYWHERE));
+    merge(operation, problems(&COMMON_ERRORS));
     let is_data = operation.tags.iter().flatten().any(|tag| DATA_TAGS.contains(&tag.as_str()));
-    let is_once = operation
+    let has_idempotency_key = operation
         .parameters
         .iter()
         .flatten()
@@ -185,19 +181,19 @@ fn complete(operation: &mut Operation) {
         add_header(
             response,
             "cache-control",
-            header(text(), "`no-cache` where the ETag can be asked with, else `no-store`"),
+            header(text(), "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`"),
         );
         add_header(
             response,
             "hearth-cluster-id",
             header(text(), "The ID of the cluster; absent while the node is starting"),
         );
-        add_header(response, "hearth-node", header(text(), "The node that answers"));
-        add_header(response, "hearth-request-id", header(text(), "Names this request in logs"));
-        if is_once && status != "400" {
+        add_header(response, "hearth-node", header(text(), "The node that served the request"));
+        add_header(response, "hearth-request-id", header(text(), "Identifies this request in the logs"));
+        if has_idempotency_key && status != "400" {
             let replayed = header(
                 text().enum_values(Some(["true"])),
-                "When this was answered before, under the same Idempotency-Key",
+                "Present if this is the cached response to an earlier request with the same Idempotency-Key",
             );
             add_header(response, "hearth-idempotent-replay", replayed);
         }
@@ -206,26 +202,26 @@ fn complete(operation: &mut Operation) {
             add_header(
                 response,
                 "hearth-revision",
-                header(revision, "The store's revision that this reflects"),
+                header(revision, "The store revision that this response reflects"),
             );
-            add_header(response, "hearth-leader", header(text(), "The leader, when one is known"));
+            add_header(response, "hearth-leader", header(text(), "The current leader, if known"));
         }
     }
 }
 
-/// Adds answers; where a status is there already, its description tells the new codes too.
-fn merge(operation: &mut Operation, more: utoipa::openapi::Responses) {
-    for (status, response) in more.responses {
+/// Adds responses to `operation`. If a status already exists, the new codes are appended to its description.
+fn merge(operation: &mut Operation, additional: utoipa::openapi::Responses) {
+    for (status, response) in additional.responses {
         match (operation.responses.responses.get_mut(&status), response) {
-            (Some(RefOr::T(there)), RefOr::T(new)) => {
-                there.description = format!("{}; {}", there.description, new.description);
+            (Some(RefOr::T(existing)), RefOr::T(new)) => {
+                existing.description = format!("{}; {}", existing.description, new.description);
             }
             (_, response) => _ = operation.responses.responses.insert(status, response),
         }
     }
 }
 
-/// What HEAD does where there is GET: the same, without the bodies.
+/// Derives the HEAD operation from a GET operation by removing the response bodies.
 fn head(get: &Operation) -> Operation {
     let mut head = get.clone();
     head.operation_id = head.operation_id.map(|id| format!("{id}_head"));
@@ -237,15 +233,15 @@ fn head(get: &Operation) -> Operation {
     head
 }
 
-/// OPTIONS of a path.
+/// Returns the OPTIONS operation for `path`.
 fn options(path: &str) -> Operation {
-    let allow = header(text(), "The methods of this path");
+    let allow = header(text(), "The methods that this path supports");
     let mut operation = Operation::new();
     operation.operation_id = Some(format!(
         "options{}",
         path.replace(|c: char| !c.is_ascii_alphanumeric(), "_").trim_end_matches('_')
     ));
-    operation.summary = Some("Methods of this path".to_owned());
+    operation.summary = Some("List the supported methods".to_owned());
     operation.tags = Some(vec!["documentation".to_owned()]);
     operation.parameters = Some(
         path.split('{')
@@ -261,9 +257,9 @@ fn options(path: &str) -> Operation {
             })
             .collect(),
     );
-    let response = ResponseBuilder::new().description("In the header Allow").header("allow", allow);
+    let response = ResponseBuilder::new().description("The Allow header lists the supported methods").header("allow", allow);
     operation.responses = ResponsesBuilder::new().response("204", response).build();
-    complete(&mut operation);
+    add_common_parts(&mut operation);
     operation
 }
 
@@ -295,13 +291,13 @@ mod tests {
     fn document() -> (Value, Routes) {
         let metrics = HttpMetrics::register(&prometheus::Registry::new()).unwrap();
         let (routes, operations) =
-            Routes::new(endpoints::all(), &endpoints::WHOLE_TAILS, |template| metrics.route(template))
+            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, |template| metrics.route(template))
                 .unwrap();
         (serde_json::from_slice(&json(operations, true).unwrap()).unwrap(), routes)
     }
 
     #[test]
-    fn every_reference_leads_somewhere() {
+    fn all_references_resolve() {
         fn references(value: &Value, found: &mut BTreeSet<String>) {
             match value {
                 Value::Object(fields) => {
@@ -323,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_router_has_each_path_of_the_document_with_its_methods() {
+    fn router_matches_documented_paths_and_methods() {
         let (document, routes) = document();
         let paths = document["paths"].as_object().unwrap();
         let served = endpoints::all();
@@ -341,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_have_names_of_their_own_and_tell_their_errors() {
+    fn operations_have_unique_ids_and_document_errors() {
         let (document, _) = document();
         let mut ids = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {

@@ -1,7 +1,6 @@
-//! Errors as clients see them: RFC 9457 problem details with a stable code, whether trying again
-//! makes sense, and whether the request was applied.
+//! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is retryable, and whether it was applied.
 //!
-//! The one table of codes and statuses is [`Code`].
+//! [`Code`] is the single table of codes and statuses.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,13 +9,13 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use hearth_raft::{ChangeRefusal, ReadError, Rejection, WatchError, WriteError};
+use hearth_raft::{ChangeError, ReadError, Rejection, WatchError, WriteError};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use crate::compute::cpu::CpuError;
 use crate::compute::local_program::error::LocalProgramError;
-use crate::http::answer::Waited;
+use crate::http::answer::RequestedWait;
 use crate::http::refusals::Limit;
 
 /// The media type of problem details.
@@ -25,37 +24,36 @@ pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 const DETAIL_BYTES_MAX: usize = 2048;
 /// On 410 `compacted`: the oldest revision after which this node can resume a watch.
 const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
-/// On 409 `risky_change`: the name to accept the risk by.
+/// On 409 `risky_change`: the name that the client passes to accept the risk.
 const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 
-/// Declares [`Code`] with its table: variant, word, status, title, and whether the same request may
-/// succeed later.
+/// Declares [`Code`] from a table of variant, code string, status, title, and whether the same request may succeed later.
 macro_rules! codes {
-    ($($variant:ident $word:literal $status:ident $title:literal $retry:ident)*) => {
-        /// What went wrong, in one stable word.
+    ($($variant:ident $code:literal $status:ident $title:literal $retry:ident)*) => {
+        /// Stable, machine-readable error code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Code { $($variant),* }
 
         impl Code {
-            /// All of them, in the order of the table.
+            /// All codes, in table order.
             pub(super) const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The stable word.
-            pub(super) fn word(self) -> &'static str {
-                match self { $(Self::$variant => $word),* }
+            /// Returns the code as it appears in responses.
+            pub(super) fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $code),* }
             }
 
-            /// The one status that goes with it.
+            /// Returns the HTTP status for this code.
             pub(super) fn status(self) -> StatusCode {
                 match self { $(Self::$variant => StatusCode::$status),* }
             }
 
-            /// A sentence for people; the same for every occurrence.
+            /// Returns the human-readable title, which is the same for every occurrence.
             pub(super) fn title(self) -> &'static str {
                 match self { $(Self::$variant => $title),* }
             }
 
-            /// Whether the same request may succeed later.
+            /// Returns whether the same request may succeed later.
             pub(super) fn retryable(self) -> bool {
                 match self { $(Self::$variant => codes!(@ $retry)),* }
             }
@@ -66,75 +64,75 @@ macro_rules! codes {
 }
 
 codes! {
-    InvalidRequest   "invalid_request"    BAD_REQUEST           "This is not an HTTP request"                stop
-    InvalidKey       "invalid_key"        BAD_REQUEST           "The key is not valid"                       stop
-    InvalidName      "invalid_name"       BAD_REQUEST           "The name is not valid"                      stop
-    InvalidAge       "invalid_age"        BAD_REQUEST           "The age is not valid"                       stop
-    InvalidBody      "invalid_body"       BAD_REQUEST           "The body is not valid"                      stop
-    InvalidParameter "invalid_parameter"  BAD_REQUEST           "A query parameter is not valid"             stop
-    InvalidHeader    "invalid_header"     BAD_REQUEST           "A header is not valid"                      stop
-    Unauthenticated  "unauthenticated"    UNAUTHORIZED          "It is not known who asks"                   stop
-    Forbidden        "forbidden"          FORBIDDEN             "Who asks may not do this"                   stop
-    ForeignOrigin    "foreign_origin"     FORBIDDEN             "A page of another site may not do this"     stop
-    KeyNotFound      "key_not_found"      NOT_FOUND             "There is no such key"                       stop
-    NotFound         "not_found"          NOT_FOUND             "There is no such path"                      stop
-    MethodNotAllowed "method_not_allowed" METHOD_NOT_ALLOWED    "The path does not have this method"         stop
-    ClientTimeout    "client_timeout"     REQUEST_TIMEOUT       "The request took too long to arrive"        retry
-    MemberNotFound   "member_not_found"   NOT_FOUND             "There is no such member"                    stop
-    TokenNotFound    "token_not_found"    NOT_FOUND             "There is no such token"                     stop
-    SessionNotFound  "session_not_found"  NOT_FOUND             "There is no such session"                   stop
-    NotElected       "not_elected"        NOT_FOUND             "Nobody leads"                               retry
-    NotAnInteger     "not_an_integer"     CONFLICT              "The value is not an integer"                stop
-    IntegerOverflow  "integer_overflow"   CONFLICT              "The sum does not fit"                       stop
-    NameTaken        "name_taken"         CONFLICT              "Another one has this name"                  stop
-    TokenConfigured  "token_configured"   CONFLICT              "The token is in a file of the node"         stop
-    TokensFull       "tokens_full"        CONFLICT              "There are as many tokens as may be"         stop
-    AddressTaken     "address_taken"      CONFLICT              "A member has this address"                  stop
-    SessionFull      "session_full"       CONFLICT              "The session has as many keys as it may"     stop
-    LockTaken        "lock_taken"         CONFLICT              "Others hold the lock"                       retry
-    OtherPermits     "other_permits"      CONFLICT              "The lock has another number of permits"     stop
-    Pointless        "pointless_change"   CONFLICT              "The change would do no good"                stop
-    Risky            "risky_change"       CONFLICT              "The change is risky"                        stop
-    Impossible       "impossible_change"  CONFLICT              "The change cannot be made"                  stop
-    LevelTooLow      "level_too_low"      CONFLICT              "A member does not know this yet"            stop
-    NotCaughtUp      "not_caught_up"      CONFLICT              "The member lacks too much of the log"       retry
-    MemberUnreachable "member_unreachable" CONFLICT             "The member does not answer"                 retry
-    ChangeUnderway   "change_underway"    CONFLICT              "Another change is being made"               retry
-    Compacted        "compacted"          GONE                  "The history does not go back that far"      stop
-    PreconditionFailed "precondition_failed" PRECONDITION_FAILED "The condition does not hold"               stop
-    LockLost         "lock_lost"          PRECONDITION_FAILED   "The lock is not held"                       stop
-    BodyTooLarge     "body_too_large"     PAYLOAD_TOO_LARGE     "The body is too large"                      stop
-    ResultTooLarge   "result_too_large"   PAYLOAD_TOO_LARGE     "The transaction reads too much"             stop
-    PrefixTooLarge   "prefix_too_large"   PAYLOAD_TOO_LARGE     "The prefix has too many keys"               stop
-    KeyTooLong       "key_too_long"       URI_TOO_LONG          "The key is too long"                        stop
-    UriTooLong       "uri_too_long"       URI_TOO_LONG          "The path and query are too long"            stop
-    UnsupportedEncoding "unsupported_encoding" UNSUPPORTED_MEDIA_TYPE "The content is encoded"              stop
-    UnsupportedMediaType "unsupported_media_type" UNSUPPORTED_MEDIA_TYPE "The content is of another type"   stop
-    UnknownHost      "unknown_host"       MISDIRECTED_REQUEST   "The node does not have this name"           stop
-    IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY "The idempotency key was used for another request" stop
-    HeadersTooLarge  "headers_too_large"  REQUEST_HEADER_FIELDS_TOO_LARGE "The headers are too large or too many" stop
-    Overloaded       "overloaded"         TOO_MANY_REQUESTS     "Too much is in progress"                    retry
-    TooManyAttempts  "too_many_attempts"  TOO_MANY_REQUESTS     "Too many wrong tokens came from there"      retry
-    IdempotencyFull  "idempotency_full"   TOO_MANY_REQUESTS     "There is no room to remember the answer"    retry
-    Internal         "internal"           INTERNAL_SERVER_ERROR "The node made an error"                     stop
-    UnknownTransferCoding "unknown_transfer_coding" NOT_IMPLEMENTED "The transfer coding is not known"      stop
-    ProgramNotStarted "program_not_started" BAD_GATEWAY         "The local program could not be started"     retry
-    ProgramFailed    "program_failed"     BAD_GATEWAY           "The local program gave no status"           stop
-    NoLeader         "no_leader"          SERVICE_UNAVAILABLE   "No leader could be reached"                 retry
-    NoQuorum         "no_quorum"          SERVICE_UNAVAILABLE   "Too few voters answer"                      retry
-    RevisionNotReached "revision_not_reached" SERVICE_UNAVAILABLE "The node is not that far yet"             retry
-    StateDamaged     "state_damaged"      SERVICE_UNAVAILABLE   "The node's data is wrong, and it is out of service" retry
+    InvalidRequest   "invalid_request"    BAD_REQUEST           "Malformed HTTP request"                stop
+    InvalidKey       "invalid_key"        BAD_REQUEST           "Invalid key"                       stop
+    InvalidName      "invalid_name"       BAD_REQUEST           "Invalid name"                      stop
+    InvalidAge       "invalid_age"        BAD_REQUEST           "Invalid age"                       stop
+    InvalidBody      "invalid_body"       BAD_REQUEST           "Invalid request body"                      stop
+    InvalidParameter "invalid_parameter"  BAD_REQUEST           "Invalid query parameter"             stop
+    InvalidHeader    "invalid_header"     BAD_REQUEST           "Invalid header"                      stop
+    Unauthenticated  "unauthenticated"    UNAUTHORIZED          "Authentication required"                   stop
+    Forbidden        "forbidden"          FORBIDDEN             "Permission denied"                   stop
+    ForeignOrigin    "foreign_origin"     FORBIDDEN             "Cross-site request not allowed"     stop
+    KeyNotFound      "key_not_found"      NOT_FOUND             "Key not found"                       stop
+    NotFound         "not_found"          NOT_FOUND             "Path not found"                      stop
+    MethodNotAllowed "method_not_allowed" METHOD_NOT_ALLOWED    "Method not allowed"         stop
+    ClientTimeout    "client_timeout"     REQUEST_TIMEOUT       "Request timeout"        retry
+    MemberNotFound   "member_not_found"   NOT_FOUND             "Member not found"                    stop
+    TokenNotFound    "token_not_found"    NOT_FOUND             "Token not found"                     stop
+    SessionNotFound  "session_not_found"  NOT_FOUND             "Session not found"                   stop
+    NotElected       "not_elected"        NOT_FOUND             "Election has no leader"                               retry
+    NotAnInteger     "not_an_integer"     CONFLICT              "Value is not an integer"                stop
+    IntegerOverflow  "integer_overflow"   CONFLICT              "Integer overflow"                       stop
+    NameTaken        "name_taken"         CONFLICT              "Name already in use"                  stop
+    TokenConfigured  "token_configured"   CONFLICT              "Token is defined in a configuration file"         stop
+    TokensFull       "tokens_full"        CONFLICT              "Token limit reached"         stop
+    AddressTaken     "address_taken"      CONFLICT              "Address already in use"                  stop
+    SessionFull      "session_full"       CONFLICT              "Session key limit reached"     stop
+    LockTaken        "lock_taken"         CONFLICT              "Lock already held"                       retry
+    OtherPermits     "other_permits"      CONFLICT              "Lock permit count mismatch"     stop
+    Pointless        "pointless_change"   CONFLICT              "Change is unnecessary"                stop
+    Risky            "risky_change"       CONFLICT              "Change is risky"                        stop
+    Impossible       "impossible_change"  CONFLICT              "Change is not possible"                  stop
+    LevelTooLow      "level_too_low"      CONFLICT              "Feature level too low"            stop
+    NotCaughtUp      "not_caught_up"      CONFLICT              "Member not caught up"       retry
+    MemberUnreachable "member_unreachable" CONFLICT             "Member unreachable"                 retry
+    ChangeUnderway   "change_underway"    CONFLICT              "Another change is in progress"               retry
+    Compacted        "compacted"          GONE                  "Revision has been compacted"      stop
+    PreconditionFailed "precondition_failed" PRECONDITION_FAILED "Precondition failed"               stop
+    LockLost         "lock_lost"          PRECONDITION_FAILED   "Lock not held"                       stop
+    BodyTooLarge     "body_too_large"     PAYLOAD_TOO_LARGE     "Request body too large"                      stop
+    ResultTooLarge   "result_too_large"   PAYLOAD_TOO_LARGE     "Transaction result too large"             stop
+    PrefixTooLarge   "prefix_too_large"   PAYLOAD_TOO_LARGE     "Too many keys under prefix"               stop
+    KeyTooLong       "key_too_long"       URI_TOO_LONG          "Key too long"                        stop
+    UriTooLong       "uri_too_long"       URI_TOO_LONG          "URI too long"            stop
+    UnsupportedEncoding "unsupported_encoding" UNSUPPORTED_MEDIA_TYPE "Unsupported content encoding"              stop
+    UnsupportedMediaType "unsupported_media_type" UNSUPPORTED_MEDIA_TYPE "Unsupported media type"   stop
+    UnknownHost      "unknown_host"       MISDIRECTED_REQUEST   "Unknown host name"           stop
+    IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY "Idempotency key reused for a different request" stop
+    HeadersTooLarge  "headers_too_large"  REQUEST_HEADER_FIELDS_TOO_LARGE "Request headers too large" stop
+    Overloaded       "overloaded"         TOO_MANY_REQUESTS     "Server overloaded"                    retry
+    TooManyAttempts  "too_many_attempts"  TOO_MANY_REQUESTS     "Too many failed authentication attempts"      retry
+    IdempotencyFull  "idempotency_full"   TOO_MANY_REQUESTS     "Idempotency table full"    retry
+    Internal         "internal"           INTERNAL_SERVER_ERROR "Internal server error"                     stop
+    UnknownTransferCoding "unknown_transfer_coding" NOT_IMPLEMENTED "Unsupported transfer coding"      stop
+    ProgramNotStarted "program_not_started" BAD_GATEWAY         "Local program failed to start"     retry
+    ProgramFailed    "program_failed"     BAD_GATEWAY           "Local program returned no exit status"           stop
+    NoLeader         "no_leader"          SERVICE_UNAVAILABLE   "No leader available"                 retry
+    NoQuorum         "no_quorum"          SERVICE_UNAVAILABLE   "No quorum"                      retry
+    RevisionNotReached "revision_not_reached" SERVICE_UNAVAILABLE "Revision not yet applied"             retry
+    StateDamaged     "state_damaged"      SERVICE_UNAVAILABLE   "Node out of service due to data corruption" retry
     WaitInterrupted  "wait_interrupted"   SERVICE_UNAVAILABLE   "Lock wait interrupted"                      retry
-    OutcomeUnknown   "outcome_unknown"    GATEWAY_TIMEOUT       "The write may or may not be applied"        stop
-    ProgramTimeout   "program_timeout"    GATEWAY_TIMEOUT       "The local program took too long"            stop
-    StorageFull      "storage_full"       INSUFFICIENT_STORAGE  "The store is full"                          retry
+    OutcomeUnknown   "outcome_unknown"    GATEWAY_TIMEOUT       "Write outcome unknown"        stop
+    ProgramTimeout   "program_timeout"    GATEWAY_TIMEOUT       "Local program timed out"            stop
+    StorageFull      "storage_full"       INSUFFICIENT_STORAGE  "Storage full"                          retry
 }
 
 impl Code {
-    /// What became of the request.
+    /// Returns whether the request may have been applied.
     pub(super) fn outcome(self) -> Outcome {
         match self {
-            // A program that ran may have done anything.
+            // A local program that started may have had side effects.
             Self::OutcomeUnknown | Self::WaitInterrupted | Self::ProgramFailed | Self::ProgramTimeout => {
                 Outcome::Unknown
             }
@@ -142,9 +140,9 @@ impl Code {
         }
     }
 
-    /// How long a client should wait before it makes the same request again; nothing when that cannot be said.
+    /// Returns how long a client should wait before retrying, or `None` if that is unknown.
     fn retry_after(self) -> Option<Duration> {
-        let soon = matches!(
+        let is_transient = matches!(
             self,
             Self::NoLeader
                 | Self::WaitInterrupted
@@ -153,33 +151,33 @@ impl Code {
                 | Self::IdempotencyFull
                 | Self::TooManyAttempts
         );
-        soon.then_some(Duration::from_secs(1))
+        is_transient.then_some(Duration::from_secs(1))
     }
 }
 
 impl Serialize for Code {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.word())
+        serializer.serialize_str(self.as_str())
     }
 }
 
 impl utoipa::PartialSchema for Code {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
-        let described = Self::ALL.iter().map(|code| {
-            let described = serde_json::json!({
+        let metadata = Self::ALL.iter().map(|code| {
+            let metadata = serde_json::json!({
                 "status": code.status().as_u16(),
                 "retryable": code.retryable(),
                 "outcome": code.outcome(),
                 "retry_after": code.retry_after().is_some(),
             });
-            (code.word().to_owned(), described)
+            (code.as_str().to_owned(), metadata)
         });
-        let described: serde_json::Map<_, _> = described.collect();
+        let metadata: serde_json::Map<_, _> = metadata.collect();
         utoipa::openapi::ObjectBuilder::new()
             .schema_type(utoipa::openapi::Type::String)
-            .description(Some("`x-codes` says of each which status it has, whether the same request may succeed later, whether it was applied, and whether `Retry-After` comes with it."))
-            .enum_values(Some(Self::ALL.iter().map(|code| code.word())))
-            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([("x-codes", described)])))
+            .description(Some("`x-codes` lists for each code its HTTP status, whether the same request may succeed later, whether the request was applied, and whether the response includes `Retry-After`."))
+            .enum_values(Some(Self::ALL.iter().map(|code| code.as_str())))
+            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([("x-codes", metadata)])))
             .into()
     }
 }
@@ -190,52 +188,51 @@ impl ToSchema for Code {}
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
-    /// Certainly not, and it will not be.
+    /// The request was not applied and never will be.
     NotApplied,
-    /// It may have been, or may still be.
+    /// The request may have been applied, or may be applied later.
     Unknown,
 }
 
-/// The body of every error (RFC 9457, application/problem+json).
+/// The body of every error response (RFC 9457, application/problem+json).
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
-pub(super) struct Details<'a> {
-    /// `urn:hearth:problem:` and the code.
+pub(super) struct ProblemDetails<'a> {
+    /// `urn:hearth:problem:` followed by the code.
     r#type: String,
-    /// A sentence that is the same for every problem with this code.
+    /// A short summary, the same for every problem with this code.
     title: &'a str,
-    /// The status of the answer.
+    /// The HTTP status code.
     #[schema(minimum = 400, maximum = 599)]
     status: u16,
-    /// What exactly is wrong: the field and the limit, or what to do.
+    /// A description of this occurrence, such as the field and its limit, or the remedy.
     detail: &'a str,
-    /// What is wrong, in one stable word.
+    /// The stable, machine-readable error code.
     code: Code,
     /// Whether the same request may succeed later.
     retryable: bool,
     /// Whether the request was applied.
     outcome: Outcome,
-    /// As in the header Hearth-Request-Id.
+    /// The value of the Hearth-Request-Id header.
     request_id: &'a str,
 }
 
-/// An error on its way to the client. The body is written by [`with_request_id`], which knows the
-/// request's id.
+/// An error to return to the client. Its body is written later by [`render_body`], which has the request ID.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     code: Code,
     detail: Cow<'static, str>,
     retry_after: Option<Duration>,
-    /// Boxed, as few have any, and every handler passes problems on by value.
+    /// Extra response headers. Boxed because they are rare and handlers pass problems by value.
     headers: Option<Box<HeaderMap>>,
-    /// What it was too much for.
+    /// The limit that the request exceeded, if any.
     limit: Option<Limit>,
-    /// How long the client wanted to wait.
-    waited: Waited,
+    /// Time spent in a wait that the client requested.
+    waited: RequestedWait,
 }
 
 impl Problem {
-    /// `detail` names the field and the limit, or says what to do.
+    /// Creates a problem. `detail` should name the field and the limit, or state the remedy.
     pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_BYTES_MAX {
@@ -247,7 +244,7 @@ impl Problem {
             retry_after: code.retry_after(),
             headers: None,
             limit: None,
-            waited: Waited::default(),
+            waited: RequestedWait::default(),
         }
     }
 
@@ -263,60 +260,60 @@ impl Problem {
             .with_headers(HeaderMap::from_iter([(WWW_AUTHENTICATE, bearer)]))
     }
 
-    /// For a reply of the store that does not fit the write: a mistake of ours.
-    pub(crate) fn unexpected() -> Self {
-        Self::new(Code::OutcomeUnknown, "the store gave an answer of another kind")
+    /// Returns the error for a store response that does not match the write, which indicates a bug.
+    pub(crate) fn unexpected_response() -> Self {
+        Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")
     }
 
-    /// For an answer that cannot be written as JSON or CBOR: a mistake of ours.
-    pub(crate) fn unwritten(error: &dyn std::error::Error) -> Self {
-        Self::new(Code::Internal, format!("the answer cannot be written: {error}"))
+    /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates a bug.
+    pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
+        Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
     }
 
-    /// The same, to be tried again after so long.
-    pub(crate) fn after(mut self, wait: Duration) -> Self {
+    /// Sets the `Retry-After` delay.
+    pub(crate) fn with_retry_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
         self
     }
 
-    /// The same, because of `limit`.
-    pub(crate) fn at(mut self, limit: Limit) -> Self {
+    /// Records the limit that caused the problem.
+    pub(crate) fn with_limit(mut self, limit: Limit) -> Self {
         self.limit = Some(limit);
         self
     }
 
-    /// The same, after a time for which the client wanted to wait.
-    pub(crate) fn waited(mut self, waited: Waited) -> Self {
+    /// Records the time spent in a wait that the client requested.
+    pub(crate) fn with_wait_time(mut self, waited: RequestedWait) -> Self {
         self.waited = waited;
         self
     }
 
-    /// Because of which limit, if it was one.
+    /// Returns the limit that caused the problem, if any.
     pub(super) fn limit(&self) -> Option<Limit> {
         self.limit
     }
 
-    /// The same with headers of an answer about data.
+    /// Sets extra response headers.
     pub(crate) fn with_headers(mut self, headers: HeaderMap) -> Self {
         self.headers = Some(Box::new(headers));
         self
     }
 
-    /// What is wrong, in one word, and in a sentence.
+    /// Returns the code and the detail.
     pub(super) fn into_parts(self) -> (Code, String) {
         (self.code, self.detail.into_owned())
     }
 
-    /// What is wrong, in one word.
+    /// Returns the error code.
     pub(super) fn code(&self) -> Code {
         self.code
     }
 
-    /// The body.
-    pub(super) fn json(&self, request_id: &str) -> String {
+    /// Serializes the response body.
+    pub(super) fn to_json(&self, request_id: &str) -> String {
         let code = self.code;
-        let details = Details {
-            r#type: format!("urn:hearth:problem:{}", code.word()),
+        let details = ProblemDetails {
+            r#type: format!("urn:hearth:problem:{}", code.as_str()),
             title: code.title(),
             status: code.status().as_u16(),
             detail: &self.detail,
@@ -325,7 +322,7 @@ impl Problem {
             outcome: code.outcome(),
             request_id,
         };
-        // Strings and numbers always have a JSON form.
+        // Serializing strings and numbers cannot fail.
         serde_json::to_string(&details).unwrap_or_default()
     }
 }
@@ -334,7 +331,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.code.status();
-        if self.waited != Waited::default() {
+        if self.waited != RequestedWait::default() {
             response.extensions_mut().insert(self.waited);
         }
         response.extensions_mut().insert(self);
@@ -343,21 +340,21 @@ impl IntoResponse for Problem {
 }
 
 /// Writes the body of a response that carries a [`Problem`].
-pub(super) fn with_request_id(response: &mut Response, request_id: &HeaderValue) {
+pub(super) fn render_body(response: &mut Response, request_id: &HeaderValue) {
     let Some(mut problem) = response.extensions_mut().remove::<Problem>() else { return };
     let headers = response.headers_mut();
-    if let Some(more) = problem.headers.take() {
-        headers.extend(*more);
+    if let Some(extra) = problem.headers.take() {
+        headers.extend(*extra);
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
     if let Some(after) = problem.retry_after {
-        // Whole seconds, and never too early.
+        // Round up to whole seconds, so that the client never retries too early.
         let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
         headers.insert(RETRY_AFTER, HeaderValue::from(seconds.max(1)));
     }
-    // Only ids of visible ASCII are taken over from clients.
+    // Client-supplied IDs are accepted only if they are visible ASCII.
     let request_id = request_id.to_str().unwrap_or_default();
-    *response.body_mut() = Body::from(problem.json(request_id));
+    *response.body_mut() = Body::from(problem.to_json(request_id));
 }
 
 impl From<WriteError> for Problem {
@@ -367,12 +364,12 @@ impl From<WriteError> for Problem {
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
             WriteError::DiskLow { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
-            WriteError::AnswersFull { .. } => (Code::IdempotencyFull, Some(Limit::AnswersBytes)),
+            WriteError::IdempotencyTableFull { .. } => (Code::IdempotencyFull, Some(Limit::IdempotencyBytes)),
             WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
             WriteError::Invalid(_) => (Code::InvalidBody, None),
         };
         let mut problem = Self { limit, ..Self::new(code, error.to_string()) };
-        if let WriteError::AnswersFull { ends_in, .. } = error {
+        if let WriteError::IdempotencyTableFull { retry_after: ends_in, .. } = error {
             problem.retry_after = Some(ends_in);
         }
         problem
@@ -385,7 +382,7 @@ impl From<Rejection> for Problem {
         match rejection {
             Rejection::TokenRevoked | Rejection::TokenExpired => Self::unauthenticated(detail),
             Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
-            Rejection::QuotaExceeded(_) => Self::new(Code::StorageFull, detail).at(Limit::DataBytes),
+            Rejection::QuotaExceeded(_) => Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes),
             Rejection::TooManySessions(_) => Self::new(Code::Overloaded, detail),
             Rejection::TooManyTokens(_) => Self::new(Code::TokensFull, detail),
             Rejection::TokenNameTaken => Self::new(Code::NameTaken, detail),
@@ -397,7 +394,7 @@ impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
         let code = match &error {
             ReadError::NoLeader { .. } | ReadError::Removed(_) => Code::NoLeader,
-            ReadError::Behind { .. } => Code::RevisionNotReached,
+            ReadError::RevisionNotReached { .. } => Code::RevisionNotReached,
             ReadError::Quarantined(_) => Code::StateDamaged,
         };
         Self::new(code, error.to_string())
@@ -416,27 +413,27 @@ impl From<WatchError> for Problem {
     }
 }
 
-impl From<ChangeRefusal> for Problem {
-    fn from(refusal: ChangeRefusal) -> Self {
-        let code = match &refusal {
-            ChangeRefusal::NotLeader(_) => Code::NoLeader,
-            ChangeRefusal::UnknownMember { .. } => Code::MemberNotFound,
-            ChangeRefusal::NameTaken { .. } => Code::NameTaken,
-            ChangeRefusal::AddressTaken { .. } => Code::AddressTaken,
-            ChangeRefusal::Invalid { .. } => Code::InvalidBody,
-            ChangeRefusal::Pointless(_) => Code::Pointless,
-            ChangeRefusal::Risky { .. } => Code::Risky,
-            ChangeRefusal::Impossible(_) => Code::Impossible,
-            ChangeRefusal::NotCaughtUp { .. } => Code::NotCaughtUp,
-            ChangeRefusal::Unreachable { .. } => Code::MemberUnreachable,
-            ChangeRefusal::Underway(_) => Code::ChangeUnderway,
-            ChangeRefusal::NoQuorum { .. } => Code::NoQuorum,
-            ChangeRefusal::Level(_) => Code::LevelTooLow,
-            ChangeRefusal::OutcomeUnknown(_) => Code::OutcomeUnknown,
+impl From<ChangeError> for Problem {
+    fn from(error: ChangeError) -> Self {
+        let code = match &error {
+            ChangeError::NotLeader(_) => Code::NoLeader,
+            ChangeError::UnknownMember { .. } => Code::MemberNotFound,
+            ChangeError::NameTaken { .. } => Code::NameTaken,
+            ChangeError::AddressTaken { .. } => Code::AddressTaken,
+            ChangeError::Invalid { .. } => Code::InvalidBody,
+            ChangeError::NoEffect(_) => Code::Pointless,
+            ChangeError::Risky { .. } => Code::Risky,
+            ChangeError::Impossible(_) => Code::Impossible,
+            ChangeError::NotCaughtUp { .. } => Code::NotCaughtUp,
+            ChangeError::Unreachable { .. } => Code::MemberUnreachable,
+            ChangeError::InProgress(_) => Code::ChangeUnderway,
+            ChangeError::NoQuorum { .. } => Code::NoQuorum,
+            ChangeError::LevelTooLow(_) => Code::LevelTooLow,
+            ChangeError::OutcomeUnknown(_) => Code::OutcomeUnknown,
         };
-        let problem = Self::new(code, refusal.to_string());
-        match refusal {
-            ChangeRefusal::Risky { risk, .. } => {
+        let problem = Self::new(code, error.to_string());
+        match error {
+            ChangeError::Risky { risk, .. } => {
                 let name = HeaderValue::from_static(risk.name());
                 problem.with_headers(HeaderMap::from_iter([(HEARTH_RISK, name)]))
             }
@@ -449,9 +446,9 @@ impl From<CpuError> for Problem {
     fn from(error: CpuError) -> Self {
         match &error {
             CpuError::Overloaded { .. } => {
-                Self::new(Code::Overloaded, error.to_string()).at(Limit::CpuWaiting)
+                Self::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
             }
-            CpuError::Lost => Self::new(Code::Internal, error.to_string()),
+            CpuError::WorkerExited => Self::new(Code::Internal, error.to_string()),
         }
     }
 }
@@ -466,12 +463,12 @@ impl From<LocalProgramError> for Problem {
             | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
             LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
             LocalProgramError::Signal { .. }
-            | LocalProgramError::Flood { .. }
+            | LocalProgramError::OutputLimit { .. }
             | LocalProgramError::Lost(_) => Code::ProgramFailed,
         };
         let mut problem = Self::new(code, error.to_string());
         if let LocalProgramError::Overloaded { retry_after } = error {
-            problem = problem.at(Limit::ProgramsWaiting);
+            problem = problem.with_limit(Limit::ProgramsWaiting);
             problem.retry_after = Some(retry_after);
         }
         problem
@@ -480,55 +477,55 @@ impl From<LocalProgramError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use hearth_raft::Difference;
+    use hearth_raft::Divergence;
 
     use super::*;
 
-    /// Those that `tests/integration/transcripts.rs` cannot bring about.
+    /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
     #[test]
-    fn refusals_without_a_transcript_are_as_written() {
-        let difference = Difference { index: 77, own: 0xab, agreed: 0xaa };
+    fn formats_errors_not_covered_by_transcripts() {
+        let difference = Divergence { index: 77, local_hash: 0xab, majority_hash: 0xaa };
         let level = "the cluster is at level 5, and n4 knows 4 at most: upgrade it first";
-        let late = ChangeRefusal::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };
+        let lagging = ChangeError::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };
         for (problem, status, code, title, detail, is_retryable) in [
             (
-                Problem::from(ChangeRefusal::Level(level.to_owned())),
+                Problem::from(ChangeError::LevelTooLow(level.to_owned())),
                 409,
                 "level_too_low",
-                "A member does not know this yet",
+                "Feature level too low",
                 level,
                 false,
             ),
             (
-                Problem::from(late),
+                Problem::from(lagging),
                 409,
                 "not_caught_up",
-                "The member lacks too much of the log",
-                "n4 lacks 5000 entries of the log, and may lack 1000 at most to get a vote",
+                "Member not caught up",
+                "n4 lags by 5000 log entries, but the maximum for promotion is 1000. Retry after it has caught up",
                 true,
             ),
             (
-                Problem::from(ChangeRefusal::Underway("add n4".to_owned())),
+                Problem::from(ChangeError::InProgress("add n4".to_owned())),
                 409,
                 "change_underway",
-                "Another change is being made",
-                "another change of the members is being made: add n4",
+                "Another change is in progress",
+                "another membership change is in progress: add n4",
                 true,
             ),
             (
                 Problem::from(ReadError::Quarantined(difference)),
                 503,
                 "state_damaged",
-                "The node's data is wrong, and it is out of service",
-                "this node is out of service: at log index 77 its data has the hash 00000000000000ab, \
-                 that of the majority 00000000000000aa; replace this node",
+                "Node out of service due to data corruption",
+                "this node is out of service: state hash 00000000000000ab differs from \
+                 the majority's hash 00000000000000aa at log index 77; replace this node",
                 true,
             ),
         ] {
             let body = format!(
                 r#"{{"type":"urn:hearth:problem:{code}","title":"{title}","status":{status},"detail":"{detail}","code":"{code}","retryable":{is_retryable},"outcome":"not_applied","request_id":"t1"}}"#
             );
-            assert_eq!(problem.json("t1"), body);
+            assert_eq!(problem.to_json("t1"), body);
         }
     }
 }

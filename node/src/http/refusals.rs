@@ -1,18 +1,18 @@
-//! Limits for which requests are refused, and how often each of them was the reason.
+//! Limits that cause requests to be rejected, and a rejection counter for each.
 
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
-/// Declares [`Limit`] with the configuration key of each.
+/// Declares [`Limit`] from a table of variants and their configuration keys.
 macro_rules! limits {
     ($($variant:ident $key:literal)*) => {
-        /// What a request was too much for.
+        /// Configured limit that a request exceeded.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Limit { $($variant),* }
 
         impl Limit {
             const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The configuration key that raises it.
+            /// Returns the configuration key that sets this limit.
             pub(super) fn key(self) -> &'static str {
                 match self { $(Self::$variant => $key),* }
             }
@@ -30,8 +30,8 @@ limits! {
     Reads            "http.reads_max"
     UriBytes         "http.uri_bytes_max"
     Writes           "http.writes_max"
-    // Or `idempotency.keys_max`, which few set.
-    AnswersBytes     "idempotency.bytes_max"
+    // Also covers `idempotency.keys_max`, which is rarely set.
+    IdempotencyBytes     "idempotency.bytes_max"
     LogReaders       "log.readers_max"
     Proposals        "raft.proposals_max"
     DataBytes        "storage.data_bytes_max"
@@ -39,24 +39,24 @@ limits! {
     Streams          "watch.streams_max"
 }
 
-/// Counts refusals by limit.
-pub(crate) struct Refusals([IntCounter; Limit::ALL.len()]);
+/// Counts rejected requests by limit.
+pub(crate) struct RejectionCounters([IntCounter; Limit::ALL.len()]);
 
-impl Refusals {
+impl RejectionCounters {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let refused = IntCounterVec::new(
+        let rejected = IntCounterVec::new(
             Opts::new(
                 "hearth_http_refused_total",
-                "Requests refused because of a limit, by its configuration key; that of the leader, if the leader refused.",
+                "Number of requests rejected because of a limit, by configuration key. If the leader rejected the request, the key refers to the leader's configuration.",
             ),
             &["key"],
         )?;
-        registry.register(Box::new(refused.clone()))?;
-        // All are present from the start, so that rates begin at zero; and none is looked up again.
-        Ok(Self(std::array::from_fn(|limit| refused.with_label_values(&[Limit::ALL[limit].key()]))))
+        registry.register(Box::new(rejected.clone()))?;
+        // Create all counters up front, so that rates start at zero and no label lookup is needed later.
+        Ok(Self(std::array::from_fn(|limit| rejected.with_label_values(&[Limit::ALL[limit].key()]))))
     }
 
-    pub(super) fn count(&self, limit: Limit) {
+    pub(super) fn record(&self, limit: Limit) {
         self.0[limit as usize].inc();
     }
 }
@@ -67,20 +67,20 @@ mod tests {
     use crate::config::{self, Task};
 
     #[test]
-    fn every_limit_has_its_own_counter_and_is_a_configuration_key() {
-        let refusals = Refusals::register(&Registry::new()).unwrap();
+    fn every_limit_has_a_counter_and_a_configuration_key() {
+        let counters = RejectionCounters::register(&Registry::new()).unwrap();
         let Ok(Task::Print(configuration)) = config::load(["hearthd", "--print-config"].map(Into::into))
         else {
-            panic!("no configuration is printed");
+            panic!("--print-config did not print the configuration");
         };
         for (times, limit) in (1..).zip(Limit::ALL) {
             let (section, name) = limit.key().split_once('.').unwrap();
             let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();
             let (keys, _) = keys.split_once("\n[").unwrap_or((keys, ""));
-            assert!(keys.contains(&format!("\n{} = ", name.replace('.', "_"))), "{section}.{name} is no key");
-            (0..times).for_each(|_| refusals.count(*limit));
+            assert!(keys.contains(&format!("\n{} = ", name.replace('.', "_"))), "{section}.{name} is not a configuration key");
+            (0..times).for_each(|_| counters.record(*limit));
         }
-        let counted: Vec<u64> = refusals.0.iter().map(IntCounter::get).collect();
-        assert!(counted.iter().copied().eq(1..=Limit::ALL.len() as u64), "{counted:?}");
+        let counts: Vec<u64> = counters.0.iter().map(IntCounter::get).collect();
+        assert!(counts.iter().copied().eq(1..=Limit::ALL.len() as u64), "{counts:?}");
     }
 }

@@ -1,85 +1,85 @@
-//! What somebody needs to ask for something. Each route says it in [`endpoints`](crate::http::endpoints).
+//! Permissions that routes require. Each route declares its permission in [`endpoints`](crate::http::endpoints).
 
 use axum::http::{HeaderMap, Uri};
 
-use crate::http::app::access::{Access, Holder};
+use crate::http::app::access::{AccessControl, ClientIdentity};
 use crate::http::problem::Problem;
 use crate::http::request::conditions::fences;
-use crate::http::request::parameters::first;
+use crate::http::request::parameters::first_value;
 use crate::http::request::path;
 use crate::security::grant::Role;
 
-/// What a route needs.
+/// Permission that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Right {
-    /// Nothing: for supervisors, load balancers, and who reads the documentation.
-    Open,
+pub(crate) enum Permission {
+    /// No permission. Used for health checks and documentation.
+    Public,
     /// A role.
     Role(Role),
-    /// A role, and what keys or names it touches.
-    Keys(Role, Touched),
-    /// A role; and it is for who operates the cluster: answered at `http.admin_listen`, if there is that.
-    Operate(Role),
+    /// A role, and access to the keys or names in the request.
+    Keys(Role, KeySource),
+    /// A role, on an operator endpoint. Served only on `http.admin_listen` if that is set.
+    Operator(Role),
 }
 
-/// Where a request says which keys or names it touches.
+/// Part of a request that specifies the keys or names that it accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Touched {
+pub(crate) enum KeySource {
     /// The rest of the path is a key.
     Key,
     /// The rest of the path is a name.
     Name,
-    /// The rest of the path is the name of a lock.
+    /// The rest of the path is a lock name.
     Lock,
-    /// All that begin with the parameter `prefix`.
+    /// The `prefix` parameter selects all keys or names that start with it.
     Prefix,
-    /// The body says it: the handler checks, by [`Caller`](crate::http::request::caller::Caller).
+    /// The body, which the handler checks through [`Caller`](crate::http::request::caller::Caller).
     Body,
 }
 
-impl Right {
-    /// The role that is needed.
+impl Permission {
+    /// Returns the required role, if any.
     pub(crate) fn role(self) -> Option<Role> {
         match self {
-            Self::Open => None,
-            Self::Role(role) | Self::Keys(role, _) | Self::Operate(role) => Some(role),
+            Self::Public => None,
+            Self::Role(role) | Self::Keys(role, _) | Self::Operator(role) => Some(role),
         }
     }
 
     /// Returns whether the audit log records these requests: administration and prefix deletes.
     pub(crate) fn is_audited(self) -> bool {
-        matches!(self, Self::Operate(Role::Admin) | Self::Keys(Role::Write, Touched::Prefix))
+        matches!(self, Self::Operator(Role::Admin) | Self::Keys(Role::Write, KeySource::Prefix))
     }
 
-    /// Whether `holder` may ask for `uri`, as far as that and the `headers` say it.
+    /// Checks that `credentials` permit the request, as far as `uri` and `headers` determine it.
     ///
     /// # Errors
-    /// 403, and 400 for what cannot be read.
+    /// Returns 403 if permission is denied, or 400 if the request cannot be parsed.
     pub(crate) fn check(
         self,
-        access: &Access,
-        holder: &Holder,
+        access: &AccessControl,
+        credentials: &ClientIdentity,
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<(), Problem> {
         if let Some(role) = self.role() {
-            access.check_role(holder, role)?;
+            access.check_role(credentials, role)?;
         }
-        if !holder.grant.prefixes.is_empty() {
-            // Whether a lock is held, and by which token, is told by what becomes of the write.
+        if !credentials.grant.prefixes.is_empty() {
+            // The result of a fenced write reveals whether the lock is held, and with which token.
             fences(headers)?
                 .iter()
-                .try_for_each(|fence| access.check_start(holder, "If-Fence", &fence.lock))?;
+                .try_for_each(|fence| access.check_prefix(credentials, "If-Fence", &fence.lock))?;
         }
         match self {
-            Self::Keys(_, touched) if !holder.grant.prefixes.is_empty() => match touched {
-                Touched::Key => access.check_start(holder, "key", &path::key(uri)?),
-                Touched::Name => access.check_start(holder, "name", &path::name(uri)?),
-                Touched::Lock => access.check_start(holder, "name", &path::lock(uri)?),
-                Touched::Prefix => {
-                    access.check_start(holder, "prefix", &first(uri, "prefix")?.unwrap_or_default())
+            Self::Keys(_, source) if !credentials.grant.prefixes.is_empty() => match source {
+                KeySource::Key => access.check_prefix(credentials, "key", &path::key(uri)?),
+                KeySource::Name => access.check_prefix(credentials, "name", &path::name(uri)?),
+                KeySource::Lock => access.check_prefix(credentials, "name", &path::lock(uri)?),
+                KeySource::Prefix => {
+                    access.check_prefix(credentials, "prefix", &first_value(uri, "prefix")?.unwrap_or_default())
                 }
-                Touched::Body => Ok(()),
+                KeySource::Body => Ok(()),
             },
             _ => Ok(()),
         }

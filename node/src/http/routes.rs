@@ -1,5 +1,4 @@
-//! The one list of what is served: paths and methods come from the handlers' OpenAPI annotations, so
-//! the router and the document cannot tell two things.
+//! Request routing. Paths and methods come from the handlers' OpenAPI annotations, so the router and the document cannot disagree.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,73 +20,71 @@ use crate::http::app::metrics::RouteMetrics;
 use crate::http::format::{CBOR, Format};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{check_json_type, reject_body};
-use crate::http::request::conditions::Honoured;
-use crate::http::rights::Right;
+use crate::http::request::conditions::SupportedPreconditions;
+use crate::http::rights::Permission;
 
-/// The path that may change something when it is only read: nobody knows what the program does.
-pub(crate) const ACTS_ON_GET: &str = "/local_program";
+/// Path on which even a GET may have side effects, because the local program can do anything.
+pub(crate) const MUTATING_GET_PATH: &str = "/local_program";
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
 
-type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
-type Answering = Box<dyn Fn(Request, Arc<App>) -> Answer + Send + Sync>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
+type BoxedHandler = Box<dyn Fn(Request, Arc<App>) -> ResponseFuture + Send + Sync>;
 
-/// A handler, what the document says that it takes, and who may ask.
+/// A handler, with the input that its annotation declares and the permission that it requires.
 struct Endpoint {
-    right: Right,
-    answering: Answering,
-    conditions: Honoured,
+    permission: Permission,
+    handler: BoxedHandler,
+    preconditions: SupportedPreconditions,
     takes_body: bool,
     takes_json: bool,
     takes_cbor: bool,
 }
 
 impl Endpoint {
-    async fn answer(&self, mut request: Request, app: &Arc<App>) -> Response {
+    async fn handle(&self, mut request: Request, app: &Arc<App>) -> Response {
         if !self.takes_body
             && !request.body().is_end_stream()
             && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
         {
             return problem.into_response();
         }
-        let checked = self.conditions.check(request.method(), request.headers());
+        let checked = self.preconditions.check(request.method(), request.headers());
         let checked = checked.and_then(|()| {
-            let is_cbor = self.takes_cbor && Format::named(request.headers(), &CONTENT_TYPE) == Format::Cbor;
+            let is_cbor = self.takes_cbor && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
             if self.takes_json && !is_cbor { check_json_type(request.headers()) } else { Ok(()) }
         });
         match checked {
-            Ok(()) => (self.answering)(request, Arc::clone(app)).await,
+            Ok(()) => (self.handler)(request, Arc::clone(app)).await,
             Err(problem) => problem.into_response(),
         }
     }
 }
 
-/// One method of one path as the document describes it.
-pub(crate) struct Described {
+/// OpenAPI description of one method on one path.
+pub(crate) struct OperationSpec {
     pub(crate) path: String,
     pub(crate) method: HttpMethod,
     pub(crate) operation: Operation,
-    pub(crate) right: Right,
-    /// What the operation refers to, by name.
+    pub(crate) permission: Permission,
+    /// Schemas that the operation references, by name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
 }
 
-/// One method of one path.
-pub(crate) struct Served {
-    described: Described,
+/// Handler and OpenAPI description of one method on one path.
+pub(crate) struct EndpointDefinition {
+    spec: OperationSpec,
     endpoint: Endpoint,
 }
 
-/// A handler, its annotation, and what one needs to ask it: `served::<kv::__path_get, _, _>(kv::get, right)`, where
-/// `__path_get` is what `#[utoipa::path]` made of `get`.
+/// Combines a handler with its annotation and required permission: `define::<kv::__path_get, _, _>(kv::get, permission)`, where `__path_get` is the type that `#[utoipa::path]` generates for `get`.
 ///
-/// The two traits of `__dev` are what utoipa's own router for axum uses; there is no other way to a
-/// handler's tag and schemas.
-pub(crate) fn served<P, T, H>(handler: H, right: Right) -> Served
+/// The two `__dev` traits are the only way to get a handler's tags and schemas. utoipa's own axum router uses them too.
+pub(crate) fn define<P, T, H>(handler: H, permission: Permission) -> EndpointDefinition
 where
     P: utoipa::Path + SchemaReferences + Tags<'static>,
-    H: Handler<T, Arc<App>, Future = Answer>,
+    H: Handler<T, Arc<App>, Future = ResponseFuture>,
     T: 'static,
 {
     let method = P::methods().into_iter().next().unwrap_or(HttpMethod::Get);
@@ -108,34 +105,34 @@ where
     };
     let (takes_json, takes_cbor) = (takes("application/json"), takes(CBOR));
     let endpoint = Endpoint {
-        right,
-        conditions: Honoured::among(|name| names.contains(&name)),
+        permission,
+        preconditions: SupportedPreconditions::from_declared(|name| names.contains(&name)),
         takes_body: operation.request_body.is_some(),
         takes_json,
         takes_cbor,
-        answering: Box::new(move |request, app| handler.clone().call(request, app)),
+        handler: Box::new(move |request, app| handler.clone().call(request, app)),
     };
-    let described = Described { path: P::path(), method, operation, right, schemas };
-    Served { described, endpoint }
+    let spec = OperationSpec { path: P::path(), method, operation, permission, schemas };
+    EndpointDefinition { spec, endpoint }
 }
 
 #[cfg(test)]
-impl Served {
+impl EndpointDefinition {
     pub(crate) fn path(&self) -> &str {
-        &self.described.path
+        &self.spec.path
     }
 }
 
-/// Everything under one path.
+/// All endpoints of one path.
 pub(crate) struct Route {
-    /// By [`slot`].
+    /// Endpoints, indexed by [`slot`].
     endpoints: [Option<Endpoint>; 4],
-    /// What `Allow` says.
+    /// Value of the `Allow` header.
     allow: HeaderValue,
     pub(crate) metrics: RouteMetrics,
 }
 
-/// Where a method's endpoint is; HEAD is answered by GET's, whose body hyper then leaves out.
+/// Returns the index of a method's endpoint. HEAD uses the GET endpoint, and hyper omits the body.
 fn slot(method: &Method) -> Option<usize> {
     match *method {
         Method::GET | Method::HEAD => Some(0),
@@ -147,18 +144,18 @@ fn slot(method: &Method) -> Option<usize> {
 }
 
 impl Route {
-    /// What one needs for a method; `None` for OPTIONS, and for one that the path does not have.
-    pub(crate) fn right(&self, method: &Method) -> Option<Right> {
-        slot(method).and_then(|slot| self.endpoints[slot].as_ref()).map(|endpoint| endpoint.right)
+    /// Returns the permission that `method` requires, or `None` for OPTIONS and unsupported methods.
+    pub(crate) fn permission(&self, method: &Method) -> Option<Permission> {
+        slot(method).and_then(|slot| self.endpoints[slot].as_ref()).map(|endpoint| endpoint.permission)
     }
 
-    /// The answer to a request for this path.
-    pub(crate) async fn answer(&self, request: Request, app: &Arc<App>) -> Response {
+    /// Dispatches a request for this path.
+    pub(crate) async fn handle(&self, request: Request, app: &Arc<App>) -> Response {
         match slot(request.method()).and_then(|slot| self.endpoints[slot].as_ref()) {
-            Some(endpoint) => endpoint.answer(request, app).await,
-            None if request.method() == Method::OPTIONS => no_content(self.allow()),
+            Some(endpoint) => endpoint.handle(request, app).await,
+            None if request.method() == Method::OPTIONS => options_response(self.allow()),
             None => {
-                let detail = format!("{} does not answer {}", request.uri().path(), request.method());
+                let detail = format!("{} does not support {}", request.uri().path(), request.method());
                 let mut response = Problem::new(Code::MethodNotAllowed, detail).into_response();
                 response.headers_mut().insert(ALLOW, self.allow());
                 response
@@ -166,74 +163,74 @@ impl Route {
         }
     }
 
-    /// The methods of this path.
+    /// Returns the `Allow` header value for this path.
     pub(crate) fn allow(&self) -> HeaderValue {
         self.allow.clone()
     }
 }
 
-/// The answer to OPTIONS.
-pub(crate) fn no_content(allow: HeaderValue) -> Response {
+/// Builds the response to an OPTIONS request.
+pub(crate) fn options_response(allow: HeaderValue) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response.headers_mut().insert(ALLOW, allow);
     response
 }
 
-/// All paths.
+/// The routing table.
 pub(crate) struct Routes {
     tree: matchit::Router<Route>,
-    /// For requests that no route takes.
+    /// Metrics for requests that match no route.
     pub(crate) unknown: RouteMetrics,
 }
 
 impl Routes {
-    /// `whole_tails` are the paths whose last parameter takes all the rest, slashes too.
+    /// Builds the routing table. In `wildcard_paths`, the last parameter matches the rest of the path, including slashes.
     pub(crate) fn new(
-        list: Vec<Served>,
-        whole_tails: &[&str],
+        definitions: Vec<EndpointDefinition>,
+        wildcard_paths: &[&str],
         metrics: impl Fn(&str) -> RouteMetrics,
-    ) -> anyhow::Result<(Self, Vec<Described>)> {
-        let mut all = Vec::new();
+    ) -> anyhow::Result<(Self, Vec<OperationSpec>)> {
+        let mut specs = Vec::new();
         let mut by_path: BTreeMap<String, Vec<(HttpMethod, Endpoint)>> = BTreeMap::new();
-        for Served { described, endpoint } in list {
-            let served = by_path.entry(described.path.clone()).or_default();
-            served.push((described.method.clone(), endpoint));
-            all.push(described);
+        for EndpointDefinition { spec, endpoint } in definitions {
+            let handlers = by_path.entry(spec.path.clone()).or_default();
+            handlers.push((spec.method.clone(), endpoint));
+            specs.push(spec);
         }
         let mut tree = matchit::Router::new();
-        for (path, served) in by_path {
+        for (path, handlers) in by_path {
             let template = match path.rfind('{') {
-                Some(at) if whole_tails.contains(&path.as_str()) => {
+                Some(at) if wildcard_paths.contains(&path.as_str()) => {
                     format!("{}{{*{}", &path[..at], &path[at + 1..])
                 }
                 _ => path,
             };
             let metrics = metrics(&template);
-            let route = route(served, metrics)?;
+            let route = build_route(handlers, metrics)?;
             tree.insert(template, route)?;
         }
-        Ok((Self { tree, unknown: metrics("unknown") }, all))
+        Ok((Self { tree, unknown: metrics("unknown") }, specs))
     }
 
-    /// The route that has this path.
+    /// Returns the route that matches `path`.
     pub(crate) fn find(&self, path: &str) -> Option<&Route> {
         self.tree.at(path).ok().map(|found| found.value)
     }
 }
 
-fn route(served: Vec<(HttpMethod, Endpoint)>, metrics: RouteMetrics) -> anyhow::Result<Route> {
+fn build_route(handlers: Vec<(HttpMethod, Endpoint)>, metrics: RouteMetrics) -> anyhow::Result<Route> {
     let mut endpoints = [const { None }; 4];
     let mut allow = Vec::new();
-    for (method, endpoint) in served {
+    for (method, endpoint) in handlers {
         let (slot, names) = match method {
             HttpMethod::Get => (0, "GET, HEAD"),
             HttpMethod::Put => (1, "PUT"),
             HttpMethod::Post => (2, "POST"),
             HttpMethod::Delete => (3, "DELETE"),
-            _ => anyhow::bail!("a handler for a method other than GET, PUT, POST and DELETE"),
+            _ => anyhow::bail!("unsupported handler method: only GET, PUT, POST and DELETE are allowed"),
         };
-        anyhow::ensure!(endpoints[slot].replace(endpoint).is_none(), "two handlers for {names} of one path");
+        anyhow::ensure!(endpoints[slot].replace(endpoint).is_none(), "duplicate {names} handlers for the same path");
         allow.push(names);
     }
     if LATENCY_ALERT_PREFIXES.iter().any(|prefix| metrics.template.starts_with(prefix)) {

@@ -1,4 +1,4 @@
-//! What certificates say: until when they hold, and whose they are.
+//! X.509 certificate validation, expiry and client identity.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,14 +13,14 @@ use x509_parser::parse_x509_certificate;
 
 use crate::security::grant::Grant;
 
-/// When a certificate ends.
+/// Returns the expiry time of a certificate.
 ///
 /// # Errors
-/// When it is not one.
-pub(crate) fn ends_at(certificate: &CertificateDer<'_>) -> anyhow::Result<SystemTime> {
+/// Fails if the certificate cannot be parsed.
+pub(crate) fn expires_at(certificate: &CertificateDer<'_>) -> anyhow::Result<SystemTime> {
     let (_, certificate) = parse_x509_certificate(certificate).context("not a certificate")?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).context("ends too late")
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).context("the expiry time is out of range")
 }
 
 /// The purpose of a node certificate.
@@ -54,10 +54,10 @@ pub(super) fn validate_chain(
         usage.value.server_auth && (usage.value.client_auth || purpose == Purpose::Server)
     });
     let allows_signing = leaf.key_usage()?.is_none_or(|usage| usage.value.digital_signature());
-    let needed = if purpose == Purpose::Server { "serverAuth" } else { "serverAuth and clientAuth" };
+    let required = if purpose == Purpose::Server { "serverAuth" } else { "serverAuth and clientAuth" };
     ensure!(
         allows_purpose && allows_signing,
-        "the key usage of {} does not allow {needed} with digitalSignature. Issue a certificate that does",
+        "the key usage of {} does not allow {required} with digitalSignature. Issue a certificate that does",
         leaf.subject()
     );
     let leaf_der = ParsedCertificate::try_from(leaf_der)?;
@@ -130,20 +130,19 @@ fn check_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who a client is by its certificate, and what it may do: the common name (CN) is its name, an organisational unit (OU)
-/// its role.
+/// Returns the identity and role in a client certificate. The common name (CN) is the client's name, and an organisational unit (OU) is its role.
 ///
 /// # Errors
-/// What the subject lacks.
-pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Result<Grant, String> {
+/// Returns a message that states which attribute the subject is missing.
+pub(crate) fn client_grant(certificate: &CertificateDer<'_>) -> Result<Grant, String> {
     let parsed = parse_x509_certificate(certificate);
-    let (_, certificate) = parsed.map_err(|error| format!("it cannot be read: {error}"))?;
+    let (_, certificate) = parsed.map_err(|error| format!("cannot parse the certificate: {error}"))?;
     let subject = certificate.subject();
     let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
-    let name = subject.iter_common_name().find_map(text).ok_or("its subject has no common name (CN)")?;
+    let name = subject.iter_common_name().find_map(text).ok_or("the certificate subject has no common name (CN)")?;
     let mut units = subject.iter_organizational_unit().filter_map(text);
     let role = units.find_map(|unit| unit.parse().ok()).ok_or_else(|| {
-        format!("the subject of {name} has no organisational unit (OU) that is a role: read, write or admin")
+        format!("the subject of {name} has no organisational unit (OU) that names a role: read, write or admin")
     })?;
     Ok(Grant { name, role, prefixes: Vec::new() })
 }
@@ -228,19 +227,19 @@ mod tests {
     }
 
     #[test]
-    fn the_subject_says_who_and_what() {
+    fn reads_name_and_role_from_subject() {
         let (cn, ou) = (DnType::CommonName, DnType::OrganizationalUnitName);
         let good = certificate(&[(cn.clone(), "alice"), (ou.clone(), "write")]);
-        assert_eq!(holder(&good), Ok(Grant { name: "alice".into(), role: Role::Write, prefixes: vec![] }));
-        assert_eq!(humantime::format_rfc3339(ends_at(&good).unwrap()).to_string(), "2040-01-02T00:00:00Z");
+        assert_eq!(client_grant(&good), Ok(Grant { name: "alice".into(), role: Role::Write, prefixes: vec![] }));
+        assert_eq!(humantime::format_rfc3339(expires_at(&good).unwrap()).to_string(), "2040-01-02T00:00:00Z");
         for (subject, expected) in [
             (vec![(ou.clone(), "admin")], "no common name"),
             (vec![(cn.clone(), "alice")], "alice has no organisational unit"),
             (vec![(cn, "alice"), (ou, "root")], "read, write or admin"),
         ] {
-            let reason = holder(&certificate(&subject)).unwrap_err();
+            let reason = client_grant(&certificate(&subject)).unwrap_err();
             assert!(reason.contains(expected), "{reason}");
         }
-        assert!(holder(&CertificateDer::from(vec![1, 2, 3])).is_err());
+        assert!(client_grant(&CertificateDer::from(vec![1, 2, 3])).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What somebody may do who has proven who that is.
+//! Roles and key prefixes granted to an authenticated client.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,15 +6,15 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a credential is for; each may do what those before it may.
+/// Role of a credential. Each role includes the permissions of the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
-    /// To read, and to compute.
+    /// Read data and use the compute endpoints.
     Read,
-    /// To change data.
+    /// Modify data.
     Write,
-    /// To change members and tokens, to take backups, to see logs.
+    /// Manage members and tokens, take backups and view logs.
     Admin,
 }
 
@@ -36,21 +36,21 @@ impl FromStr for Role {
     }
 }
 
-/// Who somebody is, and what that one may do.
+/// A client's name and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Grant {
-    /// For people, and for the log.
+    /// Human-readable name, also used in logs.
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// What keys and names begin with that are meant; all when there is none.
+    /// Prefixes of the keys and names that the client may access. If empty, it may access all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) prefixes: Vec<String>,
 }
 
 impl Grant {
-    /// Whether everything that begins with `start` is meant, `start` itself as well.
-    pub(crate) fn covers(&self, start: &str) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| start.starts_with(prefix.as_str()))
+    /// Returns whether the grant covers `key` and everything that starts with it.
+    pub(crate) fn covers(&self, key: &str) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_ordered_and_read_as_they_are_written() {
+    fn roles_are_ordered_and_round_trip() {
         assert!(Role::Read < Role::Write && Role::Write < Role::Admin);
         for role in [Role::Read, Role::Write, Role::Admin] {
             assert_eq!(role.to_string().parse(), Ok(role));
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_cover_what_begins_with_them() {
+    fn prefixes_cover_matching_keys() {
         let grant = |prefixes: &[&str]| Grant {
             name: "a".to_owned(),
             role: Role::Read,
@@ -77,10 +77,10 @@ mod tests {
         };
         assert!(grant(&[]).covers(""));
         let app = grant(&["app/", "lib/"]);
-        for (start, is_covered) in
+        for (key, is_covered) in
             [("app/", true), ("lib/x", true), ("app", false), ("", false), ("xapp/", false)]
         {
-            assert_eq!(app.covers(start), is_covered, "{start}");
+            assert_eq!(app.covers(key), is_covered, "{key}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! HTTP over TLS: the handshake with a client.
+//! TLS handshake for HTTPS clients.
 
 use std::io;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use tokio_rustls::server::TlsStream;
 use crate::security::certificates;
 use crate::security::grant::Grant;
 
-/// The first byte of a TLS connection; no HTTP request begins with it.
+/// First byte of a TLS connection. No HTTP request starts with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// How connections of clients begin; can be replaced while others go on.
+/// TLS configuration for client connections. Replacing it does not affect open connections.
 ///
-/// Sessions are resumed within one configuration alone: who was let in by a CA that is gone is looked at anew.
+/// TLS sessions can be resumed only under the same configuration, so a client whose CA has been removed is verified again.
 pub(crate) struct Https(ArcSwap<ServerConfig>);
 
-/// A client that has shown a certificate: who it is and until when, or why that does not say it.
+/// Result of client certificate authentication: `None` without a certificate, otherwise the grant and expiry time, or the reason why the certificate is unusable.
 ///
-/// The handshake looks whether it has ended. A connection may last longer, and so may a session that is resumed.
-pub(crate) type Certified = Option<Result<(Arc<Grant>, SystemTime), String>>;
+/// The handshake checks the expiry time, but a connection or a resumed session may outlive the certificate.
+pub(crate) type ClientCertIdentity = Option<Result<(Arc<Grant>, SystemTime), String>>;
 
 impl Https {
     pub(crate) fn new(config: Arc<ServerConfig>) -> Self {
@@ -35,28 +35,28 @@ impl Https {
         self.0.store(config);
     }
 
-    /// Waits for the client's first byte, and says whether it begins TLS.
+    /// Waits for the client's first byte and returns whether it starts a TLS handshake.
     ///
     /// # Errors
-    /// What the connection says.
-    pub(crate) async fn is_spoken(stream: &TcpStream) -> io::Result<bool> {
+    /// Returns any I/O error of the connection.
+    pub(crate) async fn is_tls(stream: &TcpStream) -> io::Result<bool> {
         let mut first = [0];
         let read = stream.peek(&mut first).await?;
-        // A client that leaves at once is taken for one that would have.
+        // Treat a client that disconnects immediately as a TLS client.
         Ok(read == 0 || first == [HANDSHAKE])
     }
 
-    /// Does the handshake.
+    /// Performs the TLS handshake.
     ///
     /// # Errors
-    /// What the connection says, and why there is no common ground.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(TlsStream<TcpStream>, Certified)> {
+    /// Fails on an I/O error or if the handshake is unsuccessful.
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
         let stream = TlsAcceptor::from(self.0.load_full()).accept(stream).await?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let certified = shown.map(|certificate| {
-            let ends_at = certificates::ends_at(certificate).map_err(|error| error.to_string())?;
-            Ok((Arc::new(certificates::holder(certificate)?), ends_at))
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let identity = presented.map(|certificate| {
+            let expiry = certificates::expires_at(certificate).map_err(|error| error.to_string())?;
+            Ok((Arc::new(certificates::client_grant(certificate)?), expiry))
         });
-        Ok((stream, certified))
+        Ok((stream, identity))
     }
 }

@@ -1,11 +1,8 @@
-//! What the keys under `security` name: who may talk to a node, and how both sides prove who they are.
+//! Authentication of clients and peers, as configured by the `security` settings.
 //!
-//! **Idea.** [`files`] reads everything from files, [`Security`] has it ready for who needs it: [`https`] for connections of
-//! clients, [`tokens`] for their requests, `hearth_raft::PeerSecurity` for other nodes. When a file changes, all of it is
-//! read again, and takes the place of what was there: connections stay, and the next one begins with the new. What cannot
-//! be used changes nothing, and is said.
+//! **Overview.** [`files`] reads the credentials, and [`Security`] provides them to their users: [`https`] for client connections, [`tokens`] for client requests, and `hearth_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing connections stay open, and new ones use the new credentials. An invalid file is logged, and its previous version stays in use.
 //!
-//! What a token may do is decided where requests are: [`access`](crate::http::app::access).
+//! Authorization is implemented with the request handling, in [`access`](crate::http::app::access).
 
 pub(crate) mod certificates;
 pub(crate) mod files;
@@ -23,56 +20,56 @@ use prometheus::{IntCounter, IntGaugeVec, Opts, Registry};
 use tokio::signal::unix::Signal;
 
 use crate::audit;
-use crate::security::files::{Ending, SecurityFiles};
+use crate::security::files::{CertificateExpiry, SecurityFiles};
 use crate::security::https::Https;
 use crate::security::tokens::TokenList;
 
-/// How often the files are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// A certificate that ends so soon is warned of.
-const ENDS_SOON: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// How often that, and a file that cannot be used, is said again.
-const REMIND_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// Interval at which the files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Remaining validity below which a certificate triggers a warning.
+const EXPIRY_WARNING_THRESHOLD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// Interval at which expiry warnings are repeated.
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Everything that is there to prove who somebody is.
+/// The node's loaded certificates, tokens and secrets.
 pub(crate) struct Security {
     files: SecurityFiles,
-    /// `None`: HTTP is spoken in the clear.
+    /// `None` if HTTP is served in plaintext.
     pub(crate) https: Option<Arc<Https>>,
-    /// `None`: no file lists tokens.
+    /// `None` if no token file is configured.
     pub(crate) tokens: Option<Arc<ArcSwap<TokenList>>>,
-    /// `None`: everybody who reaches the peer port is taken for a node.
+    /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a node.
     pub(crate) peers: Option<Arc<PeerSecurity>>,
 }
 
-/// What is counted of it.
+/// Metrics for certificate expiry and reload failures.
 pub(crate) struct SecurityMetrics {
-    ends_at: IntGaugeVec,
+    expires_at: IntGaugeVec,
     failures: IntCounter,
 }
 
 impl SecurityMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let ends_at = IntGaugeVec::new(
+        let expires_at = IntGaugeVec::new(
             Opts::new(
                 "hearth_certificate_expiry_timestamp_seconds",
-                "When the first certificate ends that a file has, by its configuration key.",
+                "Earliest expiry time among the certificates in a file, by configuration key.",
             ),
             &["key"],
         )?;
         let failures = IntCounter::new(
             "hearth_security_reload_failures_total",
-            "Times that files under security had changed and could not be used; what was there before is.",
+            "Number of failed reloads of certificate, token or secret files. The previous versions stay in use.",
         )?;
-        registry.register(Box::new(ends_at.clone()))?;
+        registry.register(Box::new(expires_at.clone()))?;
         registry.register(Box::new(failures.clone()))?;
-        Ok(Self { ends_at, failures })
+        Ok(Self { expires_at, failures })
     }
 
-    fn observe(&self, endings: &[Ending]) {
-        for Ending { key, at } in endings {
+    fn observe(&self, expiries: &[CertificateExpiry]) {
+        for CertificateExpiry { key, at } in expiries {
             let seconds = at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-            self.ends_at.with_label_values(&[key]).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+            self.expires_at.with_label_values(&[key]).set(i64::try_from(seconds).unwrap_or(i64::MAX));
         }
     }
 }
@@ -81,29 +78,29 @@ impl Security {
     /// Reads all files.
     ///
     /// # Errors
-    /// Names the key, and says what is wrong with its file.
+    /// Returns an error that names the setting and describes the problem with its file.
     pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
         let https = files.read_https()?.map(|config| Arc::new(Https::new(config)));
         let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peers()? {
             Some(credentials) => {
                 let peers = PeerSecurity::new(credentials, files.peer_plain).map_err(anyhow::Error::msg);
-                Some(peers.with_context(|| files.peers_key())?)
+                Some(peers.with_context(|| files.peer_auth_setting())?)
             }
             None => None,
         };
         Ok(Self { files: files.clone(), https, tokens, peers })
     }
 
-    /// Whether requests need to say who sends them.
-    pub(crate) fn asks_clients(&self) -> bool {
-        self.tokens.is_some() || self.files.knows_clients()
+    /// Returns whether clients must authenticate.
+    pub(crate) fn requires_client_auth(&self) -> bool {
+        self.tokens.is_some() || self.files.has_client_ca()
     }
 
-    /// Each for itself: a token has to go also while a certificate and its key do not fit.
+    /// Reloads each kind of credential independently, so that a token can be revoked even while a certificate and its key do not match.
     fn reload(&self) -> anyhow::Result<()> {
         let Self { files, https, tokens, peers } = self;
-        let renewed = [
+        let results = [
             files.read_tokens().map(|list| {
                 tokens.as_ref().zip(list).into_iter().for_each(|(tokens, list)| tokens.store(Arc::new(list)));
             }),
@@ -112,59 +109,58 @@ impl Security {
             }),
             files.read_peers().and_then(|credentials| match (peers, credentials) {
                 (Some(peers), Some(credentials)) => {
-                    peers.replace(credentials).map_err(anyhow::Error::msg).with_context(|| files.peers_key())
+                    peers.replace(credentials).map_err(anyhow::Error::msg).with_context(|| files.peer_auth_setting())
                 }
                 _ => Ok(()),
             }),
         ];
-        renewed.into_iter().collect()
+        results.into_iter().collect()
     }
 
-    /// Reads the files again when they have changed, and at each `hangup`; says when a certificate ends soon. For as long
-    /// as the node runs.
-    pub(crate) async fn keep(self: Arc<Self>, metrics: SecurityMetrics, mut hangup: Signal) {
-        let mut seen = self.files.states();
-        let mut is_good = true;
-        let mut reminded = None;
-        let mut endings = self.files.endings();
+    /// Reloads the files when they change and on each SIGHUP, and warns about expiring certificates. Runs for the lifetime of the node.
+    pub(crate) async fn run_reloader(self: Arc<Self>, metrics: SecurityMetrics, mut hangup: Signal) {
+        let mut last_states = self.files.states();
+        let mut last_reload_ok = true;
+        let mut warned_at = None;
+        let mut expiries = self.files.expiries();
         loop {
-            metrics.observe(&endings);
-            if reminded.is_none_or(|at: SystemTime| at.elapsed().is_ok_and(|since| since >= REMIND_INTERVAL))
+            metrics.observe(&expiries);
+            if warned_at.is_none_or(|at: SystemTime| at.elapsed().is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL))
             {
-                reminded = Some(SystemTime::now());
-                endings.iter().for_each(remind);
+                warned_at = Some(SystemTime::now());
+                expiries.iter().for_each(warn_if_expiring);
             }
-            let is_told = tokio::select! {
-                // The sender is there for as long as the process.
+            let is_signalled = tokio::select! {
+                // The signal stream stays open for the lifetime of the process.
                 _ = hangup.recv() => true,
-                () = tokio::time::sleep(LOOK_INTERVAL) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
             let states = self.files.states();
-            if !is_told && states == seen && is_good {
+            if !is_signalled && states == last_states && last_reload_ok {
                 continue;
             }
-            let (has_changed, this) = (is_told || states != seen, Arc::clone(&self));
-            seen = states;
-            // It derives keys, which takes a moment.
-            let reading = tokio::task::spawn_blocking(move || (this.reload(), this.files.endings()));
-            let loaded = reading.await.map_err(anyhow::Error::from).and_then(|(loaded, found)| {
+            let (has_changed, this) = (is_signalled || states != last_states, Arc::clone(&self));
+            last_states = states;
+            // Reloading derives keys, which is slow enough to need a blocking thread.
+            let reload_task = tokio::task::spawn_blocking(move || (this.reload(), this.files.expiries()));
+            let loaded = reload_task.await.map_err(anyhow::Error::from).and_then(|(loaded, new_expiries)| {
                 // A rejected file must not hide the expiry of the certificate that stays in use.
-                loaded.map(|()| endings = found)
+                loaded.map(|()| expiries = new_expiries)
             });
             if has_changed || loaded.is_ok() {
                 audit::record_internal("reload credentials", "security files", loaded.is_ok());
             }
             match loaded {
                 Ok(()) => {
-                    tracing::info!("certificates, secrets and tokens were read again");
-                    (is_good, reminded) = (true, None);
+                    tracing::info!("reloaded certificates, secrets and tokens");
+                    (last_reload_ok, warned_at) = (true, None);
                 }
-                // A file may be there before the one that belongs to it: it is tried again.
+                // Related files may be updated one at a time, so keep retrying.
                 Err(error) => {
-                    is_good = false;
+                    last_reload_ok = false;
                     if has_changed {
                         metrics.failures.inc();
-                        tracing::warn!("{error:#}; what was read before still counts");
+                        tracing::warn!("{error:#}; the previous version stays in use");
                     }
                 }
             }
@@ -172,11 +168,11 @@ impl Security {
     }
 }
 
-fn remind(Ending { key, at }: &Ending) {
+fn warn_if_expiring(CertificateExpiry { key, at }: &CertificateExpiry) {
     match at.duration_since(SystemTime::now()) {
-        Err(_) => tracing::error!(key, "a certificate has ended: renew it"),
-        Ok(left) if left < ENDS_SOON => {
-            tracing::warn!(key, days_left = left.as_secs() / 86_400, "a certificate ends soon: renew it");
+        Err(_) => tracing::error!(key, "a certificate has expired. Renew it"),
+        Ok(remaining) if remaining < EXPIRY_WARNING_THRESHOLD => {
+            tracing::warn!(key, days_left = remaining.as_secs() / 86_400, "a certificate expires soon. Renew it");
         }
         Ok(_) => {}
     }

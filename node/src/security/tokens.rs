@@ -1,9 +1,8 @@
-//! Tokens: `hearth_ID_SECRET`. The id finds what is kept of one, the secret proves that somebody has it.
+//! API tokens, of the form `hearth_ID_SECRET`. The ID locates the stored record, and the secret proves possession.
 //!
-//! Kept are a salt and HMAC-SHA-256 of the secret under it. A secret has 256 random bits: nobody finds it by trying, and so
-//! nothing slower is needed. It is compared in constant time.
+//! Only a salt and the HMAC-SHA-256 of the secret under that salt are stored. A secret has 256 random bits, so brute force is infeasible and a slow hash is unnecessary. Comparison takes constant time.
 //!
-//! The beginning is always the same so that programs which look for secrets in code and logs can find one.
+//! The fixed prefix lets secret scanners find tokens in code and logs.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,41 +13,41 @@ use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::addresses::name;
+use crate::addresses::parse_name;
 use crate::security::grant::{Grant, Role};
 
-const START: &str = "hearth";
+const TOKEN_PREFIX: &str = "hearth";
 const ID_DIGITS: usize = 16;
 const SECRET_DIGITS: usize = 64;
 const SALT_BYTES: usize = 16;
 
-/// A token as its holder has it. Not `Debug`: it must not get into a log.
+/// A plaintext token. Does not implement `Debug`, so that it cannot end up in a log.
 pub(crate) struct Token {
     pub(crate) id: String,
     secret: String,
 }
 
 impl Token {
-    /// A new one.
-    pub(crate) fn draw() -> Self {
+    /// Generates a random token.
+    pub(crate) fn generate() -> Self {
         Self { id: random_hex(ID_DIGITS / 2), secret: random_hex(SECRET_DIGITS / 2) }
     }
 
-    /// Reads what a client sends; `None` when it is none.
+    /// Parses a token sent by a client. Returns `None` if it is malformed.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (start, rest) = text.split_once('_')?;
+        let (prefix, rest) = text.split_once('_')?;
         let (id, secret) = rest.split_once('_')?;
-        let fits = start == START && is_hex(id, ID_DIGITS) && is_hex(secret, SECRET_DIGITS);
-        fits.then(|| Self { id: id.to_owned(), secret: secret.to_owned() })
+        let is_valid = prefix == TOKEN_PREFIX && is_hex(id, ID_DIGITS) && is_hex(secret, SECRET_DIGITS);
+        is_valid.then(|| Self { id: id.to_owned(), secret: secret.to_owned() })
     }
 
-    /// What its holder is told, once.
+    /// Returns the full token, including the secret. It is shown to its owner only once.
     pub(crate) fn reveal(&self) -> String {
-        format!("{START}_{}_{}", self.id, self.secret)
+        format!("{TOKEN_PREFIX}_{}_{}", self.id, self.secret)
     }
 }
 
-/// Returns `text` without the secret of any token in it, for a client that sent a token in place of its ID.
+/// Returns `text` with all token secrets redacted, in case a client sent a token instead of its ID.
 pub(crate) fn redact(text: &str) -> String {
     let parts = text.split_inclusive(|c: char| !c.is_ascii_hexdigit());
     let redacted = parts.map(|part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
@@ -58,48 +57,48 @@ pub(crate) fn redact(text: &str) -> String {
     redacted.collect()
 }
 
-/// What is kept of a token.
+/// Stored form of a token: its grant and the salted hash of its secret.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct TokenRecord {
     #[serde(flatten)]
     pub(crate) grant: Grant,
-    /// Hexadecimal digits, as the hash.
+    /// Hex-encoded, like the hash.
     salt: String,
     hash: String,
 }
 
-impl Kept {
+impl TokenRecord {
     pub(crate) fn new(grant: Grant, token: &Token) -> Self {
         let salt = random_hex(SALT_BYTES);
-        let tag = hmac::sign(&key(&salt), token.secret.as_bytes());
+        let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
         Self { grant, salt, hash: hex(tag.as_ref()) }
     }
 
-    /// What changes when the secret does.
+    /// Returns the hash, which changes whenever the secret does.
     pub(crate) fn hash(&self) -> &str {
         &self.hash
     }
 
-    /// Whether `token` is the one that this was made of.
-    pub(crate) fn is_of(&self, token: &Token) -> bool {
+    /// Returns whether the secret of `token` matches this record.
+    pub(crate) fn verify(&self, token: &Token) -> bool {
         let Some(hash) = unhex(&self.hash) else { return false };
-        hmac::verify(&key(&self.salt), token.secret.as_bytes(), &hash).is_ok()
+        hmac::verify(&hmac_key(&self.salt), token.secret.as_bytes(), &hash).is_ok()
     }
 }
 
-fn key(salt: &str) -> hmac::Key {
-    // What is no salt has no secret.
+fn hmac_key(salt: &str) -> hmac::Key {
+    // A malformed salt yields an empty key, under which no secret verifies.
     hmac::Key::new(hmac::HMAC_SHA256, &unhex(salt).unwrap_or_default())
 }
 
-/// A token in the file of `security.tokens`.
+/// A token from the `security.tokens` file.
 #[derive(Clone)]
-pub(crate) struct Listed {
-    pub(crate) kept: Kept,
+pub(crate) struct FileToken {
+    pub(crate) record: TokenRecord,
     pub(crate) expires_at: Option<SystemTime>,
 }
 
-impl Listed {
+impl FileToken {
     pub(crate) fn has_expired(&self) -> bool {
         self.expires_at.is_some_and(|at| at <= SystemTime::now())
     }
@@ -109,7 +108,7 @@ impl Listed {
 #[derive(Default)]
 pub(crate) struct TokenList {
     /// Tokens by ID.
-    pub(crate) tokens: HashMap<String, Listed>,
+    pub(crate) tokens: HashMap<String, FileToken>,
     /// Client certificates that are listed or revoked. A certificate need not be listed to be accepted.
     pub(crate) certificates: Vec<CertificateEntry>,
 }
@@ -129,7 +128,7 @@ impl fmt::Debug for TokenList {
     }
 }
 
-/// The file as it is written.
+/// Serialized form of the token file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -153,10 +152,10 @@ struct Entry {
 }
 
 impl TokenList {
-    /// Reads the text of the file.
+    /// Parses the token file.
     ///
     /// # Errors
-    /// Names the token and the field. Repeats nothing of the text: it may be that of another file, with a secret.
+    /// Returns an error that names the token and the field. It never quotes the input, which could be the wrong file and contain a secret.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: File = toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
@@ -165,12 +164,12 @@ impl TokenList {
         })?;
         // A file that is being rewritten is empty for a moment, and must not lock everyone out.
         let entries =
-            file.token.context("the file lists no token. Add one, or write `token = []` to have none")?;
+            file.token.context("the file lists no tokens. Add one, or write `token = []` for an empty list")?;
         let mut list = HashMap::new();
         for (number, entry) in (1..).zip(entries) {
-            let (id, listed) = entry.read().with_context(|| format!("token {number}"))?;
-            let is_new = list.insert(id.clone(), listed).is_none();
-            anyhow::ensure!(is_new, "token {number}: id: {id} is there twice");
+            let (id, file_token) = entry.validate().with_context(|| format!("token {number}"))?;
+            let is_new = list.insert(id.clone(), file_token).is_none();
+            anyhow::ensure!(is_new, "token {number}: id: {id} is a duplicate");
         }
         Ok(Self { tokens: list, certificates: file.certificate })
     }
@@ -182,28 +181,28 @@ impl TokenList {
 }
 
 impl Entry {
-    fn read(self) -> anyhow::Result<(String, Listed)> {
-        anyhow::ensure!(is_hex(&self.id, ID_DIGITS), "id: not {ID_DIGITS} hexadecimal digits in lower case");
+    fn validate(self) -> anyhow::Result<(String, FileToken)> {
+        anyhow::ensure!(is_hex(&self.id, ID_DIGITS), "id: expected {ID_DIGITS} lowercase hexadecimal digits");
         for (field, value, digits) in
             [("salt", &self.salt, 2 * SALT_BYTES), ("hash", &self.hash, SECRET_DIGITS)]
         {
-            anyhow::ensure!(is_hex(value, digits), "{field}: not {digits} hexadecimal digits in lower case");
+            anyhow::ensure!(is_hex(value, digits), "{field}: expected {digits} lowercase hexadecimal digits");
         }
         let expires = self.expires.as_deref().map(humantime::parse_rfc3339).transpose();
-        let expires_at = expires.context("expires: not a time like 2027-12-21T00:00:00Z")?;
-        let name = name(&self.name).map_err(|error| anyhow::anyhow!("name: {error}"))?;
+        let expires_at = expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
+        let name = parse_name(&self.name).map_err(|error| anyhow::anyhow!("name: {error}"))?;
         anyhow::ensure!(
             self.role != Role::Admin || self.prefixes.is_empty(),
-            "prefixes: an admin may do everything"
+            "prefixes: an admin token cannot be restricted to prefixes"
         );
         let grant = Grant { name, role: self.role, prefixes: self.prefixes };
-        Ok((self.id, Listed { kept: Kept { grant, salt: self.salt, hash: self.hash }, expires_at }))
+        Ok((self.id, FileToken { record: TokenRecord { grant, salt: self.salt, hash: self.hash }, expires_at }))
     }
 }
 
 fn random_hex(bytes: usize) -> String {
     let mut random = vec![0; bytes];
-    // From the system's generator, in which rand seeds its own again and again.
+    // This generator is periodically reseeded from the operating system's.
     rand::rng().fill_bytes(&mut random);
     hex(&random)
 }
@@ -231,30 +230,30 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_known_by_what_is_kept_of_it() {
-        let token = Token::draw();
-        let kept = Kept::new(grant(), &token);
-        let told = Token::parse(&token.reveal()).unwrap();
-        assert!(kept.is_of(&told) && told.id == token.id);
-        assert!(!kept.is_of(&Token::draw()));
-        let json = serde_json::to_string(&kept).unwrap();
+    fn record_verifies_only_its_token() {
+        let token = Token::generate();
+        let record = TokenRecord::new(grant(), &token);
+        let parsed = Token::parse(&token.reveal()).unwrap();
+        assert!(record.verify(&parsed) && parsed.id == token.id);
+        assert!(!record.verify(&Token::generate()));
+        let json = serde_json::to_string(&record).unwrap();
         assert!(!json.contains(&token.secret), "{json}");
-        assert!(serde_json::from_str::<Kept>(&json).unwrap().is_of(&token));
-        // The same secret is not kept the same way twice.
-        assert_ne!(Kept::new(grant(), &token).hash, kept.hash);
+        assert!(serde_json::from_str::<TokenRecord>(&json).unwrap().verify(&token));
+        // Each record has its own salt, so the same secret hashes differently.
+        assert_ne!(TokenRecord::new(grant(), &token).hash, record.hash);
     }
 
     #[test]
-    fn a_secret_in_a_url_is_redacted() {
-        let token = Token::draw();
+    fn redacts_secret_in_url() {
+        let token = Token::generate();
         let url = format!("/v1/tokens/{}?x=1", token.reveal());
         assert_eq!(redact(&url), format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id));
         assert_eq!(redact("/v1/kv?prefix=hearth/a"), "/v1/kv?prefix=hearth/a");
     }
 
     #[test]
-    fn what_is_no_token_is_none() {
-        let good = Token::draw().reveal();
+    fn rejects_malformed_tokens() {
+        let good = Token::generate().reveal();
         let cases = [
             "",
             "hearth",
@@ -270,26 +269,26 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_tokens() {
+    fn parses_token_file() {
         let token = Token::parse(&format!("hearth_0123456789abcdef_{}", "5".repeat(64))).unwrap();
-        let kept = Kept::new(grant(), &token);
-        let entry = |id: &str, more: &str| {
+        let record = TokenRecord::new(grant(), &token);
+        let entry = |id: &str, extra: &str| {
             format!(
-                "[[token]]\nid = '{id}'\nname = 'ci'\nrole = 'write'\nprefixes = ['app/']\nsalt = '{}'\nhash = '{}'\n{more}\n",
-                kept.salt, kept.hash
+                "[[token]]\nid = '{id}'\nname = 'ci'\nrole = 'write'\nprefixes = ['app/']\nsalt = '{}'\nhash = '{}'\n{extra}\n",
+                record.salt, record.hash
             )
         };
         let list = TokenList::parse(&entry(&token.id, "expires = '2020-01-01T00:00:00Z'")).unwrap();
-        let listed = &list.tokens[&token.id];
-        assert!(listed.kept.is_of(&token) && listed.has_expired());
-        assert_eq!(listed.kept.grant, grant());
+        let file_token = &list.tokens[&token.id];
+        assert!(file_token.record.verify(&token) && file_token.has_expired());
+        assert_eq!(file_token.record.grant, grant());
         assert!(TokenList::parse("token = []").unwrap().tokens.is_empty());
         for (text, expected) in [
             ("# truncated".to_owned(), "lists no token"),
             ("hearth_1_2".to_owned(), "line 1: "),
-            (entry("0123", ""), "token 1: id: not 16 hexadecimal digits"),
-            (entry(&token.id, "") + &entry(&token.id, ""), "token 2: id: 0123456789abcdef is there twice"),
-            (entry(&token.id, "expires = 'soon'"), "token 1: expires: not a time"),
+            (entry("0123", ""), "token 1: id: expected 16 lowercase hexadecimal digits"),
+            (entry(&token.id, "") + &entry(&token.id, ""), "token 2: id: 0123456789abcdef is a duplicate"),
+            (entry(&token.id, "expires = 'soon'"), "token 1: expires: expected a timestamp"),
             (entry(&token.id, "expiry = 'soon'"), "unknown field `expiry`"),
             (entry(&token.id, "").replace("'write'", "'root'"), "unknown variant `root`"),
             (entry(&token.id, "").replace("'ci'", "'a b'"), "token 1: name: "),

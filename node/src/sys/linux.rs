@@ -55,8 +55,7 @@ pub(crate) fn mark_close_on_exec() -> io::Result<()> {
 
 /// Lowers the priority of the calling thread and of the processes that it starts.
 ///
-/// Niceness only divides CPU time: a waking thread may still wait out the time slice of a nicer one. A
-/// `SCHED_IDLE` thread is preempted at once, see sched(7). Niceness applies where the policy is unavailable.
+/// Niceness only divides CPU time: a waking thread may still have to wait for the time slice of a lower-priority one to end. A `SCHED_IDLE` thread is preempted immediately; see sched(7). Niceness applies where the policy is unavailable.
 pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
     let niced = rustix::process::nice(niceness);
     let priority: libc::c_int = 0;
@@ -112,21 +111,20 @@ pub(crate) fn orphan_wait_options() -> Option<WaitOptions> {
 /// Returns the mount point, type and options of the file system that contains the canonical `path`.
 pub(crate) fn describe_mount(path: &Path) -> io::Result<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let (point, kind, options) = mounted(&mounts, path).ok_or(io::ErrorKind::NotFound)?;
+    let (point, kind, options) = find_mount(&mounts, path).ok_or(io::ErrorKind::NotFound)?;
     Ok(format!("{point}, {kind}, {options}"))
 }
 
-/// Mount point, type and options of the file system that `path` is on. Not its source, nor the options of that: they may
-/// hold a password.
-fn mounted<'a>(mounts: &'a str, path: &Path) -> Option<(&'a str, &'a str, &'a str)> {
-    let of_line = |line: &'a str| {
+/// Returns the mount point, type and mount options of the file system that contains `path`. The mount source and its options are omitted, because they may contain a password.
+fn find_mount<'a>(mounts: &'a str, path: &Path) -> Option<(&'a str, &'a str, &'a str)> {
+    let parse_line = |line: &'a str| {
         let (mount, file_system) = line.split_once(" - ")?;
         let mut fields = mount.split(' ').skip(4);
         let (point, options) = (fields.next()?, fields.next()?);
         path.starts_with(point).then_some((point, file_system.split(' ').next()?, options))
     };
-    // The last of the longest: what is mounted later covers what was there.
-    mounts.lines().filter_map(of_line).max_by_key(|(point, _, _)| point.len())
+    // Pick the longest match, and the last among equals: a later mount hides an earlier one.
+    mounts.lines().filter_map(parse_line).max_by_key(|(point, _, _)| point.len())
 }
 
 /// Returns whether the process exists and is not a zombie.
@@ -142,11 +140,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_system_is_told_without_its_source() {
+    fn finds_mount_and_omits_its_source() {
         let mounts = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
             30 22 0:50 / /data rw,noatime - cifs //server/share rw,password=s3cret\n\
             31 22 0:51 / /database rw - tmpfs tmpfs rw\n";
-        assert_eq!(mounted(mounts, Path::new("/data/n1")), Some(("/data", "cifs", "rw,noatime")));
-        assert_eq!(mounted(mounts, Path::new("/var/lib")), Some(("/", "ext4", "rw,relatime")));
+        assert_eq!(find_mount(mounts, Path::new("/data/n1")), Some(("/data", "cifs", "rw,noatime")));
+        assert_eq!(find_mount(mounts, Path::new("/var/lib")), Some(("/", "ext4", "rw,relatime")));
     }
 }

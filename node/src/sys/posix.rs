@@ -46,8 +46,7 @@ pub(super) fn limit_before_exec(command: &mut Command, limits: Vec<(Resource, u6
     }
 }
 
-/// Starts a detached shell that sends SIGTERM to `child` within a second of the end of `parent`. The shell
-/// exits when either process is gone.
+/// Starts a detached shell that sends SIGTERM to `child` within a second after `parent` exits. The shell exits when either process is gone.
 pub(super) fn start_watchdog(parent: u32, child: u32) -> io::Result<()> {
     let script = format!(
         "while kill -0 {child}; do kill -0 {parent} || {{ kill {child}; exit; }}; /bin/sleep 1; done &"

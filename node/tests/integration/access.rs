@@ -1,4 +1,4 @@
-//! Who may ask a real node for what: every route, with every kind of credentials.
+//! Authorization tests against a real node: every route with every kind of credential.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -6,28 +6,27 @@ use std::io::Write;
 use hearth_testing::address::free_address;
 use hearth_testing::http::raw;
 
-use crate::served::Served;
+use crate::served::TestNode;
 
-/// Roles, from the least on; a route without one is open.
+/// Roles in order of increasing privilege. A route without a role is public.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
 
-/// Where a request touches keys or names, which all begin with `app/`.
+/// Whether a request accesses keys or names, all of which start with `app/`.
 #[derive(Clone, Copy, PartialEq)]
-enum Touches {
+enum KeyAccess {
     Nothing,
     Keys,
 }
-use Touches::{Keys, Nothing};
+use KeyAccess::{Keys, Nothing};
 
-/// What is decided for a route: method, path in the document, a request, its body, the role that it needs, what it touches,
-/// and the status for those who may. None of the requests changes what another one is answered.
-type Decided = (&'static str, &'static str, &'static str, &'static str, Option<usize>, Touches, u16);
+/// The expected access rule for a route: method, OpenAPI path, request target, body, required role, key access, and the status for an authorized caller. No request affects the response to another.
+type RouteRule = (&'static str, &'static str, &'static str, &'static str, Option<usize>, KeyAccess, u16);
 
 const READ: Option<usize> = Some(0);
 const WRITE: Option<usize> = Some(1);
 const ADMIN: Option<usize> = Some(2);
 
-const DECIDED: &[Decided] = &[
+const ROUTE_RULES: &[RouteRule] = &[
     ("get", "/", "/", "", None, Nothing, 200),
     ("get", "/docs", "/docs", "", None, Nothing, 200),
     ("get", "/openapi.json", "/openapi.json", "", None, Nothing, 200),
@@ -118,8 +117,8 @@ const DECIDED: &[Decided] = &[
     ("delete", "/v1/tokens/{token}", "/v1/tokens/nobody", "", ADMIN, Nothing, 404),
 ];
 
-/// A token of the file: what its secret is made of, its role, and for which keys.
-struct Known {
+/// A token in the token file: the digit that its secret repeats, its role and its key prefix.
+struct TestToken {
     name: &'static str,
     digit: char,
     role: usize,
@@ -127,17 +126,17 @@ struct Known {
     expired: bool,
 }
 
-const KNOWN: [Known; 7] = [
-    Known { name: "reader", digit: '1', role: 0, prefix: None, expired: false },
-    Known { name: "writer", digit: '2', role: 1, prefix: None, expired: false },
-    Known { name: "admin", digit: '3', role: 2, prefix: None, expired: false },
-    Known { name: "inside", digit: '4', role: 1, prefix: Some("app/"), expired: false },
-    Known { name: "outside", digit: '5', role: 1, prefix: Some("apple"), expired: false },
-    Known { name: "inside-reader", digit: '6', role: 0, prefix: Some("app/"), expired: false },
-    Known { name: "expired", digit: '7', role: 2, prefix: None, expired: true },
+const TOKENS: [TestToken; 7] = [
+    TestToken { name: "reader", digit: '1', role: 0, prefix: None, expired: false },
+    TestToken { name: "writer", digit: '2', role: 1, prefix: None, expired: false },
+    TestToken { name: "admin", digit: '3', role: 2, prefix: None, expired: false },
+    TestToken { name: "inside", digit: '4', role: 1, prefix: Some("app/"), expired: false },
+    TestToken { name: "outside", digit: '5', role: 1, prefix: Some("apple"), expired: false },
+    TestToken { name: "inside-reader", digit: '6', role: 0, prefix: Some("app/"), expired: false },
+    TestToken { name: "expired", digit: '7', role: 2, prefix: None, expired: true },
 ];
 
-impl Known {
+impl TestToken {
     fn token(&self) -> String {
         crate::served::token(self.digit)
     }
@@ -149,12 +148,12 @@ impl Known {
     }
 }
 
-/// A node that knows all of [`KNOWN`], and whose clients say themselves from where they come.
-fn node(flags: &[&str]) -> (Served, tempfile::NamedTempFile) {
+/// Starts a node that accepts all of [`TOKENS`] and trusts the client address in `X-Forwarded-For`.
+fn node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
     let mut file = tempfile::NamedTempFile::new().unwrap();
-    KNOWN.iter().for_each(|known| file.write_all(known.entry().as_bytes()).unwrap());
+    TOKENS.iter().for_each(|token| file.write_all(token.entry().as_bytes()).unwrap());
     let path = file.path().to_str().unwrap().to_owned();
-    let own = [
+    let base_flags = [
         "--security-tokens",
         &path,
         "--http-proxies",
@@ -162,11 +161,11 @@ fn node(flags: &[&str]) -> (Served, tempfile::NamedTempFile) {
         "--compute-local-program-path",
         "/bin/sh",
     ];
-    (Served::ready(&[&own[..], flags].concat()), file)
+    (TestNode::ready(&[&base_flags[..], flags].concat()), file)
 }
 
-/// Sends a request, as if from `client`, and gives the head of the answer.
-fn head(node: &Served, request: &str, body: &str, token: Option<&str>, client: usize) -> String {
+/// Sends a request that appears to come from `client` and returns the status line and headers of the response.
+fn response_headers(node: &TestNode, request: &str, body: &str, token: Option<&str>, client: usize) -> String {
     let forwarded = format!("x-forwarded-for: 10.0.{}.{}", client / 256, client % 256);
     let credentials = token.map(bearer);
     let headers: Vec<&str> = credentials.as_deref().into_iter().chain([forwarded.as_str()]).collect();
@@ -181,79 +180,79 @@ fn status(head: &str) -> u16 {
     raw::status(head).unwrap()
 }
 
-/// What there is, and who leads since when. Not the log index: the node writes entries of its own, too.
-fn state(node: &Served, admin: &str) -> Vec<String> {
-    let answer = node.request("GET /metrics", &[&bearer(admin)], "");
-    let counts = ["hearth_store_state_hash", "hearth_raft_term"];
-    let counted = answer.lines().filter(|line| counts.iter().any(|name| line.starts_with(name)));
-    let state: Vec<String> = counted.map(str::to_owned).collect();
-    assert_eq!(state.len(), 2, "{answer}");
+/// Returns the state hash and the Raft term. The log index is omitted because the node also appends internal entries.
+fn state(node: &TestNode, admin: &str) -> Vec<String> {
+    let response = node.request("GET /metrics", &[&bearer(admin)], "");
+    let names = ["hearth_store_state_hash", "hearth_raft_term"];
+    let samples = response.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+    let state: Vec<String> = samples.map(str::to_owned).collect();
+    assert_eq!(state.len(), 2, "{response}");
     state
 }
 
-/// The routes come from the document, which is made of the route table: who adds one has to decide here.
+/// The routes come from the OpenAPI document, which is generated from the route table, so every new route needs a rule here.
 #[test]
-fn every_route_with_every_kind_of_credentials() {
+fn every_route_enforces_its_access_rule() {
     let (node, _file) = node(&[]);
-    let answer = node.get("/openapi.json");
-    let document = raw::json(&answer).unwrap();
+    let response = node.get("/openapi.json");
+    let document = raw::json(&response).unwrap();
     let served = document["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
         let methods =
             item.as_object().unwrap().keys().filter(|method| !["head", "options"].contains(&method.as_str()));
         methods.map(move |method| (method.clone(), path.clone()))
     });
     let served: BTreeSet<_> = served.collect();
-    let decided: BTreeSet<_> = DECIDED.iter().map(|row| (row.0.to_owned(), row.1.to_owned())).collect();
-    assert_eq!(served, decided, "each route has to be decided here");
+    let covered: BTreeSet<_> = ROUTE_RULES.iter().map(|row| (row.0.to_owned(), row.1.to_owned())).collect();
+    assert_eq!(served, covered, "every route needs an access rule in this file");
 
-    let admin = KNOWN[2].token();
-    assert_eq!(status(&head(&node, "PUT /v1/kv/app/k", "v", Some(&admin), 0)), 201);
-    let good = KNOWN[2].token();
+    let admin = TOKENS[2].token();
+    assert_eq!(status(&response_headers(&node, "PUT /v1/kv/app/k", "v", Some(&admin), 0)), 201);
+    let good = TOKENS[2].token();
     let unknown = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
     let wrong_secret = format!("{}0", &good[..good.len() - 1]);
     let wrong = [unknown.as_str(), &wrong_secret, "hearth_1_2", "admin"];
     let mut client = 0;
     // Consecutive rejected requests are compared with the same state, which halves the scrapes.
     let mut before = None;
-    for &(method, template, target, body, role, touches, may) in DECIDED {
+    for &(method, template, target, body, role, key_access, authorized_status) in ROUTE_RULES {
         let request = format!("{} {target}", method.to_ascii_uppercase());
-        let mut check = |who: &str, token: Option<&str>, expected: u16| {
+        let mut check = |principal: &str, token: Option<&str>, expected: u16| {
             client += 1;
             before = (expected == 401 || expected == 403)
                 .then(|| before.take().unwrap_or_else(|| state(&node, &admin)));
-            let head = head(&node, &request, body, token, client);
-            assert_eq!(status(&head), expected, "{method} {template} as {who}: {head}");
+            let head = response_headers(&node, &request, body, token, client);
+            assert_eq!(status(&head), expected, "{method} {template} as {principal}: {head}");
             assert_eq!(head.contains("\r\nwww-authenticate: Bearer"), expected == 401, "{head}");
             if let Some(before) = &before {
                 assert_eq!(
                     state(&node, &admin),
                     *before,
-                    "{method} {template} as {who} has changed something"
+                    "{method} {template} as {principal} was rejected but changed the state"
                 );
             }
         };
-        check("nobody", None, if role.is_none() { may } else { 401 });
+        check("nobody", None, if role.is_none() { authorized_status } else { 401 });
         for token in wrong {
-            check(token, Some(token), if role.is_none() { may } else { 401 });
+            check(token, Some(token), if role.is_none() { authorized_status } else { 401 });
         }
-        for known in &KNOWN {
-            let is_for = touches == Nothing || known.prefix.is_none_or(|prefix| prefix == "app/");
+        for test_token in &TOKENS {
+            let is_in_scope = key_access == Nothing || test_token.prefix.is_none_or(|prefix| prefix == "app/");
             let expected = match role {
-                None => may,
-                Some(_) if known.expired => 401,
-                Some(role) if known.role < role || !is_for => 403,
-                Some(_) => may,
+                None => authorized_status,
+                Some(_) if test_token.expired => 401,
+                Some(role) if test_token.role < role || !is_in_scope => 403,
+                Some(_) => authorized_status,
             };
-            check(known.name, Some(&known.token()), expected);
+            check(test_token.name, Some(&test_token.token()), expected);
         }
     }
 }
 
-/// What is wider than a token's prefix is refused, however it is written.
+/// A request that reaches beyond a token's prefix is rejected, however it is encoded.
 #[test]
-fn a_prefix_holds_for_every_way_to_a_key() {
+fn token_prefix_is_enforced_on_every_key_route() {
     let (node, _file) = node(&[]);
-    let inside = KNOWN[3].token();
+    let inside = TOKENS[3].token();
     let txn = |key: &str, condition: &str| {
         format!(
             r#"{{"if":[{{"key":"{condition}","exists":false}}],"then":[{{"op":"get","key":"app/a"}}],"else":[{{"op":"get","key":"{key}"}}]}}"#
@@ -281,50 +280,50 @@ fn a_prefix_holds_for_every_way_to_a_key() {
         ("POST /v1/batch", batch(r#"{"op":"add","key":"lib/b"}"#), 403),
         ("POST /v1/batch", batch(r#"{"op":"age","name":"lib/b","age":1}"#), 403),
     ] {
-        let head = head(&node, request, &body, Some(&inside), 1);
+        let head = response_headers(&node, request, &body, Some(&inside), 1);
         assert_eq!(status(&head), expected, "{request} {body}: {head}");
     }
-    // What the store keeps of tokens cannot be reached by anybody.
-    let admin = KNOWN[2].token();
+    // The internal keys that store tokens are inaccessible even to administrators.
+    let admin = TOKENS[2].token();
     for (request, expected) in [
         ("GET /v1/kv/%00hearth/tokens/x", 400),
         ("PUT /v1/kv/%00hearth/tokens/x", 400),
         ("DELETE /v1/kv?prefix=%00", 400),
         ("GET /v1/watch?prefix=%00hearth/tok", 400),
     ] {
-        assert_eq!(status(&head(&node, request, "", Some(&admin), 1)), expected, "{request}");
+        assert_eq!(status(&response_headers(&node, request, "", Some(&admin), 1)), expected, "{request}");
     }
 }
 
-fn created(node: &Served, body: &str) -> String {
-    let admin = KNOWN[2].token();
-    let answer = node.request("POST /v1/tokens", &[&format!("authorization: bearer {admin}")], body);
-    assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
-    let body = raw::json(&answer).unwrap();
+fn create_token(node: &TestNode, body: &str) -> String {
+    let admin = TOKENS[2].token();
+    let response = node.request("POST /v1/tokens", &[&format!("authorization: bearer {admin}")], body);
+    assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+    let body = raw::json(&response).unwrap();
     body["token"].as_str().unwrap().to_owned()
 }
 
-/// What is still underway when a token ends is not done, and neither does a token find out about the locks of others.
+/// Requests that are in flight when their token is revoked are not applied. A token also cannot probe locks outside its prefix.
 #[test]
-fn what_was_begun_with_a_token_ends_with_it() {
+fn revocation_aborts_in_flight_requests() {
     let (node, _file) = node(&[]);
-    let admin = KNOWN[2].token();
-    let ask = |token: &str, request: &str| node.request(request, &[&bearer(token)], "");
+    let admin = TOKENS[2].token();
+    let send = |token: &str, request: &str| node.request(request, &[&bearer(token)], "");
     let session = |token: &str| {
-        let opened = ask(token, "POST /v1/sessions?ttl=1m");
+        let opened = send(token, "POST /v1/sessions?ttl=1m");
         let body = raw::json(&opened).unwrap();
         body["session"].as_u64().unwrap()
     };
     let holder = session(&admin);
-    let held = ask(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
+    let held = send(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
     assert!(held.starts_with("HTTP/1.1 200"), "{held}");
-    let fenced = node.request("DELETE /v1/kv/app/k", &[&bearer(&KNOWN[3].token()), "if-fence: jobs/1"], "");
+    let fenced = node.request("DELETE /v1/kv/app/k", &[&bearer(&TOKENS[3].token()), "if-fence: jobs/1"], "");
     assert_eq!(status(&fenced), 403, "{fenced}");
 
-    let token = created(&node, r#"{"name":"ci","role":"write"}"#);
+    let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
     let waiting = session(&token);
     let mut slow = node.connect();
-    let mut patient = node.connect();
+    let mut waiter = node.connect();
     let credentials = format!("host: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n");
     write!(
         slow,
@@ -333,51 +332,51 @@ fn what_was_begun_with_a_token_ends_with_it() {
     .unwrap();
     raw::read_until(&mut slow, "100 Continue\r\n\r\n").unwrap();
     write!(slow, "v").unwrap();
-    write!(patient, "PUT /v1/locks/jobs?session={waiting}&wait=1m HTTP/1.1\r\n{credentials}\r\n").unwrap();
-    let is_in_line =
-        || ask(&admin, "GET /v1/locks/jobs").contains(&format!(r#""waiting":[{{"session":{waiting},"#));
-    node.until("the session waits for the lock", is_in_line);
-    assert_eq!(status(&ask(&admin, "DELETE /v1/tokens/ci")), 204);
+    write!(waiter, "PUT /v1/locks/jobs?session={waiting}&wait=1m HTTP/1.1\r\n{credentials}\r\n").unwrap();
+    let is_queued =
+        || send(&admin, "GET /v1/locks/jobs").contains(&format!(r#""waiting":[{{"session":{waiting},"#));
+    node.until("the session waits for the lock", is_queued);
+    assert_eq!(status(&send(&admin, "DELETE /v1/tokens/ci")), 204);
     write!(slow, "v").unwrap();
-    let answer = raw::read_to_end(&mut slow).unwrap();
-    assert!(answer.contains("HTTP/1.1 401") && answer.contains("www-authenticate: "), "{answer}");
-    assert_eq!(status(&ask(&admin, "GET /v1/kv/late")), 404);
-    assert_eq!(status(&ask(&admin, &format!("DELETE /v1/locks/jobs?session={holder}"))), 204);
-    let answer = raw::read_to_end(&mut patient).unwrap();
-    assert_eq!(status(&answer), 401, "{answer}");
-    let lock = ask(&admin, "GET /v1/locks/jobs");
+    let response = raw::read_to_end(&mut slow).unwrap();
+    assert!(response.contains("HTTP/1.1 401") && response.contains("www-authenticate: "), "{response}");
+    assert_eq!(status(&send(&admin, "GET /v1/kv/late")), 404);
+    assert_eq!(status(&send(&admin, &format!("DELETE /v1/locks/jobs?session={holder}"))), 204);
+    let response = raw::read_to_end(&mut waiter).unwrap();
+    assert_eq!(status(&response), 401, "{response}");
+    let lock = send(&admin, "GET /v1/locks/jobs");
     assert!(lock.contains(r#""holders":[]"#), "{lock}");
 }
 
 #[test]
-fn tokens_come_and_go_with_what_they_opened() {
+fn revocation_rejects_token_and_closes_its_watches() {
     let (node, _file) = node(&["--watch-heartbeat-interval", "50ms"]);
-    let admin = KNOWN[2].token();
-    let token = created(&node, r#"{"name":"ci","role":"write"}"#);
-    assert_eq!(status(&head(&node, "PUT /v1/kv/k", "v", Some(&token), 1)), 201);
-    assert_eq!(status(&head(&node, "GET /v1/logs", "", Some(&token), 1)), 403);
+    let admin = TOKENS[2].token();
+    let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
+    assert_eq!(status(&response_headers(&node, "PUT /v1/kv/k", "v", Some(&token), 1)), 201);
+    assert_eq!(status(&response_headers(&node, "GET /v1/logs", "", Some(&token), 1)), 403);
     assert_eq!(
-        status(&head(&node, "POST /v1/tokens", r#"{"name":"ci","role":"read"}"#, Some(&admin), 1)),
+        status(&response_headers(&node, "POST /v1/tokens", r#"{"name":"ci","role":"read"}"#, Some(&admin), 1)),
         409
     );
     assert_eq!(
-        status(&head(&node, "POST /v1/tokens", r#"{"name":"admin","role":"read"}"#, Some(&admin), 1)),
+        status(&response_headers(&node, "POST /v1/tokens", r#"{"name":"admin","role":"read"}"#, Some(&admin), 1)),
         409
     );
-    assert_eq!(status(&head(&node, "DELETE /v1/tokens/admin", "", Some(&admin), 1)), 409);
+    assert_eq!(status(&response_headers(&node, "DELETE /v1/tokens/admin", "", Some(&admin), 1)), 409);
 
-    // Keys are listed and watched without those of tokens.
-    let mut watching = node.send(raw::request("GET /v1/watch", &[&bearer(&token)], ""));
-    raw::read_until(&mut watching, ": watching\n").unwrap();
-    created(&node, r#"{"name":"short","role":"read","ttl":"1ms"}"#);
+    // Lists and watches omit the internal keys that store tokens.
+    let mut watch = node.send(raw::request("GET /v1/watch", &[&bearer(&token)], ""));
+    raw::read_until(&mut watch, ": watching\n").unwrap();
+    create_token(&node, r#"{"name":"short","role":"read","ttl":"1ms"}"#);
     let listed = node.request("GET /v1/kv", &[&bearer(&token)], "");
     assert!(listed.contains(r#""key":"k""#) && !listed.contains("hearth/"), "{listed}");
 
-    // Revoked, it is refused at once, and what it watches ends.
-    assert_eq!(status(&head(&node, "DELETE /v1/tokens/ci", "", Some(&admin), 1)), 204);
-    assert_eq!(status(&head(&node, "GET /v1/kv/k", "", Some(&token), 1)), 401);
-    let seen = raw::read_to_end(&mut watching).unwrap();
-    assert!(!seen.contains("event: "), "{seen}");
+    // A revoked token is rejected immediately, and its watches are closed.
+    assert_eq!(status(&response_headers(&node, "DELETE /v1/tokens/ci", "", Some(&admin), 1)), 204);
+    assert_eq!(status(&response_headers(&node, "GET /v1/kv/k", "", Some(&token), 1)), 401);
+    let received = raw::read_to_end(&mut watch).unwrap();
+    assert!(!received.contains("event: "), "{received}");
     node.await_log("DELETE /v1/tokens/{token}");
     let log = node.log();
     let secret = token.rsplit_once('_').unwrap().1;
@@ -385,40 +384,40 @@ fn tokens_come_and_go_with_what_they_opened() {
 }
 
 #[test]
-fn who_sends_many_wrong_tokens_has_to_wait_and_nobody_else() {
+fn throttles_only_repeated_invalid_tokens_from_one_client() {
     let (node, _file) = node(&[]);
     let wrong = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
     for _ in 0..20 {
-        assert_eq!(status(&head(&node, "GET /cpu", "", Some(&wrong), 7)), 401);
+        assert_eq!(status(&response_headers(&node, "GET /cpu", "", Some(&wrong), 7)), 401);
     }
-    let refused = head(&node, "GET /cpu", "", Some(&wrong), 7);
-    assert!(status(&refused) == 429 && refused.contains("\r\nretry-after: "), "{refused}");
-    assert_eq!(status(&head(&node, "GET /cpu", "", Some(&wrong), 8)), 401);
-    assert_eq!(status(&head(&node, "GET /cpu", "", Some(&KNOWN[0].token()), 7)), 200);
+    let throttled = response_headers(&node, "GET /cpu", "", Some(&wrong), 7);
+    assert!(status(&throttled) == 429 && throttled.contains("\r\nretry-after: "), "{throttled}");
+    assert_eq!(status(&response_headers(&node, "GET /cpu", "", Some(&wrong), 8)), 401);
+    assert_eq!(status(&response_headers(&node, "GET /cpu", "", Some(&TOKENS[0].token()), 7)), 200);
 }
 
-/// What is for operators is answered at an address of its own, and there alone.
+/// With an admin listener, the admin routes are served only on that address.
 #[test]
-fn operators_may_have_an_address_of_their_own() {
-    let own = free_address().unwrap();
-    let (node, _file) = node(&["--http-admin-listen", &own.to_string()]);
-    let admin = KNOWN[2].token();
-    for (path, at_http) in
+fn admin_routes_are_served_only_on_admin_listener() {
+    let admin_address = free_address().unwrap();
+    let (node, _file) = node(&["--http-admin-listen", &admin_address.to_string()]);
+    let admin = TOKENS[2].token();
+    for (path, public_status) in
         [("/metrics", 404), ("/v1/tokens", 404), ("/v1/logs", 404), ("/cpu", 200), ("/readyz", 200)]
     {
-        assert_eq!(status(&head(&node, &format!("GET {path}"), "", Some(&admin), 1)), at_http, "{path}");
+        assert_eq!(status(&response_headers(&node, &format!("GET {path}"), "", Some(&admin), 1)), public_status, "{path}");
         let request = raw::request(&format!("GET {path}"), &[&bearer(&admin)], "");
-        assert_eq!(status(&raw::exchange(own, request).unwrap()), 200, "{path}");
+        assert_eq!(status(&raw::exchange(admin_address, request).unwrap()), 200, "{path}");
     }
-    assert_eq!(status(&head(&node, "GET /metrics", "", None, 1)), 404);
+    assert_eq!(status(&response_headers(&node, "GET /metrics", "", None, 1)), 404);
 }
 
 #[test]
-fn the_file_of_tokens_is_read_again() {
+fn reloads_token_file() {
     let (node, file) = node(&[]);
-    let reader = KNOWN[0].token();
-    assert_eq!(status(&head(&node, "GET /cpu", "", Some(&reader), 1)), 200);
-    // As a whole: the node may read it at any time.
+    let reader = TOKENS[0].token();
+    assert_eq!(status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)), 200);
+    // Replace the file atomically, because the node may read it at any time.
     let replace = |text: &str| {
         let mut new = tempfile::NamedTempFile::new().unwrap();
         new.write_all(text.as_bytes()).unwrap();
@@ -426,10 +425,10 @@ fn the_file_of_tokens_is_read_again() {
     };
     replace("[[token]]\nname = 'half'");
     node.signal(rustix::process::Signal::HUP);
-    node.await_log("what was read before still counts");
-    assert_eq!(status(&head(&node, "GET /cpu", "", Some(&reader), 1)), 200);
-    replace(&KNOWN[2].entry());
+    node.await_log("the previous version stays in use");
+    assert_eq!(status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)), 200);
+    replace(&TOKENS[2].entry());
     node.until("the removed token is rejected", || {
-        status(&head(&node, "GET /cpu", "", Some(&reader), 1)) == 401
+        status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)) == 401
     });
 }

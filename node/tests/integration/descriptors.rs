@@ -1,4 +1,4 @@
-//! Clients that hold connections open cannot take the descriptors that a node needs for itself.
+//! Clients that hold connections open cannot exhaust the file descriptors that a node needs internally.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -7,28 +7,28 @@ use std::time::Instant;
 
 use hearth_testing::http::raw;
 
-use crate::served::{BOUND, Served, without_node};
+use crate::served::{TIMEOUT, TestNode, without_node};
 
-/// How many descriptors the node may have: without a bound the crowd would take all of them.
-const LIMIT: u32 = 300;
-const CROWD: usize = 350;
+/// File descriptor limit of the node. Without a connection limit, the idle clients would exhaust it.
+const FD_LIMIT: u32 = 300;
+const IDLE_CLIENTS: usize = 350;
 
-/// Sends `request` on a connection that stays open, and gives what comes until `enough` has.
-fn ask(stream: &mut TcpStream, request: &str, enough: &str) -> String {
+/// Sends `request` on a persistent connection and reads the response up to `terminator`.
+fn exchange(stream: &mut TcpStream, request: &str, terminator: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
-    raw::read_until(stream, enough).unwrap()
+    raw::read_until(stream, terminator).unwrap()
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: a listen backlog above 128")]
-fn a_crowd_of_idle_clients_does_not_keep_a_node_from_its_disk() {
-    let node = Served::with_descriptors(
-        LIMIT,
+fn idle_clients_do_not_block_checkpoints() {
+    let node = TestNode::with_fd_limit(
+        FD_LIMIT,
         &["--storage-checkpoint-interval", "50ms", "--http-connections-max=20000"],
     );
     let mut first = node.connect();
     let checkpoints = |stream: &mut TcpStream| {
-        let text = ask(stream, "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n", "process_start_time_seconds ");
+        let text = exchange(stream, "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n", "process_start_time_seconds ");
         let text = without_node(&text);
         let count = "hearth_store_checkpoint_duration_seconds_count ";
         let line = text.lines().find_map(|line| line.strip_prefix(count)).unwrap();
@@ -36,22 +36,22 @@ fn a_crowd_of_idle_clients_does_not_keep_a_node_from_its_disk() {
     };
     let before = checkpoints(&mut first);
     let address = first.peer_addr().unwrap();
-    // Those that find no place wait in the kernel, which takes no descriptor of the node's.
-    let crowd: Vec<TcpStream> = (0..CROWD).map(|_| TcpStream::connect(address).unwrap()).collect();
-    let deadline = Instant::now() + BOUND;
+    // Connections over the limit wait in the listen backlog, where they use none of the node's descriptors.
+    let idle_clients: Vec<TcpStream> = (0..IDLE_CLIENTS).map(|_| TcpStream::connect(address).unwrap()).collect();
+    let deadline = Instant::now() + TIMEOUT;
     while checkpoints(&mut first) < before + 5 {
         assert!(Instant::now() < deadline, "no checkpoints:\n{}", node.log());
         let put = "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv";
-        ask(&mut first, put, "\"created\":");
+        exchange(&mut first, put, "\"created\":");
     }
     node.await_log("http.connections_max");
-    node.await_log("others wait");
-    drop(crowd);
+    node.await_log("client connection limit reached");
+    drop(idle_clients);
 }
 
 /// Starts a node under a descriptor limit, stops it, and returns the warnings and errors that it logged.
 fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
-    let mut node = Served::with_descriptors(limit, &[flags, &["--log-slow-request=1h"]].concat());
+    let mut node = TestNode::with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
     let warnings = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
@@ -60,13 +60,13 @@ fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_first_start_with_default_limits_logs_no_warning() {
+fn first_start_with_default_limits_logs_no_warning() {
     assert_eq!(warnings(1024, &[]), [""; 0]);
     assert_eq!(warnings(512, &["--http-admin-listen=127.0.0.1:0"]), [""; 0]);
 }
 
 #[test]
-fn only_a_configured_value_that_does_not_fit_logs_a_warning() {
+fn warns_only_about_configured_values_over_budget() {
     for (flags, key) in [
         (["--http-connections-max=20000", "--compute-local-program-running-max=8"], "http.connections_max"),
         (

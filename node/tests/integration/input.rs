@@ -3,21 +3,21 @@
 use hearth_testing::http::raw;
 use serde_json::{Value, json};
 
-use crate::served::Served;
+use crate::served::TestNode;
 
-fn call(node: &Served, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
+fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
     let response = node.request(line, headers, body);
     (raw::status(&response).unwrap(), raw::json(&response).unwrap_or_default())
 }
 
-fn open_session(node: &Served) -> Value {
+fn open_session(node: &TestNode) -> Value {
     call(node, "POST /v1/sessions?ttl=1h", &[], "{}").1["session"].take()
 }
 
 /// The routes come from the OpenAPI document, so a new route is covered automatically.
 #[test]
 fn every_route_rejects_input_that_it_does_not_declare() {
-    let node = Served::ready(&[]);
+    let node = TestNode::ready(&[]);
     let document = call(&node, "GET /openapi.json", &[], "").1;
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
     let mut routes = 0;
@@ -55,7 +55,7 @@ fn every_route_rejects_input_that_it_does_not_declare() {
 
 #[test]
 fn every_write_honours_its_fence() {
-    let node = Served::ready(&[]);
+    let node = TestNode::ready(&[]);
     let (session, other) = (open_session(&node), open_session(&node));
     let token = call(&node, &format!("PUT /v1/locks/job?session={session}"), &[], "").1["token"].take();
     let batch = json!({"operations": [
@@ -93,7 +93,7 @@ fn every_write_honours_its_fence() {
 
 #[test]
 fn transactions_and_batches_attach_keys_to_sessions() {
-    let node = Served::ready(&[]);
+    let node = TestNode::ready(&[]);
     for (line, field) in [("POST /v1/txn", "then"), ("POST /v1/batch", "operations")] {
         let session = open_session(&node);
         let put = |ttl: Option<&str>| {
@@ -109,8 +109,8 @@ fn transactions_and_batches_attach_keys_to_sessions() {
 }
 
 #[test]
-fn a_delayed_duplicate_with_an_idempotency_key_does_not_revive_a_cancelled_wait() {
-    let node = Served::ready(&[]);
+fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
+    let node = TestNode::ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
     call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
     let wait =
@@ -123,7 +123,7 @@ fn a_delayed_duplicate_with_an_idempotency_key_does_not_revive_a_cancelled_wait(
 
 #[test]
 fn closing_the_connection_cancels_a_wait() {
-    let node = Served::ready(&[]);
+    let node = TestNode::ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
     call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
     let is_queued = || call(&node, "GET /v1/locks/job", &[], "").1["waiting"] != json!([]);
@@ -136,10 +136,10 @@ fn closing_the_connection_cancels_a_wait() {
 
 #[test]
 fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
-    let node = Served::ready(&["--http-buffer-bytes-max=2MiB"]);
+    let node = TestNode::ready(&["--http-buffer-bytes-max=2MiB"]);
     let (put, get) =
         (json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}), json!({"op": "get", "key": "k"}));
-    // The transaction reads more than the node could foresee.
+    // The transaction reads more than the node could predict.
     let (_, txn) = call(&node, "POST /v1/txn", &[], &json!({"then": [put, get]}).to_string());
     assert_eq!(txn["results"][1]["found"], true);
     let (_, batch) = call(&node, "POST /v1/batch", &[], &json!({"operations": vec![get; 50]}).to_string());
@@ -148,7 +148,7 @@ fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
 
 #[test]
 fn lists_skip_internal_keys_in_both_directions() {
-    let node = Served::ready(&[]);
+    let node = TestNode::ready(&[]);
     open_session(&node);
     // Internal keys sort between the first two.
     for key in ["%00a", "%00z", "a"] {

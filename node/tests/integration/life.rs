@@ -1,4 +1,4 @@
-//! How `hearthd` behaves as a process: what it is started beside, what it leaves to others, signals, and its output.
+//! Process-level behaviour of `hearthd`: startup conflicts, file permissions, signals and output.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -10,31 +10,31 @@ use hearth_testing::process;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Signal, umask};
 
-use crate::served::Served;
+use crate::served::TestNode;
 
-/// Everything below `path`, itself included.
-fn below(path: &Path) -> Vec<PathBuf> {
-    let mut found = vec![path.to_owned()];
+/// Returns `path` and everything under it, recursively.
+fn walk(path: &Path) -> Vec<PathBuf> {
+    let mut paths = vec![path.to_owned()];
     if path.is_dir() {
-        found.extend(fs::read_dir(path).unwrap().flat_map(|entry| below(&entry.unwrap().path())));
+        paths.extend(fs::read_dir(path).unwrap().flat_map(|entry| walk(&entry.unwrap().path())));
     }
-    found
+    paths
 }
 
 #[test]
-fn data_and_logs_are_for_their_user_alone() {
+fn data_and_logs_are_accessible_only_to_owner() {
     let logs = tempfile::tempdir().unwrap();
     let logs = logs.path().join("logs");
-    let node = Served::ready_after(&["--log-dir", logs.to_str().unwrap()], || {
+    let node = TestNode::ready_with_setup(&["--log-dir", logs.to_str().unwrap()], || {
         umask(Mode::empty());
         Ok(())
     });
-    let found = [below(&node.data_dir()), below(&logs)].concat();
-    assert!(found.len() > 8, "{found:?}");
-    for path in found {
+    let paths = [walk(&node.data_dir()), walk(&logs)].concat();
+    assert!(paths.len() > 8, "{paths:?}");
+    for path in paths {
         let mode = match fs::metadata(&path) {
             Ok(file) => file.permissions().mode(),
-            // It was written under this name, and has its own by now.
+            // A temporary file that has since been renamed.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => panic!("{}: {error}", path.display()),
         };
@@ -42,8 +42,8 @@ fn data_and_logs_are_for_their_user_alone() {
     }
 }
 
-fn spawn_with_locked_data_dir() -> (Served, File) {
-    let mut node = Served::new(&[]);
+fn spawn_with_locked_data_dir() -> (TestNode, File) {
+    let mut node = TestNode::new(&[]);
     fs::create_dir(node.data_dir()).unwrap();
     let lock = File::create(node.data_dir().join("LOCK")).unwrap();
     flock(&lock, FlockOperation::NonBlockingLockExclusive).unwrap();
@@ -52,32 +52,32 @@ fn spawn_with_locked_data_dir() -> (Served, File) {
 }
 
 #[test]
-fn a_start_waits_for_the_process_before() {
-    // As a process has it that was killed and is still being torn down.
-    let (mut node, held) = spawn_with_locked_data_dir();
+fn startup_waits_for_data_dir_lock() {
+    // Simulates a killed process that still holds the lock while it is being torn down.
+    let (mut node, lock) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process; waiting up to 10s");
-    drop(held);
+    drop(lock);
     node.await_ok("/readyz");
 }
 
 #[test]
-fn a_start_that_waits_can_be_stopped() {
-    let (mut node, _held) = spawn_with_locked_data_dir();
+fn can_be_stopped_while_waiting_for_data_dir_lock() {
+    let (mut node, _lock) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process");
     node.signal(Signal::TERM);
     assert_eq!(node.exit_code(), Some(0));
 }
 
 #[test]
-fn a_stop_does_not_wait_for_a_state_that_loads() {
-    let mut node = Served::ready(&[]);
+fn shutdown_does_not_wait_for_state_to_load() {
+    let mut node = TestNode::ready(&[]);
     assert!(node.terminate().success());
     let manifest = node.data_dir().join("state/manifest");
     fs::remove_file(&manifest).unwrap();
-    // Whoever reads it waits for what is written, and nothing is.
+    // Reading the FIFO blocks forever, because nothing is written to it.
     assert!(Command::new("mkfifo").args(["-m", "600"]).arg(&manifest).status().unwrap().success());
     node.spawn();
-    // Fails while nobody reads it.
+    // Fails until the FIFO has a reader.
     let write = || File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&manifest);
     let mut writer = None;
     node.until("the node opens the manifest", || {
@@ -89,10 +89,10 @@ fn a_stop_does_not_wait_for_a_state_that_loads() {
 }
 
 #[test]
-fn signals_that_ask_for_nothing_do_no_harm() {
-    let mut node = Served::new(&["--stop-delay=300ms"]);
+fn survives_non_terminating_signals() {
+    let mut node = TestNode::new(&["--stop-delay=300ms"]);
     node.spawn();
-    // While it starts, while it serves, and while it stops.
+    // Send signals during startup, normal operation and shutdown.
     node.await_log("hearthd is starting");
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
         node.signal(signal);
@@ -105,9 +105,9 @@ fn signals_that_ask_for_nothing_do_no_harm() {
 }
 
 #[test]
-fn a_second_interrupt_ends_at_once() {
-    let mut node = Served::ready(&["--stop-timeout=1h"]);
-    // A request that is never complete: the node waits for it.
+fn second_interrupt_exits_immediately() {
+    let mut node = TestNode::ready(&["--stop-timeout=1h"]);
+    // The node waits for this request, which never completes.
     let mut client = node.connect();
     client.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nhalf").unwrap();
     node.await_metric("hearth_http_in_flight 2");
@@ -119,12 +119,12 @@ fn a_second_interrupt_ends_at_once() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn orphans_are_waited_for_and_exit_statuses_are_not_taken() {
+fn reaps_orphans_without_stealing_exit_statuses() {
     use rustix::process::{Pid, getpid, kill_process, set_child_subreaper};
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("orphan");
-    // A session of its own: no kill of the program's group reaches it.
+    // The orphan runs in its own session, so killing the program's process group does not affect it.
     let script = format!(
         "[ -e {0} ] || setsid /bin/sh -c 'echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600' & \
          until [ -e {0} ]; do sleep 0.01; done; exit 42",
@@ -136,13 +136,13 @@ fn orphans_are_waited_for_and_exit_statuses_are_not_taken() {
         "--compute-local-program-args=-c",
         &format!("--compute-local-program-args={script}"),
     ];
-    let node = Served::ready_after(&flags, || set_child_subreaper(Some(getpid())));
+    let node = TestNode::ready_with_setup(&flags, || set_child_subreaper(Some(getpid())));
     assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
     let orphan: i32 = fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     kill_process(Pid::from_raw(orphan).unwrap(), Signal::KILL).unwrap();
-    // A zombie is still there.
-    node.until("the orphan has gone", || !Path::new(&format!("/proc/{orphan}")).exists());
-    // While orphans are waited for, programs still have their own statuses.
+    // A zombie would still be listed in /proc.
+    node.until("the orphan is reaped", || !Path::new(&format!("/proc/{orphan}")).exists());
+    // Reaping orphans must not consume the exit statuses of local programs.
     for _ in 0..20 {
         assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
     }
@@ -156,14 +156,14 @@ fn hearthd(args: &[&str]) -> Command {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
-fn output_that_cannot_be_written_is_a_message_and_a_status() {
+fn stdout_write_failure_prints_error_and_fails() {
     for flag in ["--help", "--version", "--print-config", "--check-config"] {
         let data_dir = tempfile::tempdir().unwrap();
         let args = [flag, "--data-dir", data_dir.path().to_str().unwrap()];
         let full = hearthd(&args).stdout(File::create("/dev/full").unwrap()).output().unwrap();
-        let said = String::from_utf8(full.stderr).unwrap();
-        assert_eq!(full.status.code(), Some(1), "{flag}: {said}");
-        assert_eq!(said, "hearthd: standard output: No space left on device (os error 28)\n", "{flag}");
+        let stderr_text = String::from_utf8(full.stderr).unwrap();
+        assert_eq!(full.status.code(), Some(1), "{flag}: {stderr_text}");
+        assert_eq!(stderr_text, "hearthd: standard output: No space left on device (os error 28)\n", "{flag}");
 
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -173,7 +173,7 @@ fn output_that_cannot_be_written_is_a_message_and_a_status() {
 }
 
 #[test]
-fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
+fn check_config_reports_same_errors_as_startup() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
     fs::create_dir(path("foreign")).unwrap();
@@ -186,7 +186,7 @@ fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
         (["--data-dir", &path("foreign")], 1),
         (["--data-dir", &path("file")], 1),
         (["--log-dir", &path("file/logs")], 1),
-        // An address of nobody's network.
+        // An address reserved for documentation, which no host has.
         (["--http-listen", "192.0.2.1:80"], 1),
     ] {
         let data_dir = path("owned");
@@ -205,11 +205,11 @@ fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
         all.extend(args);
         let start = hearthd(&all).stdout(Stdio::null()).output().unwrap();
         let check = hearthd(&[&all[..], &["--check-config"]].concat()).output().unwrap();
-        let said = String::from_utf8(start.stderr).unwrap();
-        assert_eq!(start.status.code(), Some(code), "{args:?}: {said}");
+        let stderr_text = String::from_utf8(start.stderr).unwrap();
+        assert_eq!(start.status.code(), Some(code), "{args:?}: {stderr_text}");
         assert_eq!(
             (check.status.code(), String::from_utf8(check.stderr).unwrap()),
-            (Some(code), said),
+            (Some(code), stderr_text),
             "{args:?}"
         );
         assert!(check.stdout.is_empty(), "{args:?}");
@@ -217,7 +217,7 @@ fn a_check_refuses_what_a_start_refuses_in_the_same_words() {
 }
 
 #[test]
-fn a_check_and_a_start_refuse_too_few_descriptors() {
+fn check_config_and_startup_reject_low_fd_limit() {
     let data_dir = tempfile::tempdir().unwrap();
     for flags in [&[][..], &["--check-config"]] {
         let mut limited = process::command(Path::new("/bin/sh"), &[]);
@@ -227,9 +227,9 @@ fn a_check_and_a_start_refuse_too_few_descriptors() {
             env!("CARGO_BIN_EXE_hearthd"),
             "--data-dir",
         ]);
-        let refused = limited.arg(data_dir.path()).args(flags).output().unwrap();
-        let said = String::from_utf8(refused.stderr).unwrap();
-        assert_eq!(refused.status.code(), Some(1), "{flags:?}: {said}");
-        assert!(said.contains("may have 200 descriptors open and needs 256"), "{flags:?}: {said}");
+        let result = limited.arg(data_dir.path()).args(flags).output().unwrap();
+        let stderr_text = String::from_utf8(result.stderr).unwrap();
+        assert_eq!(result.status.code(), Some(1), "{flags:?}: {stderr_text}");
+        assert!(stderr_text.contains("limit is 200, but a node needs at least 256"), "{flags:?}: {stderr_text}");
     }
 }

@@ -1,5 +1,4 @@
-//! What the OpenAPI document allows is taken, and what it forbids is refused: for every parameter and every field of a
-//! JSON body, with cases made from the document itself.
+//! Checks that the node accepts what the OpenAPI document allows and rejects what it forbids. The test cases for every parameter and JSON body field are generated from the document.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -10,9 +9,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::served::Served;
+use crate::served::TestNode;
 
-/// What people type, and what they mistype.
+/// Typical valid and mistyped inputs.
 const TEXTS: [&str; 49] = [
     "",
     "0",
@@ -54,7 +53,7 @@ const TEXTS: [&str; 49] = [
     "disk,leader",
     "cluster",
     "warn",
-    // Base64 as it is to be, with a bit too many, and without its padding.
+    // Base64 that is canonical, has a nonzero trailing bit, and lacks padding.
     "AP8=",
     "AP9=",
     "AP8",
@@ -66,33 +65,33 @@ const TEXTS: [&str; 49] = [
     "::1:80",
 ];
 
-/// What a schema cannot say: two parameters exclude each other, a name has to be that of a member, …
-fn is_beyond_schemas(name: &str, given: &str) -> bool {
+/// Returns whether the input is subject to a constraint that a schema cannot express, such as mutually exclusive parameters or a name that must identify a member.
+fn is_beyond_schemas(name: &str, input: &str) -> bool {
     match name {
-        // A member's name; a time, or how long ago it was.
+        // Must be a member name, or an absolute or relative time, respectively.
         "node" | "since" => true,
-        // Of the two ways to write `true`, the schema of a boolean has one.
-        "verbose" => given.is_empty(),
-        // At most 100 years, all its numbers together.
-        "ttl" => given == "101y",
+        // An empty value also means `true`, which a boolean schema cannot express.
+        "verbose" => input.is_empty(),
+        // The components must add up to at most 100 years.
+        "ttl" => input == "101y",
         // At most an hour.
-        "wait" => ["101y", "1h30m"].contains(&given),
-        // It requires `wait`.
-        "keep" => given == "true",
-        // It requires an idempotency key.
-        "Idempotency-Key-Age" => given.parse::<u32>().is_ok(),
-        // A new member may not be called like the id of another one.
-        "name" => given == "1" || given == "01",
+        "wait" => ["101y", "1h30m"].contains(&input),
+        // Requires `wait`.
+        "keep" => input == "true",
+        // Requires an idempotency key.
+        "Idempotency-Key-Age" => input.parse::<u32>().is_ok(),
+        // The name of a new member must not equal the ID of an existing one.
+        "name" => input == "1" || input == "01",
         _ => false,
     }
 }
 
-/// Of these a condition, and a value that is put, need one.
+/// A condition or a put requires exactly one of these fields.
 const ONE_OF: [&str; 4] = ["exists", "revision", "value", "text"];
 
 struct Document {
     json: Value,
-    /// Compiling a pattern takes longer than a request.
+    /// Cache of compiled patterns, because compiling one takes longer than a request.
     patterns: RefCell<HashMap<String, Regex>>,
 }
 
@@ -102,16 +101,16 @@ impl Document {
         patterns.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).unwrap()).is_match(text)
     }
 
-    fn resolved<'a>(&'a self, schema: &'a Value) -> &'a Value {
+    fn resolve<'a>(&'a self, schema: &'a Value) -> &'a Value {
         let reference = schema["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
         reference.map_or(schema, |pointer| self.json.pointer(pointer).unwrap())
     }
 
-    /// Whether a value keeps to a schema, as far as this document uses schemas.
+    /// Validates a value against a schema. Supports only the keywords that this document uses.
     fn allows(&self, schema: &Value, value: &Value) -> bool {
-        let schema = self.resolved(schema);
-        if let Some(several) = schema["oneOf"].as_array() {
-            return several.iter().filter(|one| self.allows(one, value)).count() == 1;
+        let schema = self.resolve(schema);
+        if let Some(variants) = schema["oneOf"].as_array() {
+            return variants.iter().filter(|variant| self.allows(variant, value)).count() == 1;
         }
         let kind = match value {
             Value::Null => "null",
@@ -129,9 +128,9 @@ impl Document {
         {
             return false;
         }
-        let bound = |name: &str| schema[name].as_f64();
-        let within = |size: f64, least: &str, most: &str| {
-            bound(least).is_none_or(|least| size >= least) && bound(most).is_none_or(|most| size <= most)
+        let limit = |name: &str| schema[name].as_f64();
+        let within = |size: f64, min: &str, max: &str| {
+            limit(min).is_none_or(|min| size >= min) && limit(max).is_none_or(|max| size <= max)
         };
         schema["enum"].as_array().is_none_or(|all| all.contains(value))
             && match value {
@@ -162,43 +161,43 @@ impl Document {
             }
     }
 
-    /// The value that a parameter's text stands for; `None` when it cannot be one of this schema.
-    fn read(&self, schema: &Value, text: &str) -> Option<Value> {
-        let is = |kind: &str| schema["type"] == kind || schema["type"][0] == kind;
-        if is("integer") {
+    /// Parses the text of a parameter into a JSON value. Returns `None` if it does not have the schema's type.
+    fn parse_parameter(&self, schema: &Value, text: &str) -> Option<Value> {
+        let has_type = |kind: &str| schema["type"] == kind || schema["type"][0] == kind;
+        if has_type("integer") {
             let plain = text
                 .parse::<i128>()
                 .ok()
                 .filter(|number| number.to_string() == text || text.starts_with('0'));
             return plain.map(|number| json!(number.to_string().parse::<f64>().unwrap()));
         }
-        if is("boolean") { text.parse::<bool>().ok().map(Value::from) } else { Some(text.into()) }
+        if has_type("boolean") { text.parse::<bool>().ok().map(Value::from) } else { Some(text.into()) }
     }
 }
 
-/// The status of the answer; the rest of it may have no end.
-fn status(node: &Served, request: &str) -> u16 {
+/// Returns the response status without reading the body, which may be an endless stream.
+fn status(node: &TestNode, request: &str) -> u16 {
     raw::status(&raw::read_until(&mut node.send(request), "\r\n").unwrap()).unwrap()
 }
 
-/// Whether the request itself was at fault.
-fn is_refused(status: u16) -> bool {
+/// Returns whether the status indicates an invalid request.
+fn is_rejected(status: u16) -> bool {
     matches!(status, 400 | 413 | 414 | 415)
 }
 
-fn document(node: &Served) -> Document {
+fn document(node: &TestNode) -> Document {
     Document { json: raw::json(&node.get("/openapi.json")).unwrap(), patterns: RefCell::default() }
 }
 
 #[test]
-fn parameters_are_as_documented() {
+fn parameter_validation_matches_schema() {
     let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
-    let node = Served::ready(&flags);
+    let node = TestNode::ready(&flags);
     let document = document(&node);
-    let (mut wrong, mut cases) = (String::new(), 0);
+    let (mut failures, mut cases) = (String::new(), 0);
     for (path, item) in document.json["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
-            // They say the same as the others.
+            // These methods have the same parameters as the others.
             if method == "head" || method == "options" {
                 continue;
             }
@@ -209,18 +208,18 @@ fn parameters_are_as_documented() {
                 .replace("{id}", "9999999");
             let parameters = operation["parameters"].as_array().unwrap();
             let parameters =
-                parameters.iter().filter(|one| one["name"] != "X-Request-Id" && one["in"] != "path");
+                parameters.iter().filter(|candidate| candidate["name"] != "X-Request-Id" && candidate["in"] != "path");
             for parameter in parameters.clone() {
                 let (name, schema) = (parameter["name"].as_str().unwrap(), &parameter["schema"]);
                 let bounds = [&schema["minimum"], &schema["maximum"]].into_iter().filter_map(Value::as_u64);
-                let around = bounds
+                let boundary_values = bounds
                     .flat_map(|bound| [bound.saturating_sub(1), bound, bound + 1])
                     .map(|bound| bound.to_string());
-                let longest = schema["maxLength"].as_u64().map(|most| usize::try_from(most).unwrap());
-                let lengths = longest.into_iter().flat_map(|most| ["x".repeat(most), "x".repeat(most + 1)]);
-                for text in TEXTS.map(str::to_owned).into_iter().chain(around).chain(lengths) {
+                let longest = schema["maxLength"].as_u64().map(|max| usize::try_from(max).unwrap());
+                let lengths = longest.into_iter().flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
+                for text in TEXTS.map(str::to_owned).into_iter().chain(boundary_values).chain(lengths) {
                     let is_header = parameter["in"] == "header";
-                    // A header is ASCII, and one without a value may be none.
+                    // Header values are ASCII, and an empty header may be treated as absent.
                     let is_short = path == "/v1/sessions" && text == "500ms";
                     if is_short
                         || is_beyond_schemas(name, &text)
@@ -235,19 +234,19 @@ fn parameters_are_as_documented() {
                             String::new(),
                         ),
                     };
-                    // What else it needs.
+                    // Add the other required parameters.
                     let others = parameters.clone().filter(|other| other["name"] != name);
-                    let needed = others.filter(|other| other["in"] == "query" && other["required"] == true);
-                    let query = needed.fold(query, |query, needed| {
-                        let value = if needed["name"] == "prefix" { "none" } else { "9999999" };
+                    let required = others.filter(|other| other["in"] == "query" && other["required"] == true);
+                    let query = required.fold(query, |query, required| {
+                        let value = if required["name"] == "prefix" { "none" } else { "9999999" };
                         let join = if query.is_empty() { '?' } else { '&' };
-                        format!("{query}{join}{}={value}", needed["name"].as_str().unwrap())
+                        format!("{query}{join}{}={value}", required["name"].as_str().unwrap())
                     });
                     let body = match operation["operationId"].as_str().unwrap() {
                         "age_append" => r#"{"name":"probe","age":1}"#,
                         "txn_apply" => "{}",
                         "batch_apply" => r#"{"operations":[{"op":"get","key":"k"}]}"#,
-                        // Whatever the parameters are, these changes cannot be made.
+                        // These changes fail regardless of the parameters.
                         "cluster_member_add" => r#"{"name":"n1"}"#,
                         "cluster_transfer" => r#"{"to":"n1"}"#,
                         _ => "",
@@ -258,13 +257,13 @@ fn parameters_are_as_documented() {
                         body.len()
                     );
                     let allowed =
-                        document.read(schema, &text).is_some_and(|value| document.allows(schema, &value));
+                        document.parse_parameter(schema, &text).is_some_and(|value| document.allows(schema, &value));
                     let status = status(&node, &request);
-                    // A key that is not there, or a revision that is not reached, is another matter.
-                    if is_refused(status) == allowed {
+                    // Other errors, such as a missing key or a revision that is not yet applied, do not count as rejections.
+                    if is_rejected(status) == allowed {
                         let _ = writeln!(
-                            wrong,
-                            "{method} {path} {name}={text:.40?}: allowed {allowed}, answered {status}"
+                            failures,
+                            "{method} {path} {name}={text:.40?}: allowed {allowed}, status {status}"
                         );
                     }
                     cases += 1;
@@ -272,67 +271,67 @@ fn parameters_are_as_documented() {
             }
         }
     }
-    assert!(wrong.is_empty(), "\n{wrong}");
+    assert!(failures.is_empty(), "\n{failures}");
     assert!(cases > 1000, "{cases}");
 }
 
-/// A check that is new can be excluded as the others can.
+/// Covers newly added readiness checks automatically.
 #[test]
-fn every_check_can_be_left_out() {
-    let node = Served::ready(&[]);
-    let answer = node.get("/readyz?verbose");
+fn every_readiness_check_can_be_excluded() {
+    let node = TestNode::ready(&[]);
+    let response = node.get("/readyz?verbose");
     let checks: Vec<&str> =
-        answer.lines().filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok")).collect();
-    assert!(checks.len() > 6, "{answer}");
+        response.lines().filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok")).collect();
+    assert!(checks.len() > 6, "{response}");
     for check in checks {
-        let answer = node.get(&format!("/readyz?verbose&exclude={check}"));
+        let response = node.get(&format!("/readyz?verbose&exclude={check}"));
         assert!(
-            answer.starts_with("HTTP/1.1 200") && !answer.contains(&format!("]{check} ")),
-            "{check}: {answer}"
+            response.starts_with("HTTP/1.1 200") && !response.contains(&format!("]{check} ")),
+            "{check}: {response}"
         );
     }
 }
 
 #[test]
-fn bodies_are_as_documented() {
+fn body_validation_matches_schema() {
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
-    let node = Served::ready(&["--security-tokens", tokens]);
+    let node = TestNode::ready(&["--security-tokens", tokens]);
     let admin = format!("Authorization: Bearer {}\r\n", crate::served::token('3'));
     let document = document(&node);
-    let of_txn = |field: &str, item: Value| json!({ field: [item] });
-    let of_batch = |operation: Value| ("POST", "/v1/batch", "Batch", json!({ "operations": [operation] }));
+    let txn_body = |field: &str, item: Value| json!({ field: [item] });
+    let batch_case = |operation: Value| ("POST", "/v1/batch", "Batch", json!({ "operations": [operation] }));
     let bases = [
-        of_batch(
+        batch_case(
             json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b", "exists": true}),
         ),
-        of_batch(json!({"op": "put", "key": "k", "value": "AP8="})),
-        of_batch(json!({"op": "delete", "key": "k", "revision": 1})),
-        of_batch(json!({"op": "add", "key": "n", "by": 1})),
-        of_batch(json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"})),
-        of_batch(json!({"op": "get", "key": "k"})),
+        batch_case(json!({"op": "put", "key": "k", "value": "AP8="})),
+        batch_case(json!({"op": "delete", "key": "k", "revision": 1})),
+        batch_case(json!({"op": "add", "key": "n", "by": 1})),
+        batch_case(json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"})),
+        batch_case(json!({"op": "get", "key": "k"})),
         ("PUT", "/age", "Append", json!({"name": "n", "age": 1})),
         ("POST", "/v1/txn", "Transaction", json!({"if": [], "then": [], "else": []})),
-        ("POST", "/v1/txn", "Transaction", of_txn("if", json!({"key": "k", "exists": true}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("if", json!({"key": "k", "revision": 1}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("if", json!({"key": "k", "text": "t"}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("if", json!({"key": "k", "value": "AP8="}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "exists": true}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "revision": 1}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "text": "t"}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "value": "AP8="}))),
         (
             "POST",
             "/v1/txn",
             "Transaction",
-            of_txn("then", json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"})),
+            txn_body("then", json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"})),
         ),
-        ("POST", "/v1/txn", "Transaction", of_txn("then", json!({"op": "put", "key": "k", "value": "AP8="}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("else", json!({"op": "add", "key": "n", "by": 1}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("then", json!({"op": "get", "key": "k"}))),
-        ("POST", "/v1/txn", "Transaction", of_txn("then", json!({"op": "delete", "key": "k"}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "put", "key": "k", "value": "AP8="}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("else", json!({"op": "add", "key": "n", "by": 1}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "get", "key": "k"}))),
+        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "delete", "key": "k"}))),
         (
             "POST",
             "/v1/tokens",
             "NewToken",
             json!({"name": "t", "role": "read", "prefixes": ["app/"], "ttl": "30d"}),
         ),
-        // Only planned: the node would wait for the others.
+        // Use a dry run, because a real change would wait for the other nodes.
         (
             "POST",
             "/v1/cluster/members?dry_run=true",
@@ -362,22 +361,22 @@ fn bodies_are_as_documented() {
         json!(151),
     ]);
     values.extend([256, 257, 1024, 1025].map(long));
-    let (mut wrong, mut cases) = (String::new(), 0);
+    let (mut failures, mut cases) = (String::new(), 0);
     for (method, path, schema, base) in bases {
         let schema = json!({"$ref": format!("#/components/schemas/{schema}")});
         let mut bodies = Vec::new();
-        for place in places(&base, String::new()) {
-            let name = place.rsplit('/').next().unwrap().to_owned();
+        for pointer in json_pointers(&base, String::new()) {
+            let name = pointer.rsplit('/').next().unwrap().to_owned();
             for value in &values {
                 let mut body = base.clone();
-                *body.pointer_mut(&place).unwrap() = value.clone();
-                // Exactly one of them has to be there.
+                *body.pointer_mut(&pointer).unwrap() = value.clone();
+                // Exactly one of these fields must be present.
                 let is_one_of = ONE_OF.contains(&name.as_str()) && value.is_null();
                 if !is_one_of && !is_beyond_schemas(&name, value.as_str().unwrap_or_default()) {
                     bodies.push(body);
                 }
             }
-            let (parent, _) = place.rsplit_once('/').unwrap();
+            let (parent, _) = pointer.rsplit_once('/').unwrap();
             for (name, value) in [(name.as_str(), None), ("unknown", Some(json!(1)))] {
                 let mut body = base.clone();
                 let Some(Value::Object(fields)) = body.pointer_mut(parent) else { continue };
@@ -397,29 +396,29 @@ fn bodies_are_as_documented() {
             );
             let (allowed, status) =
                 (document.allows(&schema, &body), status(&node, &format!("{head}\r\n\r\n{text}")));
-            if is_refused(status) == allowed {
-                let _ = writeln!(wrong, "{method} {path} {text:.200}: allowed {allowed}, answered {status}");
+            if is_rejected(status) == allowed {
+                let _ = writeln!(failures, "{method} {path} {text:.200}: allowed {allowed}, status {status}");
             }
             cases += 1;
         }
     }
-    assert!(wrong.is_empty(), "\n{wrong}");
+    assert!(failures.is_empty(), "\n{failures}");
     assert!(cases > 500, "{cases}");
 }
 
-/// Pointers to every field within a value.
-fn places(value: &Value, here: String) -> Vec<String> {
+/// Returns the JSON pointers to all fields nested in `value`.
+fn json_pointers(value: &Value, prefix: String) -> Vec<String> {
     let inner: Vec<(String, &Value)> = match value {
         Value::Object(fields) => {
-            fields.iter().map(|(name, value)| (format!("{here}/{name}"), value)).collect()
+            fields.iter().map(|(name, value)| (format!("{prefix}/{name}"), value)).collect()
         }
         Value::Array(items) => {
-            items.iter().enumerate().map(|(at, value)| (format!("{here}/{at}"), value)).collect()
+            items.iter().enumerate().map(|(index, value)| (format!("{prefix}/{index}"), value)).collect()
         }
         _ => Vec::new(),
     };
     inner
         .into_iter()
-        .flat_map(|(place, value)| [vec![place.clone()], places(value, place)].concat())
+        .flat_map(|(pointer, value)| [vec![pointer.clone()], json_pointers(value, pointer)].concat())
         .collect()
 }

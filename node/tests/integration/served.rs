@@ -12,24 +12,24 @@ use hearth_testing::{Cluster, Options, binary, wait};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tempfile::TempPath;
 
-/// How long a node may take to start, and any answer to come, also on a busy machine.
-pub const BOUND: Duration = Duration::from_secs(60);
+/// Timeout for node startup and for any response, generous enough for a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The text of `/metrics` without the label that names the node, which is the same in every line.
+/// Removes the `node` label, which is the same on every line, from the output of `/metrics`.
 pub fn without_node(metrics: &str) -> String {
-    let (_, rest) = metrics.split_once("node=\"").expect("every line names the node");
-    let (name, _) = rest.split_once('"').expect("a label ends");
+    let (_, rest) = metrics.split_once("node=\"").expect("every line has a node label");
+    let (name, _) = rest.split_once('"').expect("the label value is terminated");
     metrics.replace(&format!("{{node=\"{name}\"}}"), "").replace(&format!(",node=\"{name}\"}}"), "}")
 }
 
 /// A cluster, and the node in it that receives the test's requests.
-pub struct Served {
+pub struct TestNode {
     pub cluster: Cluster,
     index: usize,
     pub http: SocketAddr,
 }
 
-impl Served {
+impl TestNode {
     /// Prepares a single node without starting it. In `flags`, `{peer}` stands for its peer address.
     pub fn new(flags: &[&str]) -> Self {
         let mut cluster = prepare(1, &[]);
@@ -57,8 +57,8 @@ impl Served {
         node
     }
 
-    /// Like [`Served::ready`], but calls `setup` between fork and exec. `setup` must not allocate or lock.
-    pub fn ready_after(
+    /// Like [`TestNode::ready`], but calls `setup` between fork and exec. `setup` must not allocate or lock.
+    pub fn ready_with_setup(
         flags: &[&str],
         mut setup: impl FnMut() -> rustix::io::Result<()> + Send + Sync + 'static,
     ) -> Self {
@@ -73,10 +73,10 @@ impl Served {
         node
     }
 
-    /// Like [`Served::ready`], with a hard limit on file descriptors.
-    pub fn with_descriptors(limit: u32, flags: &[&str]) -> Self {
+    /// Like [`TestNode::ready`], with a hard limit on file descriptors.
+    pub fn with_fd_limit(limit: u32, flags: &[&str]) -> Self {
         let limit = Some(limit.into());
-        Self::ready_after(flags, move || {
+        Self::ready_with_setup(flags, move || {
             setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })
         })
     }
@@ -134,14 +134,14 @@ impl Served {
     /// Waits until `condition` holds. On timeout, the panic message includes the log.
     pub fn until(&self, description: &str, mut condition: impl FnMut() -> bool) {
         let poll = async || if condition() { Ok(()) } else { Err(self.log()) };
-        block_on(wait::until(BOUND, description, poll)).unwrap();
+        block_on(wait::until(TIMEOUT, description, poll)).unwrap();
     }
 
     pub fn await_log(&self, text: &str) {
         self.until(text, || self.log().contains(text));
     }
 
-    /// Waits until [`Served::metrics`] contains exactly this line.
+    /// Waits until [`TestNode::metrics`] contains exactly this line.
     pub fn await_metric(&self, line: &str) {
         self.until(line, || self.metrics().lines().any(|found| found == line));
     }
@@ -189,7 +189,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Starts a node on which `GET /local_program` stays in flight until the returned path is dropped.
-pub fn with_blocked_program(flags: &[&str]) -> (Served, TempPath) {
+pub fn with_blocked_program(flags: &[&str]) -> (TestNode, TempPath) {
     let blocker = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     let script = format!("while [ -e '{}' ]; do /bin/sleep 0.05; done", blocker.display());
     let program = [
@@ -198,23 +198,23 @@ pub fn with_blocked_program(flags: &[&str]) -> (Served, TempPath) {
         &format!("--compute-local-program-args={script}"),
         "--compute-local-program-timeout=2m",
     ];
-    (Served::ready(&[&program, flags].concat()), blocker)
+    (TestNode::ready(&[&program, flags].concat()), blocker)
 }
 
-/// The token whose digits are all `digit`.
+/// Returns a token whose ID and secret consist entirely of `digit`.
 pub fn token(digit: char) -> String {
     let digits = |count| digit.to_string().repeat(count);
     format!("hearth_{}_{}", digits(16), digits(64))
 }
 
-/// That token in a file of `security.tokens`; `more` are further lines.
-pub fn token_entry(digit: char, name: &str, role: &str, more: &str) -> String {
+/// Returns the `security.tokens` file entry for the token of `digit`, followed by `extra_lines`.
+pub fn token_entry(digit: char, name: &str, role: &str, extra_lines: &str) -> String {
     let (id, secret) = (digit.to_string().repeat(16), digit.to_string().repeat(64));
     let salt = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &[0; 16]);
     let hash = ring::hmac::sign(&salt, secret.as_bytes());
     let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let salt = "0".repeat(32);
     format!(
-        "[[token]]\nid = '{id}'\nname = '{name}'\nrole = '{role}'\nsalt = '{salt}'\nhash = '{hash}'\n{more}"
+        "[[token]]\nid = '{id}'\nname = '{name}'\nrole = '{role}'\nsalt = '{salt}'\nhash = '{hash}'\n{extra_lines}"
     )
 }

@@ -1,5 +1,4 @@
-//! What RFC 9110 and 9112 ask of a server, each over a plain socket. `docs/http.md` has the same list for people; a test
-//! holds both together.
+//! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets. `docs/http.md` lists the same cases, and a test keeps the two in sync.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -8,10 +7,9 @@ use std::path::Path;
 
 use hearth_testing::http::raw;
 
-use crate::served::Served;
+use crate::served::TestNode;
 
-/// The section, the rule, what is sent, the statuses of all answers until the connection closes, what is in the answers, and what
-/// is not.
+/// A test case: RFC section, rule, request, statuses of all responses until the connection closes, text that the responses must contain, and text that they must not contain.
 type Case = (
     &'static str,
     &'static str,
@@ -21,7 +19,7 @@ type Case = (
     &'static [&'static str],
 );
 
-/// Behind a request that ends its connection: it must not be answered.
+/// Appends a second request, which gets no response if the first one closes the connection.
 macro_rules! then_another {
     ($request:literal) => {
         concat!($request, "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -31,7 +29,7 @@ macro_rules! then_another {
 const CASES: &[Case] = &[
     (
         "9112, 2.2",
-        "An empty line before a request is skipped",
+        "An empty line before a request is ignored",
         "\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n",
         &[200],
         &[],
@@ -39,7 +37,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 2.2",
-        "Space before the first header is refused",
+        "Whitespace before the first header is rejected",
         then_another!("GET /livez HTTP/1.1\r\n X: a\r\nHost: x\r\n\r\n"),
         &[400],
         &[],
@@ -47,7 +45,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 2.2",
-        "A carriage return by itself is refused",
+        "A bare carriage return is rejected",
         then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\rb\r\n\r\n"),
         &[400],
         &[],
@@ -55,7 +53,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 3.2",
-        "HTTP/1.1 without `Host` is 400",
+        "An HTTP/1.1 request without `Host` returns 400",
         "GET /livez HTTP/1.1\r\n\r\n",
         &[400],
         &["Host: missing"],
@@ -63,23 +61,23 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 3.2",
-        "`Host` given twice is 400",
+        "A duplicate `Host` returns 400",
         "GET /livez HTTP/1.1\r\nHost: x\r\nHost: x\r\n\r\n",
         &[400],
-        &["Host: given twice"],
+        &["Host: specified more than once"],
         &[],
     ),
     (
         "9112, 3.2",
-        "A `Host` that cannot be one is 400",
+        "An invalid `Host` returns 400",
         "GET /livez HTTP/1.1\r\nHost: a b\r\n\r\n",
         &[400],
-        &["Host: not a host name"],
+        &["Host: expected a host name"],
         &[],
     ),
     (
         "9112, 3.2.2",
-        "A whole URI as target is taken, and goes over `Host`",
+        "An absolute-form target is accepted and overrides `Host`",
         "GET http://127.0.0.1/livez HTTP/1.1\r\nHost: other.example\r\n\r\n",
         &[200],
         &[],
@@ -87,7 +85,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 3.2.4",
-        "`OPTIONS *` asks for the server itself",
+        "`OPTIONS *` applies to the server as a whole",
         "OPTIONS * HTTP/1.1\r\nHost: x\r\n\r\n",
         &[204],
         &["allow: "],
@@ -95,7 +93,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 5.1",
-        "Space between a header's name and the colon is 400",
+        "Whitespace between a header name and the colon returns 400",
         then_another!("GET /livez HTTP/1.1\r\nHost : x\r\n\r\n"),
         &[400],
         &[],
@@ -103,7 +101,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 5.2",
-        "A header that goes on in the next line is refused",
+        "Obsolete line folding is rejected",
         then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\r\n b\r\n\r\n"),
         &[400],
         &[],
@@ -111,7 +109,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.1",
-        "A chunked body is understood",
+        "A chunked body is accepted",
         "PUT /v1/kv/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n\
          GET /v1/kv/c HTTP/1.1\r\nHost: x\r\n\r\n",
         &[201, 200],
@@ -120,7 +118,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.1",
-        "A request with two lengths ends its connection",
+        "A request with both `Content-Length` and `Transfer-Encoding` closes the connection",
         then_another!(
             "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
         ),
@@ -130,7 +128,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.1",
-        "HTTP/1.0 has no transfer codings: the connection ends",
+        "An HTTP/1.0 request with a transfer coding closes the connection",
         then_another!(
             "PUT /v1/kv/t HTTP/1.0\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
         ),
@@ -140,7 +138,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.1",
-        "An unknown transfer coding is refused",
+        "An unknown transfer coding is rejected",
         then_another!(
             "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"
         ),
@@ -150,7 +148,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.1",
-        "HTTP/1.0 gets no transfer coding: the end of the connection ends the answer",
+        "An HTTP/1.0 response has no transfer coding and ends when the connection closes",
         "GET /v1/logs HTTP/1.0\r\n\r\n",
         &[200],
         &["x-accel-buffering: no"],
@@ -158,7 +156,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.3",
-        "A body whose end cannot be known is 400, and ends the connection",
+        "A body of indeterminate length returns 400 and closes the connection",
         then_another!(
             "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked, gzip\r\n\r\n0\r\n\r\n"
         ),
@@ -168,7 +166,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.3",
-        "A length that is no number is 400, and ends the connection",
+        "An invalid `Content-Length` returns 400 and closes the connection",
         then_another!("PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: +1\r\n\r\nx"),
         &[400],
         &["connection: close"],
@@ -176,7 +174,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 6.3",
-        "Two different lengths are 400, and end the connection",
+        "Conflicting `Content-Length` values return 400 and close the connection",
         then_another!("PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxy"),
         &[400],
         &["connection: close"],
@@ -184,7 +182,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 7.1.1",
-        "Unknown chunk extensions are skipped",
+        "Unknown chunk extensions are ignored",
         "PUT /v1/kv/e HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1;a=\"b\"\r\nx\r\n0\r\n\r\n",
         &[201],
         &[],
@@ -192,7 +190,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 7.1",
-        "The length of a chunk does not overflow",
+        "A chunk size that overflows is rejected",
         then_another!(
             "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n10000000000000001\r\nx\r\n0\r\n\r\n"
         ),
@@ -202,7 +200,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 7.1.2",
-        "Headers behind a chunked body change nothing",
+        "Trailer fields are ignored",
         "PUT /v1/kv/l HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nIf-Match: \"1\"\r\n\r\n",
         &[201],
         &[],
@@ -210,7 +208,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 9.3",
-        "HTTP/1.0 closes behind the answer unless it asks for more",
+        "An HTTP/1.0 connection closes after the response unless keep-alive is requested",
         then_another!("GET /livez HTTP/1.0\r\n\r\n"),
         &[200],
         &[],
@@ -218,7 +216,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9112, 9.6",
-        "Nothing is answered behind a request that closes",
+        "Requests after `Connection: close` are not processed",
         then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
         &[200],
         &["connection: close"],
@@ -226,7 +224,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 5.5",
-        "A header with a zero byte is refused",
+        "A header containing a NUL byte is rejected",
         then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\0b\r\n\r\n"),
         &[400],
         &[],
@@ -234,7 +232,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 6.6.1",
-        "Answers have a `Date`",
+        "Responses include `Date`",
         "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n",
         &[200],
         &["\r\ndate: "],
@@ -242,7 +240,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 6.6.1",
-        "Answers to what is no request have one too",
+        "Responses to malformed requests include `Date`",
         "hello\r\n\r\n",
         &[400],
         &["\r\ndate: "],
@@ -250,7 +248,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 7.8",
-        "An upgrade that is not offered is ignored",
+        "An unsupported upgrade is ignored",
         "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n\r\n",
         &[200],
         &[],
@@ -258,7 +256,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 8.6",
-        "204 has no length",
+        "A 204 response has no `Content-Length`",
         "DELETE /age/nobody HTTP/1.1\r\nHost: x\r\n\r\n",
         &[204],
         &[],
@@ -266,7 +264,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 9.3.2",
-        "HEAD is answered as GET is, without the content",
+        "HEAD returns the same response as GET, without the body",
         "PUT /v1/kv/h HTTP/1.1\r\nHost: x\r\nContent-Length: 7\r\n\r\ncontent\
          HEAD /v1/kv/h HTTP/1.1\r\nHost: x\r\n\r\n",
         &[201, 200],
@@ -275,7 +273,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 9.3.4",
-        "PUT says 201 when it created, else 200",
+        "PUT returns 201 if it creates the resource, and 200 otherwise",
         "PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx\
          PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\ny",
         &[201, 200],
@@ -284,7 +282,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 10.1.1",
-        "Who asks whether to send the body is told at once",
+        "`Expect: 100-continue` gets an immediate interim response",
         "PUT /v1/kv/x HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx",
         &[100, 201],
         &[],
@@ -292,7 +290,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 10.1.1",
-        "… with the final answer when the body is not wanted",
+        "`Expect: 100-continue` gets the final response if the request is rejected",
         "PUT /v1/kv/x?ttl=0s HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n",
         &[400],
         &["connection: close"],
@@ -300,7 +298,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 15.2",
-        "HTTP/1.0 gets no interim answer",
+        "An HTTP/1.0 request gets no interim response",
         "PUT /v1/kv/y HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx",
         &[201],
         &[],
@@ -308,7 +306,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.1",
-        "What `If-Match` forbids is not done",
+        "A request whose `If-Match` fails is not applied",
         "PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\nContent-Length: 1\r\n\r\nz",
         &[412],
         &[],
@@ -316,7 +314,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.1",
-        "`If-Match` compares strongly",
+        "`If-Match` uses strong comparison",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: W/\"$REVISION\"\r\n\r\n",
         &[412],
         &[],
@@ -324,7 +322,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.2",
-        "`If-None-Match` compares weakly, and is 304 for a read",
+        "`If-None-Match` uses weak comparison and returns 304 for a read",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"a,b\", W/\"$REVISION\"\r\n\r\n",
         &[304],
         &[],
@@ -332,7 +330,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.2",
-        "… and 412 for anything else",
+        "`If-None-Match` returns 412 for other methods",
         "DELETE /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"$REVISION\"\r\n\r\n",
         &[412],
         &[],
@@ -340,7 +338,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.3",
-        "`If-Modified-Since` is ignored where no date is known",
+        "`If-Modified-Since` is ignored if there is no modification date",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\r\n",
         &[200],
         &[],
@@ -348,7 +346,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.3",
-        "… and beside `If-None-Match` anyway",
+        "`If-Modified-Since` is ignored if `If-None-Match` is present",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"1\"\r\nIf-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\r\n",
         &[200],
         &[],
@@ -356,7 +354,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.1.4",
-        "`If-Unmodified-Since` is ignored beside `If-Match`",
+        "`If-Unmodified-Since` is ignored if `If-Match` is present",
         "DELETE /v1/kv/h HTTP/1.1\r\nHost: x\r\nIf-Match: *\r\nIf-Unmodified-Since: Fri, 18 Dec 1998 18:00:00 GMT\r\n\r\n",
         &[204],
         &[],
@@ -364,7 +362,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.2.1",
-        "OPTIONS has no conditions",
+        "OPTIONS ignores preconditions",
         "OPTIONS /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\n\r\n",
         &[204],
         &[],
@@ -372,7 +370,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.2.1",
-        "A condition does not hide another error",
+        "A precondition does not mask another error",
         "GET /v1/kv/nothing HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\n\r\n",
         &[404],
         &[],
@@ -380,7 +378,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 13.2.2",
-        "`If-Match` goes before `If-None-Match`",
+        "`If-Match` is evaluated before `If-None-Match`",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\nIf-None-Match: \"$REVISION\"\r\n\r\n",
         &[412],
         &[],
@@ -388,7 +386,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 14.2",
-        "A range that is not served is ignored",
+        "An unsupported range is ignored",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nRange: lines=1-2\r\n\r\n",
         &[200],
         &[],
@@ -396,7 +394,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 15.4.5",
-        "304 has the headers for caches that 200 has",
+        "A 304 response has the same caching headers as a 200",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\n\r\n",
         &[304],
         &["\r\ndate: ", "\r\netag: ", "\r\ncache-control: no-cache", "\r\nvary: origin"],
@@ -404,7 +402,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 15.5.6",
-        "405 says what is allowed",
+        "A 405 response lists the allowed methods",
         "TRACE /livez HTTP/1.1\r\nHost: x\r\n\r\n",
         &[405],
         &["\r\nallow: GET, HEAD, OPTIONS\r\n"],
@@ -412,7 +410,7 @@ const CASES: &[Case] = &[
     ),
     (
         "9110, 9.3.6",
-        "CONNECT is refused by who is no proxy",
+        "CONNECT is rejected because the server is not a proxy",
         "CONNECT other.example:443 HTTP/1.1\r\nHost: x\r\n\r\n",
         &[421],
         &[],
@@ -420,53 +418,53 @@ const CASES: &[Case] = &[
     ),
 ];
 
-/// The statuses of all answers, interim ones too.
-fn statuses(answers: &str) -> Vec<u16> {
-    let of = |rest: &str| rest.get(2..5).and_then(|digits| digits.parse().ok());
-    answers.split("HTTP/1.").skip(1).filter_map(of).collect()
+/// Returns the statuses of all responses, including interim ones.
+fn statuses(responses: &str) -> Vec<u16> {
+    let parse_status = |rest: &str| rest.get(2..5).and_then(|digits| digits.parse().ok());
+    responses.split("HTTP/1.").skip(1).filter_map(parse_status).collect()
 }
 
 #[test]
-fn requests_are_answered_as_the_standards_say() {
-    let node = Served::ready(&["--http-cors-origins", "https://app.example"]);
-    let mut wrong = String::new();
-    for (section, rule, sent, expected, has, lacks) in CASES {
+fn responses_conform_to_rfcs() {
+    let node = TestNode::ready(&["--http-cors-origins", "https://app.example"]);
+    let mut failures = String::new();
+    for (section, rule, sent, expected, required, forbidden) in CASES {
         let revision = node.get("/v1/kv/p");
         let revision = revision.split("etag: \"").nth(1).and_then(|rest| rest.split('"').next());
         let sent = sent.replace("$REVISION", revision.unwrap_or("0"));
         let mut stream = node.send(&sent);
         let is_incomplete =
             |received: &[u8]| statuses(&String::from_utf8_lossy(received)).len() < expected.len();
-        let mut answers = raw::read_while(&mut stream, is_incomplete).unwrap();
+        let mut responses = raw::read_while(&mut stream, is_incomplete).unwrap();
         // The node still responds to pipelined requests after a half-close, so surplus responses are detected.
         if let Err(error) = stream.shutdown(Shutdown::Write) {
             assert_eq!(error.kind(), ErrorKind::NotConnected);
         }
-        answers += &raw::read_to_end(&mut stream).unwrap();
-        let is_right = statuses(&answers) == *expected
-            && has.iter().all(|text| answers.contains(text))
-            && !lacks.iter().any(|text| answers.contains(text));
-        if !is_right {
-            wrong.push_str(&format!(
-                "RFC {section}: {rule}: expected {expected:?} {has:?}\n> {sent:?}\n< {answers:?}\n"
+        responses += &raw::read_to_end(&mut stream).unwrap();
+        let is_correct = statuses(&responses) == *expected
+            && required.iter().all(|text| responses.contains(text))
+            && !forbidden.iter().any(|text| responses.contains(text));
+        if !is_correct {
+            failures.push_str(&format!(
+                "RFC {section}: {rule}: expected {expected:?} {required:?}\n> {sent:?}\n< {responses:?}\n"
             ));
         }
     }
-    assert!(wrong.is_empty(), "\n{wrong}");
+    assert!(failures.is_empty(), "\n{failures}");
 }
 
-/// RFC 9112, section 3: a target that is longer than any that is read.
+/// RFC 9112, section 3: a request target that is longer than the server will parse.
 #[test]
-fn a_target_that_is_too_long_is_414() {
-    let node = Served::ready(&[]);
+fn overlong_target_returns_414() {
+    let node = TestNode::ready(&[]);
     let long = "x".repeat(9000);
     assert!(node.get(&format!("/v1/kv/{long}")).starts_with("HTTP/1.1 414"));
 }
 
-/// RFC 9112, section 6.3: a body without its last bytes, or its last chunk, is none.
+/// RFC 9112, section 6.3: a body that lacks its final bytes or its last chunk is incomplete.
 #[test]
-fn a_body_that_its_client_cuts_off_is_not_stored() {
-    let node = Served::ready(&[]);
+fn truncated_body_is_not_stored() {
+    let node = TestNode::ready(&[]);
     for (key, body) in [
         ("counted", "Content-Length: 5\r\n\r\nabc"),
         ("chunked", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n"),
@@ -474,16 +472,16 @@ fn a_body_that_its_client_cuts_off_is_not_stored() {
         let mut stream = node.connect();
         write!(stream, "PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\n{body}").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
-        let answer = raw::read_to_end(&mut stream).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+        let response = raw::read_to_end(&mut stream).unwrap();
+        assert!(response.starts_with("HTTP/1.1 400"), "{response}");
         assert!(node.get(&format!("/v1/kv/{key}")).starts_with("HTTP/1.1 404"), "{key} was stored");
     }
 }
 
-/// RFC 9110, section 10.1.1: the client may wait for the word before it sends anything.
+/// RFC 9110, section 10.1.1: the client may wait for `100 Continue` before sending the body.
 #[test]
-fn the_body_is_asked_for_before_it_comes() {
-    let node = Served::ready(&[]);
+fn sends_100_continue_before_reading_body() {
+    let node = TestNode::ready(&[]);
     let mut stream = node.connect();
     let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n";
     stream.write_all(head.as_bytes()).unwrap();
@@ -492,16 +490,16 @@ fn the_body_is_asked_for_before_it_comes() {
     assert!(raw::read_to_end(&mut stream).unwrap().starts_with("HTTP/1.1 201"));
 }
 
-/// The table for people has these cases and no others.
+/// The table in `docs/http.md` lists exactly these cases.
 #[test]
 fn the_documentation_lists_each_case() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/http.md");
     let text = std::fs::read_to_string(path).unwrap();
-    let told: BTreeSet<(&str, &str)> = text
+    let documented: BTreeSet<(&str, &str)> = text
         .lines()
         .filter_map(|line| line.strip_suffix(" | `standards.rs` |")?.strip_prefix("| ")?.split_once(" | "))
         .collect();
-    let shown: BTreeSet<(&str, &str)> = CASES.iter().map(|(section, rule, ..)| (*section, *rule)).collect();
-    let differing: Vec<_> = told.symmetric_difference(&shown).collect();
-    assert!(differing.is_empty(), "in one of both only: {differing:#?}");
+    let tested: BTreeSet<(&str, &str)> = CASES.iter().map(|(section, rule, ..)| (*section, *rule)).collect();
+    let differing: Vec<_> = documented.symmetric_difference(&tested).collect();
+    assert!(differing.is_empty(), "cases that are only documented or only tested: {differing:#?}");
 }

@@ -1,4 +1,4 @@
-//! HTTP over TLS of a real node: handshakes, client certificates, and files that change meanwhile.
+//! HTTPS on a real node: handshakes, client certificates and certificate reloading.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::served::Served;
+use crate::served::TestNode;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -21,7 +21,7 @@ fn ca(name: &str) -> Ca {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// A certificate of `ca` in PEM, and its key.
+/// Returns a PEM certificate signed by `ca`, and its key.
 fn certificate(
     ca: &Ca,
     names: &[&str],
@@ -36,7 +36,7 @@ fn certificate(
     (params.signed_by(&key, ca).unwrap().pem(), key)
 }
 
-/// The files of a node. Each is replaced as a whole, as `mv` does.
+/// The TLS files of a node. Each file is replaced atomically by a rename.
 struct Files(TempDir);
 
 impl Files {
@@ -57,11 +57,11 @@ impl Files {
     }
 }
 
-fn node(ca: &Ca, clients: &Ca) -> (Served, Files) {
+fn node(ca: &Ca, client_ca: &Ca) -> (TestNode, Files) {
     let files = Files(tempfile::tempdir().unwrap());
     files.write_server(ca);
-    files.write("clients", &clients.pem());
-    let mut node = Served::new(&[
+    files.write("clients", &client_ca.pem());
+    let mut node = TestNode::new(&[
         "--security-tls-cert",
         &files.path("cert"),
         "--security-tls-key",
@@ -76,15 +76,15 @@ fn node(ca: &Ca, clients: &Ca) -> (Served, Files) {
     (node, files)
 }
 
-fn client(roots: &[&Ca], shown: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
+fn client(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
     roots.iter().for_each(|root| store.add(root.der().clone()).unwrap());
-    #[allow(deprecated, reason = "it is the one of the node")]
+    #[allow(deprecated, reason = "must match the node's provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(store);
-    Arc::new(match shown {
+    Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
             let certificate = <CertificateDer<'_> as rustls::pki_types::pem::PemObject>::from_pem_slice(
@@ -96,76 +96,74 @@ fn client(roots: &[&Ca], shown: Option<(String, KeyPair)>) -> Arc<ClientConfig> 
     })
 }
 
-/// Asks over a connection of its own; gives the answer, and how the handshake went.
-fn ask(node: &Served, client: &Arc<ClientConfig>, path: &str) -> io::Result<(String, Option<HandshakeKind>)> {
+/// Sends a request on a new connection and returns the response and the kind of handshake.
+fn https_get(node: &TestNode, client: &Arc<ClientConfig>, path: &str) -> io::Result<(String, Option<HandshakeKind>)> {
     let name = ServerName::try_from("node.example").unwrap();
     let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
     let mut stream = StreamOwned::new(connection, node.connect());
     write!(stream, "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    // An error when the connection ends without TLS saying so (RFC 9112, section 9.8).
-    stream.read_to_string(&mut answer)?;
-    Ok((answer, stream.conn.handshake_kind()))
+    let mut response = String::new();
+    // Fails if the connection closes without a TLS `close_notify` (RFC 9112, section 9.8).
+    stream.read_to_string(&mut response)?;
+    Ok((response, stream.conn.handshake_kind()))
 }
 
 #[test]
-fn certificates_say_who_both_sides_are() {
+fn certificates_authenticate_both_sides() {
     let (ca, clients) = (ca("servers"), ca("clients"));
     let (node, _files) = node(&ca, &clients);
-    let shown = |role: &str| {
+    let identity = |role: &str| {
         let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, role)];
         Some(certificate(&clients, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
     };
-    for (shown, path, expected) in [
+    for (identity, path, expected) in [
         (None, "/livez", "200"),
         (None, "/cpu", "401"),
-        (shown("read"), "/cpu", "200"),
-        (shown("read"), "/v1/logs", "403"),
-        (shown("admin"), "/v1/logs", "200"),
-        (shown("root"), "/cpu", "401"),
+        (identity("read"), "/cpu", "200"),
+        (identity("read"), "/v1/logs", "403"),
+        (identity("admin"), "/v1/logs", "200"),
+        (identity("root"), "/cpu", "401"),
     ] {
-        let (answer, _) = ask(&node, &client(&[&ca], shown), path).unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {expected}")), "{path}: {answer}");
+        let (response, _) = https_get(&node, &client(&[&ca], identity), path).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{path}: {response}");
     }
-    // A certificate that no CA of clients has signed is none.
-    let stranger =
+    // A certificate that is not signed by a client CA is rejected.
+    let untrusted =
         certificate(&ca, &[], &[(DnType::CommonName, "mallory")], ExtendedKeyUsagePurpose::ClientAuth);
-    assert!(ask(&node, &client(&[&ca], Some(stranger)), "/livez").is_err());
-    // Who speaks no TLS is told so.
-    let answer = node.get("/livez");
-    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("ask https://"), "{answer}");
+    assert!(https_get(&node, &client(&[&ca], Some(untrusted)), "/livez").is_err());
+    // A plaintext client receives an explanatory error.
+    let response = node.get("/livez");
+    assert!(response.starts_with("HTTP/1.1 400") && response.contains("Use https://"), "{response}");
 }
 
-/// From one CA to the next, while clients go on: both are taken for a time, and then a session of the old one does not
-/// let anybody in.
+/// Rotates the CA without downtime. Both CAs are trusted during the transition. Afterwards, a TLS session established under the old CA can no longer be resumed.
 #[test]
-fn the_ca_changes_while_the_node_runs() {
+fn rotates_ca_without_restart() {
     let (old, new) = (ca("old"), ca("new"));
     let (node, files) = node(&old, &old);
-    let shown = |ca: &Ca| {
+    let identity = |ca: &Ca| {
         let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, "read")];
         Some(certificate(ca, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
     };
-    let (old_client, new_client) = (client(&[&old, &new], shown(&old)), client(&[&old, &new], shown(&new)));
-    let is_in = |client: &Arc<ClientConfig>| match ask(&node, client, "/cpu") {
-        Ok((answer, handshake)) => answer.starts_with("HTTP/1.1 200").then_some(handshake),
+    let (old_client, new_client) = (client(&[&old, &new], identity(&old)), client(&[&old, &new], identity(&new)));
+    let authenticate = |client: &Arc<ClientConfig>| match https_get(&node, client, "/cpu") {
+        Ok((response, handshake)) => response.starts_with("HTTP/1.1 200").then_some(handshake),
         Err(_) => None,
     };
-    assert_eq!(is_in(&old_client), Some(Some(HandshakeKind::Full)));
-    assert_eq!(is_in(&old_client), Some(Some(HandshakeKind::Resumed)));
-    assert_eq!(is_in(&new_client), None);
+    assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Full)));
+    assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Resumed)));
+    assert_eq!(authenticate(&new_client), None);
 
     files.write("clients", &(old.pem() + &new.pem()));
     node.signal(rustix::process::Signal::HUP);
-    node.until("the new CA is accepted", || is_in(&new_client).is_some());
-    assert!(is_in(&old_client).is_some());
+    node.until("the new CA is accepted", || authenticate(&new_client).is_some());
+    assert!(authenticate(&old_client).is_some());
 
     files.write_server(&new);
     files.write("clients", &new.pem());
-    node.until("the old CA is rejected", || is_in(&old_client).is_none());
-    assert!(is_in(&new_client).is_some());
-    // Its server certificate is another one as well, perhaps only when it has read the files once more. A client that is
-    // new each time resumes no session.
-    let is_refused = || ask(&node, &client(&[&old], shown(&new)), "/livez").is_err();
-    node.until("the old certificate is replaced", is_refused);
+    node.until("the old CA is rejected", || authenticate(&old_client).is_none());
+    assert!(authenticate(&new_client).is_some());
+    // The server certificate changes too, possibly only after another reload. Using a new client each time prevents session resumption.
+    let is_rejected = || https_get(&node, &client(&[&old], identity(&new)), "/livez").is_err();
+    node.until("the old certificate is replaced", is_rejected);
 }

@@ -1,4 +1,4 @@
-//! Golden transcripts: what is sent to a real node and what it answers, in `src/http/transcripts/`.
+//! Golden transcripts of requests to a real node and its responses, stored in `src/http/transcripts/`.
 //!
 //! ```text
 //! # A comment.
@@ -16,29 +16,29 @@
 //! < {"key":"a","revision":R1,"created":true}
 //! ```
 //!
-//! A file is one node's life. Lines with `>` are a request: `Host`, `Connection: close`, `Content-Length` and
-//! `X-Request-Id: t1, t2, …` are added; `${x*1025}` stands for that many x. `>>` is sent as it stands, with
-//! `\r`, `\n` and `\xFF`. Before a request may stand:
-//! - `@until TEXT`: the answer does not end by itself; it is read until TEXT has come;
-//! - `@head`: the body does not matter; `@shape`: of a JSON body only the types do;
-//! - `@background TEXT`: its answer is not waited for; the next request is sent once `/metrics` has TEXT.
+//! Each file runs against a new node. Lines starting with `>` form a request, to which `Host`, `Connection: close`, `Content-Length` and `X-Request-Id: t1, t2, …` are added. `${x*1025}` expands to 1025 copies of `x`. Lines starting with `>>` are sent verbatim, with the escapes `\r`, `\n` and `\xFF`.
 //!
-//! - `@peers stop`, `@peers go`: the other nodes are stopped (SIGSTOP), or go on;
-//! - `@fill 300 a/`: so many keys are put that begin so;
-//! - `@exit 1`: the node has to end by itself with that exit code;
-//! - `@disk fails`: from here on the node can write no file beyond 64 KiB.
+//! Directives that apply to the next request:
+//! - `@until TEXT`: the response is a stream, so read it only up to TEXT.
+//! - `@head`: ignore the body.
+//! - `@shape`: compare only the types in a JSON body.
+//! - `@background TEXT`: do not wait for the response. Send the next request once `/metrics` contains TEXT.
 //!
-//! At the top, `@nodes 3` starts as many nodes as one cluster; the leader is the one that is asked. `@flags` are the node's
-//! flags (`{peer}` is its peer address, `{tests}` the folder of this file), `@flag` is one of them, spaces and all, and
-//! `@await` is the path that a single node must answer with 200 before the first request. Without it, the test waits
-//! until the node is ready and has logged its last startup write.
+//! Directives that act immediately:
+//! - `@peers stop`, `@peers go`: pause (SIGSTOP) or resume the other nodes.
+//! - `@fill 300 a/`: put 300 keys with the prefix `a/`.
+//! - `@exit 1`: expect the node to exit on its own with this code.
+//! - `@disk fails`: from now on, the node cannot write beyond 64 KiB in any file.
 //!
-//! Revisions are named in the order they appear in answers: R1, R2, …, and a request's `${R1}` stands for
-//! the number. `Date`, `Hearth-Revision` (which counts more than writes), times, free bytes of the disk, made
-//! request ids and, of several nodes, the leader's name are left out or shown as `*`.
+//! Directives at the top of the file:
+//! - `@nodes 3`: start a cluster of this size. Requests go to the leader.
+//! - `@flags`: flags for the node. `{peer}` expands to its peer address and `{tests}` to the crate's `tests` directory.
+//! - `@flag`: a single flag, which may contain spaces.
+//! - `@await`: the path for which a single node must return 200 before the first request. By default, the test waits until the node is ready and has logged its last startup write.
 //!
-//! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` writes the files anew; without
-//! it, a difference is an error that shows it.
+//! Revisions are named R1, R2, … in the order in which they appear in responses, and `${R1}` in a request expands to the number. The following are omitted or shown as `*`: `Date`, `Hearth-Revision` (which counts more than writes), durations, free disk space, generated request IDs and, in a multi-node cluster, the leader's name.
+//!
+//! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` regenerates the files. Without that variable, any difference fails the test and is printed as a diff.
 
 use std::fmt::Write as _;
 use std::net::TcpStream;
@@ -50,15 +50,15 @@ use hearth_testing::sys;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::served::{Served, block_on};
+use crate::served::{TestNode, block_on};
 
-/// Bytes of a file behind which nothing can be written any more: there is room for the node's own log.
+/// File size limit that simulates a failing disk. It is large enough for the node's own log output.
 const FAILING_DISK_BYTES: u64 = 64 * 1024;
 /// Number of transcripts replayed concurrently. Most of their time is spent waiting.
 const REPLAY_THREADS: usize = 3;
 
 #[test]
-fn answers_are_as_written() {
+fn responses_match_transcripts() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let mut files: Vec<_> =
         std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -73,25 +73,23 @@ fn answers_are_as_written() {
     let differences = std::thread::scope(|scope| {
         [(); REPLAY_THREADS].map(|()| scope.spawn(replay)).map(|thread| thread.join().unwrap()).concat()
     });
-    assert!(differences.is_empty(), "HEARTH_TRANSCRIPTS=write accepts this:\n{differences}");
+    assert!(differences.is_empty(), "transcripts differ (set HEARTH_TRANSCRIPTS=write to accept):\n{differences}");
 }
 
 /// Replays `file` and returns a unified diff, which is empty if the responses match or the file was rewritten.
 fn difference(file: &Path) -> String {
-    let written = std::fs::read_to_string(file).unwrap();
-    let seen = Transcript::default().replay(&written);
-    if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && seen != written {
-        std::fs::write(file, &seen).unwrap();
+    let expected = std::fs::read_to_string(file).unwrap();
+    let actual = Transcript::default().replay(&expected);
+    if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && actual != expected {
+        std::fs::write(file, &actual).unwrap();
         return String::new();
     }
     let name = file.file_name().unwrap().to_string_lossy();
-    let diff = similar::TextDiff::from_lines(&written, &seen);
+    let diff = similar::TextDiff::from_lines(&expected, &actual);
     diff.unified_diff().context_radius(6).header(&name, "actual responses").to_string()
 }
 
-/// Errors that no request to nodes that stand still can bring about: a mistake of the node; a cluster that the release
-/// before founded; a member on its way; two changes at once; a state with a wrong byte. `src/http/problem.rs` has their
-/// bodies. And three that need very many requests. The cluster tests cover interrupted waits.
+/// Error codes that a transcript cannot trigger. These need an internal error, a cluster bootstrapped by the previous release, a member that is still catching up, concurrent membership changes or corrupted state. `src/http/problem.rs` covers their bodies. The last three codes need too many requests. The cluster tests cover interrupted waits.
 const WITHOUT_TRANSCRIPT: [&str; 9] = [
     "wait_interrupted",
     "internal",
@@ -106,33 +104,33 @@ const WITHOUT_TRANSCRIPT: [&str; 9] = [
 
 #[test]
 fn every_error_has_a_transcript() {
-    let node = Served::ready(&[]);
-    let answer = node.get("/openapi.json");
-    let document = raw::json(&answer).unwrap();
+    let node = TestNode::ready(&[]);
+    let response = node.get("/openapi.json");
+    let document = raw::json(&response).unwrap();
     let codes = document["components"]["schemas"]["Code"]["enum"].as_array().unwrap();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let files = std::fs::read_dir(directory).unwrap();
     let all: String = files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-    let shown = |code: &str| all.contains(&format!("\"code\":\"{code}\""));
+    let has_transcript = |code: &str| all.contains(&format!("\"code\":\"{code}\""));
     let missing: Vec<&str> = codes
         .iter()
         .map(|code| code.as_str().unwrap())
-        .filter(|code| shown(code) == WITHOUT_TRANSCRIPT.contains(code))
+        .filter(|code| has_transcript(code) == WITHOUT_TRANSCRIPT.contains(code))
         .collect();
-    assert_eq!(missing, [""; 0], "without a transcript, or with one that it cannot have");
+    assert_eq!(missing, [""; 0], "these codes either lack a transcript or are wrongly listed in WITHOUT_TRANSCRIPT");
     assert!(codes.len() > 25, "{codes:?}");
 }
 
 #[derive(Default)]
 struct Transcript {
-    node: Option<Served>,
+    node: Option<TestNode>,
     /// Connections of `@background` requests, kept open until the transcript ends.
     background: Vec<TcpStream>,
-    nodes_wanted: usize,
+    node_count: usize,
     flags: Vec<String>,
-    awaited: Option<String>,
+    await_path: Option<String>,
     requests: usize,
-    /// The revision named R1 is the first one.
+    /// Revisions in order of first appearance. The first one is R1.
     revisions: Vec<u64>,
     directives: Directives,
 }
@@ -146,35 +144,35 @@ struct Directives {
 }
 
 impl Transcript {
-    /// The file as it should be: everything but the answers as it was.
-    fn replay(mut self, written: &str) -> String {
+    /// Replays a transcript and returns it with the recorded responses replaced by the actual ones.
+    fn replay(mut self, recorded: &str) -> String {
         let mut out = String::new();
         let mut request: Vec<&str> = Vec::new();
-        for line in written.lines().chain([""]) {
+        for line in recorded.lines().chain([""]) {
             let is_request = line.starts_with('>');
             if !is_request && !request.is_empty() {
-                out.push_str(&self.answer(&std::mem::take(&mut request)));
+                out.push_str(&self.exchange(&std::mem::take(&mut request)));
             }
             if is_request {
                 request.push(line);
             }
             if let Some(directive) = line.strip_prefix('@') {
-                self.direct(directive);
+                self.apply_directive(directive);
             }
             if line != "<" && !line.starts_with("< ") {
                 out.push_str(line);
                 out.push('\n');
             }
         }
-        // The empty line that ended the last request.
+        // Remove the empty line that was appended to terminate the last request.
         out.pop();
         out
     }
 
-    fn direct(&mut self, directive: &str) {
+    fn apply_directive(&mut self, directive: &str) {
         let (word, rest) = directive.split_once(' ').unwrap_or((directive, ""));
         match word {
-            "nodes" => self.nodes_wanted = rest.parse().unwrap(),
+            "nodes" => self.node_count = rest.parse().unwrap(),
             "peers" if rest == "stop" => self.node().peers().for_each(|peer| peer.pause().unwrap()),
             "peers" if rest == "go" => {
                 self.node().peers().for_each(|peer| peer.signal(Signal::CONT).unwrap())
@@ -193,16 +191,16 @@ impl Transcript {
                 let flags = rest.split_whitespace().map(|flag| flag.replace("{tests}", tests));
                 self.flags.extend(flags);
             }
-            "await" => self.awaited = Some(rest.to_owned()),
+            "await" => self.await_path = Some(rest.to_owned()),
             "until" => self.directives.until = Some(rest.to_owned()),
             "head" => self.directives.head = true,
             "shape" => self.directives.shape = true,
             "background" => self.directives.background = Some(rest.to_owned()),
-            _ => panic!("@{directive} is not known"),
+            _ => panic!("unknown directive @{directive}"),
         }
     }
 
-    fn answer(&mut self, lines: &[&str]) -> String {
+    fn exchange(&mut self, lines: &[&str]) -> String {
         let directives = std::mem::take(&mut self.directives);
         let request = self.request(lines);
         let mut stream = self.node().send(request);
@@ -211,24 +209,24 @@ impl Transcript {
             self.node().await_metric(&line);
             return String::new();
         }
-        let answer = match &directives.until {
+        let response = match &directives.until {
             Some(marker) => raw::read_until(&mut stream, marker),
             None => raw::read_to_end(&mut stream),
         };
-        self.show(&answer.unwrap(), &directives)
+        self.format_response(&response.unwrap(), &directives)
     }
 
     /// Returns the node that receives the requests, starting it on first use.
-    fn node(&mut self) -> &mut Served {
+    fn node(&mut self) -> &mut TestNode {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        self.node.get_or_insert_with(|| match (self.nodes_wanted, &self.awaited) {
-            (0, Some(path)) => Served::start(&flags, path),
+        self.node.get_or_insert_with(|| match (self.node_count, &self.await_path) {
+            (0, Some(path)) => TestNode::start(&flags, path),
             (0, None) => {
-                let mut node = Served::ready(&flags);
+                let mut node = TestNode::ready(&flags);
                 block_on(node.cluster.wait_addresses()).unwrap();
                 node
             }
-            (nodes, _) => Served::leader_of(nodes, &flags),
+            (nodes, _) => TestNode::leader_of(nodes, &flags),
         })
     }
 
@@ -237,12 +235,12 @@ impl Transcript {
             (0..keys).map(|number| format!(r#"{{"op":"put","key":"{prefix}{number}","text":""}}"#)).collect();
         for puts in puts.chunks(128) {
             let body = format!(r#"{{"then":[{}]}}"#, puts.join(","));
-            let answer = self.node().request("POST /v1/txn", &[], &body);
-            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            let response = self.node().request("POST /v1/txn", &[], &body);
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }
     }
 
-    /// The bytes of a request.
+    /// Builds the bytes of a request from its transcript lines.
     fn request(&mut self, lines: &[&str]) -> Vec<u8> {
         if lines.iter().all(|line| line.starts_with(">>")) {
             let raw: Vec<&str> = lines.iter().map(|line| line[2..].trim_start()).collect();
@@ -253,7 +251,7 @@ impl Transcript {
             lines.iter().map(|line| self.expand(line[1..].strip_prefix(' ').unwrap_or(&line[1..]))).collect();
         let blank = lines.iter().position(String::is_empty);
         let (head, body) = match blank {
-            Some(at) => (&lines[..at], Some(lines[at + 1..].join("\n"))),
+            Some(index) => (&lines[..index], Some(lines[index + 1..].join("\n"))),
             None => (&lines[..], None),
         };
         let mut text = format!(
@@ -271,15 +269,15 @@ impl Transcript {
         text.into_bytes()
     }
 
-    /// With `${x*3}` and `${R1}` replaced.
+    /// Expands placeholders such as `${x*3}` and `${R1}`.
     fn expand(&self, text: &str) -> String {
         let (mut out, mut rest) = (String::new(), text);
         while let Some((before, more)) = rest.split_once("${") {
             out.push_str(before);
             let inside = more.split_once('}');
             let repeated = inside.and_then(|(inside, after)| {
-                let (what, times) = inside.split_once('*')?;
-                Some((what.repeat(times.parse().ok()?), after))
+                let (unit, times) = inside.split_once('*')?;
+                Some((unit.repeat(times.parse().ok()?), after))
             });
             let revision = inside.and_then(|(inside, after)| {
                 let number: usize = inside.strip_prefix('R')?.parse().ok()?;
@@ -299,9 +297,9 @@ impl Transcript {
         out + rest
     }
 
-    fn show(&mut self, answer: &str, directives: &Directives) -> String {
-        let Some((head, body)) = answer.split_once("\r\n\r\n") else {
-            return format!("< (no answer: {answer:?})\n");
+    fn format_response(&mut self, response: &str, directives: &Directives) -> String {
+        let Some((head, body)) = response.split_once("\r\n\r\n") else {
+            return format!("< (no response: {response:?})\n");
         };
         let mut lines = head.lines();
         let status = lines.next().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
@@ -316,7 +314,7 @@ impl Transcript {
                 | "hearth-oldest-revision"
                 | "hearth-staleness-ms"
                 | "hearth-expires-in" => "*".to_owned(),
-                "hearth-leader" if self.nodes_wanted > 1 => "*".to_owned(),
+                "hearth-leader" if self.node_count > 1 => "*".to_owned(),
                 "retry-after" if value != "1" => "*".to_owned(),
                 "hearth-request-id" if !value.starts_with('t') => "*".to_owned(),
                 "etag" => self.name_revisions(value, "\""),
@@ -335,7 +333,7 @@ impl Transcript {
             true => shape(&serde_json::from_str(&body).unwrap()).to_string(),
             false => body,
         };
-        for before in [
+        for prefix in [
             "\"revision\":",
             "\"created_revision\":",
             "\"next_revision\":",
@@ -346,16 +344,16 @@ impl Transcript {
             "session: ",
             "to resume after is ",
         ] {
-            body = self.name_revisions(&body, before);
+            body = self.name_revisions(&body, prefix);
         }
-        for before in [
+        for prefix in [
             "\"expires_in_ms\":",
             "the leader's disk has ",
             "no leader within ",
             "is at revision ",
             "Retry in ",
         ] {
-            body = without_numbers(&body, before);
+            body = mask_numbers(&body, prefix);
         }
         if !body.contains("\"request_id\":\"t")
             && let Some((start, rest)) = body.split_once("\"request_id\":\"")
@@ -371,23 +369,23 @@ impl Transcript {
         out
     }
 
-    /// Names each number that directly follows `before`, or the whole text without that.
-    fn name_revisions(&mut self, text: &str, before: &str) -> String {
-        if before.is_empty() {
+    /// Replaces each number that directly follows `prefix` with its revision name. If `prefix` is empty, the whole text is the number.
+    fn name_revisions(&mut self, text: &str, prefix: &str) -> String {
+        if prefix.is_empty() {
             return self.name_revisions(&format!(" {text}"), " ").trim_start().to_owned();
         }
-        let mut parts = text.split(before);
+        let mut parts = text.split(prefix);
         let mut out = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let digits = part.len() - part.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-            out.push_str(before);
+            out.push_str(prefix);
             if let Ok(revision) = part[..digits].parse() {
                 let known = self.revisions.iter().position(|known| *known == revision);
-                let place = known.unwrap_or_else(|| {
+                let index = known.unwrap_or_else(|| {
                     self.revisions.push(revision);
                     self.revisions.len() - 1
                 });
-                let _ = write!(out, "R{}", place + 1);
+                let _ = write!(out, "R{}", index + 1);
             }
             out.push_str(&part[digits..]);
         }
@@ -395,20 +393,20 @@ impl Transcript {
     }
 }
 
-/// With `*` for each number, fractions too, that directly follows `before`.
-fn without_numbers(text: &str, before: &str) -> String {
-    let mut parts = text.split(before);
+/// Replaces each integer or decimal number that directly follows `prefix` with `*`.
+fn mask_numbers(text: &str, prefix: &str) -> String {
+    let mut parts = text.split(prefix);
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        out.push_str(before);
+        out.push_str(prefix);
         out.push_str(if rest.len() < part.len() { "*" } else { "" });
         out.push_str(rest);
     }
     out
 }
 
-/// A JSON value with names of types in place of what may differ.
+/// Replaces each scalar in a JSON value with the name of its type.
 fn shape(value: &Value) -> Value {
     match value {
         Value::Null => "null".into(),
@@ -424,7 +422,7 @@ fn shape(value: &Value) -> Value {
     }
 }
 
-/// The chunks that have come whole, joined.
+/// Decodes a chunked body, ignoring an incomplete last chunk.
 fn unchunk(mut body: &str) -> String {
     let mut out = String::new();
     while let Some((length, rest)) = body.split_once("\r\n") {

@@ -1,41 +1,40 @@
-//! Watch streams of a real node: quiet ones, slow ones, blocked ones, and what a stop does to them.
+//! Watch streams on a real node: idle, slow and stalled clients, and shutdown.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::served::{BOUND, Served};
+use crate::served::{TIMEOUT, TestNode};
 
-/// Opens a stream, on a connection that ends with it, and reads until it has begun.
-fn watch(node: &Served, query: &str) -> (TcpStream, String) {
+/// Opens a watch on a connection that closes with it, and reads until the stream has started.
+fn watch(node: &TestNode, query: &str) -> (TcpStream, String) {
     let mut stream = node.send(raw::request(&format!("GET /v1/watch?{query}"), &[], ""));
     let head = raw::read_until(&mut stream, ": watching\n").unwrap();
     (stream, head)
 }
 
-fn put(node: &Served, key: &str, value_bytes: usize) {
-    let answer = node.put_key(key, &"v".repeat(value_bytes));
-    assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
+fn put(node: &TestNode, key: &str, value_bytes: usize) {
+    let response = node.put_key(key, &"v".repeat(value_bytes));
+    assert!(response.starts_with("HTTP/1.1 20"), "{response}");
 }
 
-/// What follows `name` on the lines that begin with it.
+/// Returns the remainder of each line that starts with `name`.
 fn values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
     text.lines().filter_map(|line| line.strip_prefix(name)).collect()
 }
 
-/// A quiet stream outlives the idle timeout, and its ids move on with the log although nothing of its keys
-/// changes.
+/// An idle watch outlives the idle timeout, and its event ID advances with the log even though none of its keys change.
 #[test]
-fn a_quiet_stream_stays_and_moves_on() {
-    let node = Served::ready(&["--watch-heartbeat-interval", "50ms", "--http-idle-timeout", "1s"]);
+fn idle_watch_stays_open_and_advances_its_id() {
+    let node = TestNode::ready(&["--watch-heartbeat-interval", "50ms", "--http-idle-timeout", "1s"]);
     let (mut stream, head) = watch(&node, "prefix=quiet/");
-    let begin: u64 = values(&head, "hearth-revision: ")[0].parse().unwrap();
-    assert!(head.contains(&format!("id: {begin}")) && head.contains("cache-control: no-store"), "{head}");
-    let begun = Instant::now();
-    let (mut beats, mut newest) = (0, begin);
-    while begun.elapsed() < Duration::from_millis(1500) || beats < 3 || newest == begin {
-        assert!(begun.elapsed() < BOUND, "{beats} heartbeats, {begin} to {newest}");
+    let start_revision: u64 = values(&head, "hearth-revision: ")[0].parse().unwrap();
+    assert!(head.contains(&format!("id: {start_revision}")) && head.contains("cache-control: no-store"), "{head}");
+    let started = Instant::now();
+    let (mut beats, mut newest) = (0, start_revision);
+    while started.elapsed() < Duration::from_millis(1500) || beats < 3 || newest == start_revision {
+        assert!(started.elapsed() < TIMEOUT, "{beats} heartbeats, {start_revision} to {newest}");
         put(&node, "busy", 1);
         let beat = raw::read_until(&mut stream, "\n\n").unwrap();
         beats += values(&beat, ": heartbeat").len();
@@ -48,19 +47,18 @@ fn a_quiet_stream_stays_and_moves_on() {
     assert!(event.contains("event: put") && event.contains("\"key\":\"quiet/a\""), "{event}");
 }
 
-/// Who is slower than the history is long is told after which event it has to resume, and has no gap
-/// before that.
+/// A client that falls behind the retained history is told which event to resume after, and has received every event up to that one.
 #[test]
-fn a_slow_reader_gets_an_overflow() {
+fn slow_reader_receives_overflow_event() {
     const VALUE_BYTES: usize = 64 * 1024;
-    let node = Served::ready(&[
+    let node = TestNode::ready(&[
         "--watch-history-bytes=2MiB",
         "--watch-backlog-bytes=2MiB",
         "--http-write-timeout",
         "10m",
     ]);
     let (mut stream, _) = watch(&node, "prefix=");
-    // More than all buffers on the way hold, and the history besides.
+    // Write more than the history and all intermediate buffers can hold.
     for number in 0..400 {
         put(&node, &format!("k{number}"), VALUE_BYTES);
     }
@@ -68,8 +66,8 @@ fn a_slow_reader_gets_an_overflow() {
     assert!(rest.ends_with("\n\n\r\n0\r\n\r\n"), "{}", rest.len());
     let keys: Vec<usize> = rest
         .match_indices("{\"key\":\"k")
-        .map(|(at, found)| {
-            let digits = &rest[at + found.len()..];
+        .map(|(offset, found)| {
+            let digits = &rest[offset + found.len()..];
             digits[..digits.find('"').unwrap()].parse().unwrap()
         })
         .collect();
@@ -77,22 +75,22 @@ fn a_slow_reader_gets_an_overflow() {
     assert!(keys.iter().copied().eq(0..keys.len()), "{keys:?}");
     let last = *values(&rest, "id: ").last().unwrap();
     let data = values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
-    assert!(data.ends_with(&format!("\"resume_after\":\"{last}\"}}")), "{data} behind {last}");
+    assert!(data.ends_with(&format!("\"resume_after\":\"{last}\"}}")), "{data} after {last}");
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 0");
     node.await_metric("hearth_watch_streams 0");
-    // That is too old here; what it names is not.
-    let gone = node.get(&format!("/v1/watch?after={last}"));
-    assert!(gone.starts_with("HTTP/1.1 410 ") && gone.contains("\"code\":\"compacted\""), "{gone}");
-    let oldest = values(&gone, "hearth-oldest-revision: ")[0].to_owned();
-    assert!(gone.contains(&format!("the oldest revision to resume after is {oldest}")), "{gone}");
+    // That ID has been compacted on this node, but the oldest revision named in the error is still available.
+    let compacted = node.get(&format!("/v1/watch?after={last}"));
+    assert!(compacted.starts_with("HTTP/1.1 410 ") && compacted.contains("\"code\":\"compacted\""), "{compacted}");
+    let oldest = values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
+    assert!(compacted.contains(&format!("the oldest revision to resume after is {oldest}")), "{compacted}");
     let (_, head) = watch(&node, &format!("after={oldest}"));
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
 }
 
 #[test]
-fn an_overflow_within_a_large_value_leaves_its_event_incomplete() {
-    let node = Served::ready(&[
+fn overflow_within_large_value_leaves_event_incomplete() {
+    let node = TestNode::ready(&[
         "--watch-history-bytes=1MiB",
         "--watch-backlog-bytes=8MiB",
         "--http-write-timeout=10m",
@@ -104,14 +102,14 @@ fn an_overflow_within_a_large_value_leaves_its_event_incomplete() {
     let rest = raw::read_to_end(&mut stream).unwrap();
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
     let (started, complete) = (rest.matches("event: put").count(), rest.matches("==\"}\n\n").count());
-    // It is told of the overflow only if it happened to stall between two events.
+    // The client receives the overflow event only if it happened to stall between two events.
     assert_eq!(started, complete + usize::from(!rest.contains("event: overflow")));
 }
 
-/// A client that takes nothing is cut off as with any other answer.
+/// The write timeout applies to a watch just as to any other response.
 #[test]
-fn a_blocked_client_is_cut_off() {
-    let node = Served::ready(&["--http-write-timeout", "300ms"]);
+fn disconnects_stalled_watcher() {
+    let node = TestNode::ready(&["--http-write-timeout", "300ms"]);
     let (_blocked, _) = watch(&node, "prefix=");
     let (mut healthy, _) = watch(&node, "prefix=last");
     node.await_metric("hearth_watch_streams 2");
@@ -125,15 +123,15 @@ fn a_blocked_client_is_cut_off() {
     assert!(raw::read_until(&mut healthy, "\n\n").unwrap().contains("\"key\":\"last\""));
 }
 
-/// A stop does not wait for streams: they end, complete, and their clients resume elsewhere.
+/// Shutdown does not wait for watches. It terminates their streams cleanly so that clients can resume on another node.
 #[test]
-fn a_stop_ends_streams() {
-    let mut node = Served::ready(&["--stop-timeout", "30s"]);
+fn shutdown_closes_watch_streams() {
+    let mut node = TestNode::ready(&["--stop-timeout", "30s"]);
     let mut streams: Vec<TcpStream> =
         ["", "a", "b"].map(|prefix| watch(&node, &format!("prefix={prefix}")).0).into();
-    let begun = Instant::now();
+    let started = Instant::now();
     let status = node.terminate();
-    assert!(status.success() && begun.elapsed() < Duration::from_secs(15), "{status} {:?}", begun.elapsed());
+    assert!(status.success() && started.elapsed() < Duration::from_secs(15), "{status} {:?}", started.elapsed());
     for stream in &mut streams {
         let end = raw::read_to_end(stream).unwrap();
         assert!(end.contains("event: error") && end.ends_with("0\r\n\r\n"), "{end:?}");

@@ -1,18 +1,10 @@
-//! A sled directory that is written once: the items of a range of keys, packed into rows.
+//! A base: a write-once sled directory that holds the items of one key range, packed into rows.
 //!
-//! The stream of items, see [`items`](crate::snapshot::items), is cut into rows of [`ROW_BYTES`], whose keys are their
-//! numbers. So no key or value, however long, makes a page of sled's longer than it may be: sled puts pages above a
-//! quarter of a segment into files of their own, which it never syncs.
+//! The item stream (see [`items`](crate::snapshot::items)) is split into rows of [`ROW_BYTES`], keyed by row number. No key or value, however long, can therefore produce an oversized sled page. This matters because sled stores pages larger than a quarter of a segment in separate files, which it never syncs.
 //!
-//! **Once.** sled writes to a directory whenever it opens it, in place, also when it is only to be read. Three times is
-//! enough: when a directory was filled in ascending order, closed, read whole, closed, opened and closed once more,
-//! every further write is of the very bytes that are there. Only then is everything synced and are the files hashed.
-//! They are compared before each later opening, and what a process that was killed meanwhile has left beside them is
-//! removed: sled would take an unfinished `snap.*.generating` for a finished one.
+//! **Write-once.** sled writes to a directory in place whenever it opens it, even just for reading. The contents stabilize after three opens: once a directory has been filled in ascending order and closed, read in full and closed, and opened and closed again, every later write rewrites the same bytes. Only then are the files synced and hashed. The hashes are verified before each later open, and any extra files left by a killed process are removed, because sled would mistake an unfinished `snap.*.generating` for a finished one.
 //!
-//! **Placeholders.** sled cuts a full leaf in half and writes both again, which would make three times the bytes. So
-//! the rows are there, empty, before they are filled: leaves are cut while there is nothing in them, and each row is
-//! written just once.
+//! **Placeholders.** sled splits a full leaf in half and rewrites both halves, which would triple the bytes written. Rows are therefore inserted empty before they are filled, so that leaves split while they hold no data and each row is written only once.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -20,28 +12,27 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::checkpoint::files::{Unneeded, damaged, missing};
+use crate::checkpoint::files::{RemoveOnDrop, corrupt, missing};
 use crate::checkpoint::manifest::FileV1;
-use crate::disk::lock::once_free;
+use crate::disk::lock::retry_while_locked;
 use crate::mutation;
 use crate::snapshot::frames;
-use crate::snapshot::items::{ItemReader, ItemV1, ItemWriter, Items, Stream};
+use crate::snapshot::items::{ItemReader, ItemV1, ItemWriter, ItemSink, StreamKind};
 use crate::threads::background;
-use crate::threads::pace::{Rests, Urgency};
+use crate::threads::pace::{Throttle, ThrottleControl};
 
-/// Bytes of a row. A leaf has up to 17 of them: less than an eighth of a segment.
+/// Size of a row. A leaf holds up to 17 rows, which is less than an eighth of a segment.
 const ROW_BYTES: usize = 3584;
 const SEGMENT_BYTES: usize = 512 << 10;
 const LEAF_ROWS_MAX: usize = 17;
 const _: () = assert!(LEAF_ROWS_MAX * (ROW_BYTES + 32) < SEGMENT_BYTES / 8);
-/// Rows that are there before the one that is filled: more than two leaves have.
+/// Number of empty rows inserted ahead of the current one. This is more than two leaves hold.
 const PLACEHOLDERS: u64 = 40;
-/// Rows after which there may be a rest.
-const REST_ROWS: u64 = 16;
-/// Made durable whenever so many rows were written: one sync of everything at the end would hold up those of the log,
-/// which shares the disk.
+/// Number of rows between throttling points.
+const THROTTLE_ROWS: u64 = 16;
+/// Number of rows between syncs. A single large sync at the end would delay syncs of the log, which shares the disk.
 const SYNC_ROWS: u64 = 1024;
-/// sled's page cache. Nothing reads through it; the default would be 1 GiB.
+/// Size of sled's page cache. No reads depend on it, and the default is 1 GiB.
 const SLED_CACHE_BYTES: u64 = 8 << 20;
 
 const PREFIX: &str = "base-";
@@ -50,43 +41,43 @@ pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{PREFIX}{number:08}"))
 }
 
-/// The number of the base whose directory has this name.
-pub(super) fn number(file_name: &str) -> Option<u32> {
+/// Parses the base number from a directory name.
+pub(super) fn parse_number(file_name: &str) -> Option<u32> {
     file_name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Fills a directory.
+/// Writer for one base directory.
 pub(super) struct BaseWriter<'a> {
-    items: ItemWriter<Rows<'a>>,
-    /// After the rows: sled is closed before its files are removed.
-    directory: Unneeded,
+    items: ItemWriter<RowWriter<'a>>,
+    /// Declared after `items`, so that sled is closed before its files are removed.
+    directory: RemoveOnDrop,
 }
 
 impl<'a> BaseWriter<'a> {
-    /// Begins a directory, in place of what a killed process may have left there. Dropped, it is removed.
-    pub(super) fn begin(path: PathBuf, urgency: &'a Urgency) -> io::Result<Self> {
-        drop(Unneeded::new(path.clone()));
-        let directory = Unneeded::new(path);
-        let rows = Rows {
+    /// Creates the directory, replacing anything that a killed process left there. The directory is removed if the writer is dropped.
+    pub(super) fn create(path: PathBuf, urgency: &'a ThrottleControl) -> io::Result<Self> {
+        drop(RemoveOnDrop::new(path.clone()));
+        let directory = RemoveOnDrop::new(path);
+        let rows = RowWriter {
             db: open_sled(directory.path())?,
             path: directory.path().join("db"),
             row: Vec::with_capacity(ROW_BYTES),
             filled: 0,
-            placed: 0,
-            rests: Rests::new(urgency),
+            inserted: 0,
+            throttle: Throttle::new(urgency),
         };
-        Ok(Self { items: ItemWriter::begin(rows, Stream::Base)?, directory })
+        Ok(Self { items: ItemWriter::new(rows, StreamKind::Base)?, directory })
     }
 
-    /// Bytes written so far.
+    /// Returns the number of bytes written so far.
     pub(super) fn bytes(&self) -> u64 {
-        self.items.out().filled * ROW_BYTES as u64
+        self.items.get_ref().filled * ROW_BYTES as u64
     }
 
-    /// Makes the directory durable, and tells what is in it. It must not be written to any more.
-    pub(super) fn finish(self) -> io::Result<(Unneeded, Vec<FileV1>)> {
+    /// Makes the directory durable and returns its files. The directory must not be written to afterwards.
+    pub(super) fn finish(self) -> io::Result<(RemoveOnDrop, Vec<FileV1>)> {
         let Self { items, directory } = self;
-        items.end()?.finish()?;
+        items.finish()?.finish()?;
         let mut reader = read(directory.path())?;
         while reader.next()?.is_some() {}
         drop(reader);
@@ -96,30 +87,30 @@ impl<'a> BaseWriter<'a> {
     }
 }
 
-impl Items for BaseWriter<'_> {
+impl ItemSink for BaseWriter<'_> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
         self.items.put(item)
     }
 }
 
-/// Cuts what is written into rows.
-struct Rows<'a> {
+/// Writer that splits its input into rows.
+struct RowWriter<'a> {
     db: sled::Db,
     /// sled's data file.
     path: PathBuf,
     row: Vec<u8>,
-    /// Rows that are written.
+    /// Number of rows filled with data.
     filled: u64,
-    /// Rows that are there.
-    placed: u64,
-    rests: Rests<'a>,
+    /// Number of rows inserted, including placeholders.
+    inserted: u64,
+    throttle: Throttle<'a>,
 }
 
-impl Rows<'_> {
+impl RowWriter<'_> {
     fn fill_row(&mut self) -> io::Result<()> {
-        while self.placed <= self.filled + PLACEHOLDERS {
-            self.db.insert(self.placed.to_be_bytes(), sled::IVec::default()).map_err(sled_error)?;
-            self.placed += 1;
+        while self.inserted <= self.filled + PLACEHOLDERS {
+            self.db.insert(self.inserted.to_be_bytes(), sled::IVec::default()).map_err(sled_error)?;
+            self.inserted += 1;
         }
         self.db.insert(self.filled.to_be_bytes(), &self.row[..]).map_err(sled_error)?;
         self.row.clear();
@@ -127,8 +118,8 @@ impl Rows<'_> {
         if self.filled.is_multiple_of(SYNC_ROWS) {
             File::open(&self.path)?.sync_data()?;
         }
-        if self.filled.is_multiple_of(REST_ROWS) {
-            self.rests.rest();
+        if self.filled.is_multiple_of(THROTTLE_ROWS) {
+            self.throttle.pause();
         }
         Ok(())
     }
@@ -142,14 +133,14 @@ impl Rows<'_> {
     }
 }
 
-impl Write for Rows<'_> {
+impl Write for RowWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (now, _) = bytes.split_at(bytes.len().min(ROW_BYTES - self.row.len()));
-        self.row.extend_from_slice(now);
+        let (accepted, _) = bytes.split_at(bytes.len().min(ROW_BYTES - self.row.len()));
+        self.row.extend_from_slice(accepted);
         if self.row.len() == ROW_BYTES {
             self.fill_row()?;
         }
-        Ok(now.len())
+        Ok(accepted.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -157,7 +148,7 @@ impl Write for Rows<'_> {
     }
 }
 
-/// Makes every file durable, and tells what they are.
+/// Syncs every file and returns their names, sizes and hashes.
 fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -167,26 +158,26 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
             File::open(&path)?.sync_all()?;
         }
         if entry.file_type()?.is_dir() {
-            // Rows and keys are short for this very reason.
+            // Rows and keys are kept short precisely to prevent this.
             if fs::read_dir(&path)?.next().is_some() {
                 return Err(io::Error::other(format!(
-                    "sled put pages beside its data, in {}",
+                    "sled stored pages outside its data file, in {}",
                     path.display()
                 )));
             }
         } else {
-            let (bytes, hash) = hash(&path)?;
+            let (bytes, hash) = hash_file(&path)?;
             files.push(FileV1 { name, bytes, hash });
         }
     }
     files.sort_by(|a, b| a.name.cmp(&b.name));
     File::open(dir)?.sync_all()?;
-    // The directory must be found by who finds it named.
+    // The directory entry must be durable before a manifest refers to it.
     dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
     Ok(files)
 }
 
-fn hash(path: &Path) -> io::Result<(u64, u64)> {
+fn hash_file(path: &Path) -> io::Result<(u64, u64)> {
     let (mut file, mut chunk, mut hasher, mut bytes) = (File::open(path)?, vec![0; 1 << 18], Xxh3::new(), 0);
     loop {
         match file.read(&mut chunk)? {
@@ -199,19 +190,19 @@ fn hash(path: &Path) -> io::Result<(u64, u64)> {
     }
 }
 
-/// Begins to read the base at `path`, after its files were found to be what was written.
+/// Verifies the sizes and hashes of the files of the base at `path`, then opens it for reading.
 ///
 /// # Errors
-/// `InvalidData` naming the file that is damaged or missing; what the file system or sled says otherwise.
+/// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from the file system or sled.
 pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowReader>> {
     for file in files {
         let path = path.join(&file.name);
-        let (bytes, hash) = match hash(&path) {
+        let (bytes, hash) = match hash_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing(&path)),
             other => other?,
         };
         if (bytes, hash) != (file.bytes, file.hash) {
-            return Err(damaged(&path, "it is not what was written"));
+            return Err(corrupt(&path, "the size or checksum does not match the manifest"));
         }
     }
     for entry in fs::read_dir(path)? {
@@ -225,65 +216,65 @@ pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowRe
 
 fn read(path: &Path) -> io::Result<ItemReader<RowReader>> {
     let db = open_sled(path)?;
-    let rows = RowReader { rows: db.iter(), _db: db, row: sled::IVec::default(), read: 0, number: 0 };
-    ItemReader::begin(rows, Stream::Base)
+    let rows = RowReader { rows: db.iter(), _db: db, row: sled::IVec::default(), offset: 0, next_number: 0 };
+    ItemReader::new(rows, StreamKind::Base)
 }
 
-/// Puts rows together again.
+/// Reader that concatenates the rows of a base.
 pub(super) struct RowReader {
     rows: sled::Iter,
     row: sled::IVec,
-    /// Bytes of the row that were read.
-    read: usize,
-    /// Of the next row.
-    number: u64,
+    /// Number of bytes read from the current row.
+    offset: usize,
+    /// Number of the next row.
+    next_number: u64,
     _db: sled::Db,
 }
 
 impl Read for RowReader {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.read == self.row.len() {
-            // Behind the last row come placeholders.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.offset == self.row.len() {
+            // The last row is followed by empty placeholders.
             let Some(row) = self.rows.next() else { return Ok(0) };
             let (key, row) = row.map_err(sled_error)?;
-            if *key != self.number.to_be_bytes() {
-                return Err(frames::damaged(0, format!("row {} is missing", self.number)));
+            if *key != self.next_number.to_be_bytes() {
+                return Err(frames::corruption_error(0, format!("row {} is missing", self.next_number)));
             }
-            (self.row, self.read) = (row, 0);
-            self.number += 1;
+            (self.row, self.offset) = (row, 0);
+            self.next_number += 1;
         }
-        let bytes = into.len().min(self.row.len() - self.read);
-        into[..bytes].copy_from_slice(&self.row[self.read..self.read + bytes]);
-        self.read += bytes;
+        let bytes = buffer.len().min(self.row.len() - self.offset);
+        buffer[..bytes].copy_from_slice(&self.row[self.offset..self.offset + bytes]);
+        self.offset += bytes;
         Ok(bytes)
     }
 }
 
-/// Opens a sled directory, or makes one.
+/// Opens or creates a sled directory.
 ///
 /// # Errors
-/// `InvalidData` naming the directory when it is damaged.
+/// Returns `InvalidData`, naming the directory, if it is corrupt.
 fn open_sled(path: &Path) -> io::Result<sled::Db> {
     let config = sled::Config::new()
         .path(path)
         .segment_size(SEGMENT_BYTES)
         .cache_capacity(SLED_CACHE_BYTES)
-        // Who writes has it flushed; an idle directory would be synced twice a second.
+        // Writers flush explicitly. By default, even an idle directory would be synced twice a second.
         .flush_every_ms(None)
         .mode(sled::Mode::LowSpace);
     let open = || {
         config.open().map_err(|error| match error {
-            // sled has no kind of its own for it.
+            // sled has no dedicated error kind for this.
             sled::Error::Io(error) if error.to_string().starts_with("could not acquire lock") => {
                 io::Error::new(io::ErrorKind::WouldBlock, error)
             }
             other => sled_error(other),
         })
     };
-    // sled's threads, seven for all directories, take the priority of who opens the first.
-    let opened = background::with_low_priority(|| once_free(open));
+    // sled's seven threads are shared by all directories and inherit the priority of the thread that opens the first one.
+    let opened = background::with_low_priority(|| retry_while_locked(open));
     opened.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => damaged(path, error),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => corrupt(path, error),
         kind => io::Error::new(kind, format!("{}: {error}", path.display())),
     })
 }

@@ -1,20 +1,19 @@
-//! Files of the state at rest: what is wrong with them, and how they go.
+//! Error helpers and cleanup for checkpoint files.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 pub(crate) fn missing(path: &Path) -> io::Error {
-    damaged(path, "it is missing")
+    corrupt(path, "the file is missing")
 }
 
-pub(crate) fn damaged(path: &Path, reason: impl std::fmt::Display) -> io::Error {
+pub(crate) fn corrupt(path: &Path, reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
 }
 
-/// `error` with its place, unless it names it. Its kind says whether the disk failed or what is on it is damaged, which
-/// a file that ends too early is.
-pub(crate) fn in_file(path: &Path, error: io::Error) -> io::Error {
+/// Adds `path` to `error`, unless the message already contains it. The error kind distinguishes disk failures from corruption, and a truncated file counts as corruption.
+pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
     let kind = match error.kind() {
         io::ErrorKind::UnexpectedEof => io::ErrorKind::InvalidData,
         kind => kind,
@@ -23,11 +22,11 @@ pub(crate) fn in_file(path: &Path, error: io::Error) -> io::Error {
     if text.contains(&path) { error } else { io::Error::new(kind, format!("{path}: {text}")) }
 }
 
-/// A file or directory that is removed when this is dropped.
+/// Guard that removes a file or directory on drop.
 #[derive(Debug)]
-pub(crate) struct Unneeded(Option<PathBuf>);
+pub(crate) struct RemoveOnDrop(Option<PathBuf>);
 
-impl Unneeded {
+impl RemoveOnDrop {
     pub(crate) fn new(path: PathBuf) -> Self {
         Self(Some(path))
     }
@@ -41,15 +40,15 @@ impl Unneeded {
     }
 }
 
-impl Drop for Unneeded {
+impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         let Some(path) = &self.0 else { return };
         let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
         if let Err(error) = removed
             && error.kind() != io::ErrorKind::NotFound
         {
-            // The next start does it.
-            tracing::warn!(%error, path = %path.display(), "a part of an old state was not removed");
+            // The next startup removes it.
+            tracing::warn!(%error, path = %path.display(), "failed to remove obsolete checkpoint data");
         }
     }
 }

@@ -1,94 +1,94 @@
-//! A whole state, or a part of it, on its way into bases.
+//! Writes all or part of a state into new bases.
 
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::checkpoint::base::{self, BaseWriter};
-use crate::checkpoint::files::Unneeded;
+use crate::checkpoint::files::RemoveOnDrop;
 use crate::checkpoint::manifest::BaseV1;
-use crate::snapshot::items::{self, ItemV1, Items, KindV1, Position};
+use crate::snapshot::items::{self, ItemV1, ItemSink, ItemKindV1, Position};
 use crate::state::contents::State;
-use crate::threads::pace::Urgency;
+use crate::threads::pace::ThrottleControl;
 
-/// Large data lies in so many bases or more, so that writing one anew takes little room and time.
-const BASES: u64 = 8;
-/// Smaller bases are not worth their directories, larger ones take too long.
+/// Minimum number of bases for a large state, so that compacting one base needs little space and time.
+const BASE_COUNT_MIN: u64 = 8;
+/// Smaller bases are not worth a directory, and larger ones take too long to compact.
 const BASE_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 const BASE_BYTES_MAX: u64 = 64 << 20;
 
-/// Where new bases get their directories.
-pub(super) struct Directories<'a> {
+/// Allocator of directories for new bases.
+pub(super) struct DirectoryAllocator<'a> {
     pub(super) dir: &'a Path,
-    /// The next number; none is ever used twice.
+    /// The next base number. Numbers are never reused.
     pub(super) next: &'a AtomicU32,
 }
 
-/// Writes items, which come in their order, to one base after the other.
-pub(super) struct Filling<'a> {
-    directories: Directories<'a>,
-    urgency: &'a Urgency,
+/// Writes a sorted stream of items to a sequence of bases.
+pub(super) struct BaseBuilder<'a> {
+    directories: DirectoryAllocator<'a>,
+    urgency: &'a ThrottleControl,
     /// See [`base_bytes`].
     base_bytes: u64,
     writer: Option<(u32, BaseWriter<'a>)>,
-    /// Where the base that is being written begins.
-    from: (KindV1, String),
+    /// Start of the range of the current base.
+    from: (ItemKindV1, String),
     /// The position of the last item.
-    last: (KindV1, String),
-    filled: Filled,
+    last: (ItemKindV1, String),
+    staged: StagedBases,
 }
 
-/// After so many bytes of a state of `data_bytes` the next base begins.
+/// Returns the target size of a base for a state of `data_bytes`.
 pub(super) fn base_bytes(data_bytes: u64) -> u64 {
-    (data_bytes / BASES).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
+    (data_bytes / BASE_COUNT_MIN).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
 }
 
-impl<'a> Filling<'a> {
-    /// Begins bases for what lies behind `from`, of a state of `data_bytes`.
+impl<'a> BaseBuilder<'a> {
+    /// Creates a builder for the items from `from` onwards, in a state of `data_bytes`.
     pub(super) fn new(
-        directories: Directories<'a>,
-        urgency: &'a Urgency,
+        directories: DirectoryAllocator<'a>,
+        urgency: &'a ThrottleControl,
         from: Position<'_>,
         data_bytes: u64,
     ) -> Self {
         let from = (from.0, from.1.to_owned());
         let base_bytes = base_bytes(data_bytes);
-        let (last, filled) = (from.clone(), Filled::default());
-        Self { directories, urgency, base_bytes, writer: None, from, last, filled }
+        let (last, staged) = (from.clone(), StagedBases::default());
+        Self { directories, urgency, base_bytes, writer: None, from, last, staged }
     }
 
-    /// Whether the next item, when it is about something else, begins another base.
+    /// Returns whether the current base is full, so that the next item at a new position starts another base.
     pub(super) fn is_full(&self) -> bool {
         self.writer.as_ref().is_some_and(|(_, writer)| writer.bytes() >= self.base_bytes)
     }
 
-    /// Makes everything durable.
-    pub(super) fn finish(mut self) -> io::Result<Filled> {
+    /// Finishes the last base and makes it durable.
+    pub(super) fn finish(mut self) -> io::Result<StagedBases> {
         self.finish_base()?;
-        Ok(self.filled)
+        Ok(self.staged)
     }
 
     fn finish_base(&mut self) -> io::Result<()> {
         let (number, files) = match self.writer.take() {
             Some((number, writer)) => {
                 let (directory, files) = writer.finish()?;
-                self.filled.directories.push(directory);
+                self.staged.directories.push(directory);
                 (number, files)
             }
             None => (0, Vec::new()),
         };
         let from = std::mem::replace(&mut self.from, self.last.clone());
-        self.filled.bases.push(BaseV1 { from, journal: 0, number, files });
+        self.staged.bases.push(BaseV1 { from, journal: 0, number, files });
         Ok(())
     }
 }
 
-impl Items for Filling<'_> {
+impl ItemSink for BaseBuilder<'_> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
         let last = (self.last.0, &*self.last.1);
         let position = item.position().filter(|position| *position >= last);
         let position = position.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "the items of a state are not in their order")
+            io::Error::new(io::ErrorKind::InvalidData, "the state items are out of order")
         })?;
         if position > last {
             let is_full = self.is_full();
@@ -104,37 +104,37 @@ impl Items for Filling<'_> {
             None => {
                 let number = self.directories.next.fetch_add(1, Ordering::Relaxed);
                 let path = base::path(self.directories.dir, number);
-                self.writer.insert((number, BaseWriter::begin(path, self.urgency)?))
+                self.writer.insert((number, BaseWriter::create(path, self.urgency)?))
             }
         };
         writer.put(item)
     }
 }
 
-/// Durable bases that do not count yet. Dropped, they are removed.
+/// Durable bases that the manifest does not reference yet. They are removed on drop.
 #[derive(Default)]
-pub(super) struct Filled {
+pub(super) struct StagedBases {
     bases: Vec<BaseV1>,
-    directories: Vec<Unneeded>,
+    directories: Vec<RemoveOnDrop>,
 }
 
-impl Filled {
-    /// All of `state`.
-    pub(super) fn with(directories: Directories<'_>, urgency: &Urgency, state: &State) -> io::Result<Self> {
-        let mut filling = Filling::new(directories, urgency, items::START, state.data_bytes);
-        for part in items::parts(state, items::START) {
-            part.put(&mut filling)?;
+impl StagedBases {
+    /// Writes all of `state` to new bases.
+    pub(super) fn from_state(directories: DirectoryAllocator<'_>, urgency: &ThrottleControl, state: &State) -> io::Result<Self> {
+        let mut builder = BaseBuilder::new(directories, urgency, items::START, state.data_bytes);
+        for part in items::entries(state, items::START) {
+            part.write_to(&mut builder)?;
         }
-        filling.finish()
+        builder.finish()
     }
 
-    /// The bases, as they are when they include `journal`.
+    /// Returns the manifest entries of the bases, marked as including `journal`.
     pub(super) fn bases(&self, journal: u64) -> Vec<BaseV1> {
         self.bases.iter().map(|base| BaseV1 { journal, ..base.clone() }).collect()
     }
 
-    /// They count now.
+    /// Keeps the directories, now that the manifest references them.
     pub(super) fn keep(self) {
-        self.directories.into_iter().for_each(Unneeded::keep);
+        self.directories.into_iter().for_each(RemoveOnDrop::keep);
     }
 }

@@ -1,29 +1,27 @@
-//! What one checkpoint adds: a file with the changes since the last one, and what is true of the state with them.
+//! A journal: the file that one checkpoint adds, with the changes since the previous checkpoint and the resulting state metadata.
 //!
-//! It is written under another name and synced; renaming it is what makes it count. So a journal is whole or damaged,
-//! never torn. Its layout is that of all [`items`](crate::snapshot::items).
+//! A journal is written under a temporary name, synced, and committed by renaming it. It can therefore be corrupt, but never torn. It uses the common [`items`](crate::snapshot::items) format.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 use crate::mutation;
-use crate::snapshot::items::{ItemReader, ItemV1, ItemWriter, Items, Stream};
-use crate::state::frozen::Frozen;
-use crate::threads::pace::{Rests, Urgency};
+use crate::snapshot::items::{ItemReader, ItemV1, ItemWriter, ItemSink, StreamKind};
+use crate::state::frozen::FrozenState;
+use crate::threads::pace::{Throttle, ThrottleControl};
 
-/// Written in one go. There may be a rest after it.
+/// Size of a single write. The writer may be throttled after each one.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Made durable whenever so much is written: one sync of everything at the end would hold up those of the log, which
-/// shares the disk.
+/// Number of bytes between syncs. A single large sync at the end would delay syncs of the log, which shares the disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
 const PREFIX: &str = "journal-";
 
-/// A journal that counts.
+/// A committed journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Journal {
-    /// They are numbered without a gap.
+    /// Journals are numbered consecutively.
     pub(super) number: u64,
     pub(super) bytes: u64,
 }
@@ -32,33 +30,33 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{number:08}"))
 }
 
-/// The number of the journal with this file name.
-pub(super) fn number(file_name: &str) -> Option<u64> {
+/// Parses the journal number from a file name.
+pub(super) fn parse_number(file_name: &str) -> Option<u64> {
     file_name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Where a journal is written before it counts.
-pub(super) fn unfinished(dir: &Path) -> PathBuf {
+/// Returns the path at which a journal is written before it is committed.
+pub(super) fn temp_path(dir: &Path) -> PathBuf {
     dir.join("journal.new")
 }
 
-/// Writes what `frozen` knows of changes to a file that does not count yet, durably, and says how many bytes it has.
+/// Writes the changes in `frozen` to the temporary file, syncs it, and returns its size.
 ///
 /// # Errors
-/// What the file system says. The file is left.
-pub(super) fn write(dir: &Path, frozen: &mut Frozen, urgency: &Urgency) -> io::Result<u64> {
-    let file = File::create(unfinished(dir))?;
-    let chunks = Chunks {
+/// Returns any file system error. The temporary file is not removed.
+pub(super) fn write(dir: &Path, frozen: &mut FrozenState, urgency: &ThrottleControl) -> io::Result<u64> {
+    let file = File::create(temp_path(dir))?;
+    let chunks = ChunkWriter {
         file,
         chunk: Vec::with_capacity(CHUNK_BYTES),
         bytes: 0,
         synced: 0,
-        rests: Rests::new(urgency),
+        throttle: Throttle::new(urgency),
     };
-    let mut writer = ItemWriter::begin(chunks, Stream::Journal)?;
-    writer.put(&ItemV1::first(&frozen.view))?;
+    let mut writer = ItemWriter::new(chunks, StreamKind::Journal)?;
+    writer.put(&ItemV1::meta(&frozen.view))?;
     frozen.write(&mut writer)?;
-    let mut chunks = writer.end()?;
+    let mut chunks = writer.finish()?;
     chunks.flush()?;
     if !mutation::is("unsynced-journal") {
         chunks.file.sync_all()?;
@@ -66,31 +64,31 @@ pub(super) fn write(dir: &Path, frozen: &mut Frozen, urgency: &Urgency) -> io::R
     Ok(chunks.bytes)
 }
 
-/// Has the file that was written count, durably, as the journal `number`.
+/// Durably commits the temporary file as journal `number`.
 pub(super) fn commit(dir: &Path, number: u64) -> io::Result<()> {
-    fs::rename(unfinished(dir), path(dir, number))?;
+    fs::rename(temp_path(dir), path(dir, number))?;
     File::open(dir)?.sync_all()
 }
 
-/// Begins to read the journal `number`.
+/// Opens journal `number` for reading.
 ///
 /// # Errors
-/// Those of [`ItemReader`].
+/// See [`ItemReader`].
 pub(super) fn open(dir: &Path, number: u64) -> io::Result<ItemReader<BufReader<File>>> {
     let file = BufReader::with_capacity(1 << 18, File::open(path(dir, number))?);
-    ItemReader::begin(file, Stream::Journal)
+    ItemReader::new(file, StreamKind::Journal)
 }
 
-/// A file that is written without being in the way of others.
-struct Chunks<'a> {
+/// File writer that throttles itself and syncs incrementally, so as not to delay other work.
+struct ChunkWriter<'a> {
     file: File,
     chunk: Vec<u8>,
     bytes: u64,
     synced: u64,
-    rests: Rests<'a>,
+    throttle: Throttle<'a>,
 }
 
-impl Write for Chunks<'_> {
+impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.chunk.extend_from_slice(bytes);
         if self.chunk.len() >= CHUNK_BYTES {
@@ -107,7 +105,7 @@ impl Write for Chunks<'_> {
             self.synced = self.bytes;
             self.file.sync_data()?;
         }
-        self.rests.rest();
+        self.throttle.pause();
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
-//! Reading a state at rest: every base, then over them the journals that they do not include.
+//! Loads a checkpoint: reads every base, then replays the journals that the bases do not include.
 //!
-//! Bases are read beside each other, by as many threads as there are processors: nobody can use the node before it is
-//! done. Nearly all of the time goes into that.
+//! Reading the bases takes nearly all of the time. They are read in parallel, with one thread per CPU, because the node is unavailable until loading completes.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -11,111 +10,111 @@ use std::sync::mpsc;
 use std::{fs, io, thread};
 
 use crate::checkpoint::base;
-use crate::checkpoint::files::{in_file, missing};
+use crate::checkpoint::files::{with_path, missing};
 use crate::checkpoint::journal::{self, Journal};
 use crate::checkpoint::manifest::{BaseV1, ManifestV2};
 use crate::snapshot::items::MetaV2;
-use crate::snapshot::restoring::{Restoring, Stretch};
+use crate::snapshot::restoring::{StateBuilder, RestoredRange};
 use crate::state::contents::State;
 
-/// Reads what `manifest` names and the journals behind it. Says which journals there are.
+/// Loads the bases in `manifest` and the journals that follow them. Returns the state and the list of journals.
 ///
 /// # Errors
-/// `InvalidData` naming the file when anything is damaged or missing; what the file system says otherwise.
+/// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from the file system.
 pub(super) fn load(dir: &Path, manifest: &ManifestV2) -> io::Result<(State, Vec<Journal>)> {
-    let mut restoring = load_bases(dir, &manifest.bases)?;
-    let (mut meta, mut meta_of) = (manifest.meta.clone(), crate::checkpoint::manifest::path(dir));
-    let journals = journals(dir, manifest)?;
+    let mut builder = load_bases(dir, &manifest.bases)?;
+    let (mut meta, mut meta_path) = (manifest.meta.clone(), crate::checkpoint::manifest::path(dir));
+    let journals = list_journals(dir, manifest)?;
     for journal in &journals {
         let path = journal::path(dir, journal.number);
-        let found = change(dir, *journal, manifest, &mut restoring).map_err(|error| in_file(&path, error))?;
+        let journal_meta = replay_journal(dir, *journal, manifest, &mut builder).map_err(|error| with_path(&path, error))?;
         if journal.number > manifest.journal {
-            (meta, meta_of) = (found, path);
+            (meta, meta_path) = (journal_meta, path);
         }
     }
-    let state = restoring.finish(&meta).map_err(|error| in_file(&meta_of, error))?;
+    let state = builder.finish(&meta).map_err(|error| with_path(&meta_path, error))?;
     Ok((state, journals))
 }
 
-fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<Restoring> {
+fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
     let threads = thread::available_parallelism().map_or(1, NonZero::get).min(bases.len());
-    // Few wait to be put together: they take memory.
-    let (next, (loaded, arriving)) = (AtomicUsize::new(0), mpsc::sync_channel(1));
-    let load_one_by_one = |loaded: mpsc::SyncSender<_>| {
+    // Keep the channel small, because loaded bases take memory while they wait to be merged.
+    let (next, (sender, receiver)) = (AtomicUsize::new(0), mpsc::sync_channel(1));
+    let worker = |sender: mpsc::SyncSender<_>| {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(base) = bases.get(index) else { return };
-            let found = load_base(dir, base, bases.get(index + 1));
-            let found = found.map_err(|error| in_file(&base::path(dir, base.number), error));
-            // Nobody waits any more after an error.
-            if loaded.send((index, found)).is_err() {
+            let result = load_base(dir, base, bases.get(index + 1));
+            let result = result.map_err(|error| with_path(&base::path(dir, base.number), error));
+            // The receiver is dropped after an error.
+            if sender.send((index, result)).is_err() {
                 return;
             }
         }
     };
     thread::scope(|scope| {
         for _ in 0..threads {
-            let (load, loaded) = (&load_one_by_one, loaded.clone());
-            thread::Builder::new().name("load".to_owned()).spawn_scoped(scope, move || load(loaded))?;
+            let (load, sender) = (&worker, sender.clone());
+            thread::Builder::new().name("load".to_owned()).spawn_scoped(scope, move || load(sender))?;
         }
-        drop(loaded);
-        // They are put together in their order, whichever is there first.
-        let (mut whole, mut appended, mut waiting) = (Restoring::default(), 0, BTreeMap::new());
-        for (index, found) in arriving {
-            waiting.insert(index, found?);
-            while let Some(next) = waiting.remove(&appended) {
-                whole.append(next);
+        drop(sender);
+        // Merge the bases in range order, regardless of the order in which they finish loading.
+        let (mut merged, mut appended, mut pending) = (StateBuilder::default(), 0, BTreeMap::new());
+        for (index, result) in receiver {
+            pending.insert(index, result?);
+            while let Some(next) = pending.remove(&appended) {
+                merged.append(next);
                 appended += 1;
             }
         }
-        Ok(whole)
+        Ok(merged)
     })
 }
 
-/// What `base` has before the range of `until`, the next one.
-fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<Stretch> {
-    let mut stretch = Stretch::default();
+/// Loads the items of `base` that precede the range of `until`, the next base.
+fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<RestoredRange> {
+    let mut range = RestoredRange::default();
     if base.files.is_empty() {
-        return Ok(stretch);
+        return Ok(range);
     }
     let mut reader = base::open(&base::path(dir, base.number), &base.files)?;
     while let Some(item) = reader.next()? {
-        let counts = item.position().is_some_and(|position| {
+        let in_range = item.position().is_some_and(|position| {
             position >= base.from() && until.is_none_or(|until| position < until.from())
         });
-        if counts {
-            stretch.add(item)?;
+        if in_range {
+            range.add(item)?;
         }
     }
-    Ok(stretch)
+    Ok(range)
 }
 
-/// Carries out what the bases do not include.
-fn change(
+/// Replays the changes in `journal` that the bases do not include.
+fn replay_journal(
     dir: &Path,
     journal: Journal,
     manifest: &ManifestV2,
-    restoring: &mut Restoring,
+    builder: &mut StateBuilder,
 ) -> io::Result<MetaV2> {
     let mut reader = journal::open(dir, journal.number)?;
     let meta = reader.meta()?;
     while let Some(item) = reader.next()? {
-        let base = item.position().and_then(|position| manifest.base_of(position));
+        let base = item.position().and_then(|position| manifest.base_containing(position));
         if base.is_some_and(|base| base.journal < journal.number) {
-            restoring.change(item)?;
+            builder.apply_change(item)?;
         }
     }
     Ok(meta)
 }
 
-/// The journals that not every base includes, in their order.
+/// Lists, in order, the journals that at least one base does not include.
 ///
 /// # Errors
-/// `InvalidData` naming one that is missing.
-fn journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> {
+/// Returns `InvalidData`, naming the journal, if one is missing.
+fn list_journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> {
     let mut newest = manifest.journal;
     for entry in fs::read_dir(dir)? {
-        let number = entry?.file_name().to_str().and_then(journal::number);
+        let number = entry?.file_name().to_str().and_then(journal::parse_number);
         newest = newest.max(number.unwrap_or(0));
     }
     let oldest = manifest.oldest().map_or(0, |base| base.journal);

@@ -1,6 +1,6 @@
-//! The one file that says what counts of all that lies in the directory.
+//! The manifest, which records the live files in the checkpoint directory.
 //!
-//! Layout: the 8 bytes `HEARTHM` 1, then one frame with a [`ManifestV2`]. It is replaced as a whole.
+//! Layout: 8 magic bytes (`HEARTHM` and the byte 1), then one frame with a [`ManifestV2`]. The file is replaced atomically.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,45 +11,44 @@ use crate::checkpoint::files::missing;
 use crate::codec;
 use crate::disk::marker;
 use crate::snapshot::frames;
-use crate::snapshot::items::{KindV1, MetaV2, Position};
+use crate::snapshot::items::{ItemKindV1, MetaV2, Position};
 
 const MAGIC: &[u8; 8] = b"HEARTHM\x01";
 
-/// What counts.
+/// Description of the live bases and the state metadata.
 ///
 /// **Invariants.**
-/// - The ranges of the bases follow each other without a gap: each ends where the next begins, the first begins at
-///   [`START`](crate::snapshot::items::START).
-/// - Every journal behind the oldest base is there.
+/// - The ranges of the bases are contiguous: each ends where the next begins, and the first begins at [`START`](crate::snapshot::items::START).
+/// - Every journal after the oldest base exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ManifestV2 {
-    /// The newest journal when this was written, or the number that it would have. There may be later ones.
+    /// Number of the newest journal when the manifest was written, even if that journal has no file. Later journals may exist.
     pub(super) journal: u64,
-    /// The state as of that journal.
+    /// State metadata as of that journal.
     pub(super) meta: MetaV2,
-    /// In the order of their ranges; never empty.
+    /// Bases in range order. Never empty.
     pub(super) bases: Vec<BaseV1>,
 }
 
-/// A range of keys as it was when a certain journal was written.
+/// Contents of a key range as of a given journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BaseV1 {
-    /// Where its range begins. There may be more before that in its files, which does not count any more.
-    pub(super) from: (KindV1, String),
-    /// The last journal that it includes.
+    /// Start of the range. The files may also contain obsolete items before this position.
+    pub(super) from: (ItemKindV1, String),
+    /// Last journal that the base includes.
     pub(super) journal: u64,
-    /// Of its directory.
+    /// Number of the base's directory.
     pub(super) number: u32,
-    /// In its directory; none when its range was empty, and then there is no directory.
+    /// Files in the directory. If the range was empty, there are no files and no directory.
     pub(super) files: Vec<FileV1>,
 }
 
-/// A file that is not written any more.
+/// An immutable file of a base.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileV1 {
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// XXH3 of its content, 64 bits.
+    /// 64-bit XXH3 hash of the contents.
     pub(super) hash: u64,
 }
 
@@ -58,7 +57,7 @@ impl BaseV1 {
         (self.from.0, &self.from.1)
     }
 
-    /// Bytes on disk.
+    /// Returns the size on disk.
     pub(super) fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
@@ -68,7 +67,7 @@ impl ManifestV2 {
     /// Reads the manifest in `dir`.
     ///
     /// # Errors
-    /// `InvalidData` naming the file when it is missing or damaged; what the file system says otherwise.
+    /// Returns `InvalidData`, naming the file, if it is missing or corrupt. Other errors come from the file system.
     pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let path = path(dir);
         let bytes = match fs::read(&path) {
@@ -81,18 +80,18 @@ impl ManifestV2 {
 
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let Some(mut frame) = bytes.strip_prefix(MAGIC) else {
-            return Err(frames::damaged(0, "it does not begin like one, or a newer Hearth wrote it"));
+            return Err(frames::corruption_error(0, "the file is not a manifest, or a newer Hearth wrote it"));
         };
         let mut body = Vec::new();
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
         let manifest = codec::decode_v2::<Self>("manifest", &body)?;
         if !frame.is_empty() || manifest.bases.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the manifest is corrupt"));
         }
         Ok(manifest)
     }
 
-    /// Replaces the manifest in `dir`, durably. What it names must be durable itself.
+    /// Durably replaces the manifest in `dir`. The files that it references must already be durable.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         let mut bytes = MAGIC.to_vec();
         let body = codec::encode_v2("manifest", self)?;
@@ -100,27 +99,26 @@ impl ManifestV2 {
         marker::write_atomically(&path(dir), &bytes)
     }
 
-    /// The base in whose range `position` lies.
-    pub(super) fn base_of(&self, position: Position<'_>) -> Option<&BaseV1> {
-        let behind = self.bases.partition_point(|base| base.from() <= position);
-        self.bases.get(behind.checked_sub(1)?)
+    /// Returns the base whose range contains `position`.
+    pub(super) fn base_containing(&self, position: Position<'_>) -> Option<&BaseV1> {
+        let next = self.bases.partition_point(|base| base.from() <= position);
+        self.bases.get(next.checked_sub(1)?)
     }
 
-    /// The base that includes the fewest journals; the first of several.
+    /// Returns the base that includes the fewest journals, or the first such base in a tie.
     pub(super) fn oldest(&self) -> Option<&BaseV1> {
         self.bases.iter().min_by_key(|base| base.journal)
     }
 
-    /// Puts `new` in place of what lies between the beginning of its range, which is that of another base, and
-    /// `until`; to the end when that is `None`.
-    pub(super) fn replace(&mut self, new: BaseV1, until: Option<(KindV1, String)>) {
+    /// Replaces the range from the start of `new` to `until` (or to the end, if `None`) with `new`. `new` must start where an existing base starts.
+    pub(super) fn replace(&mut self, new: BaseV1, until: Option<(ItemKindV1, String)>) {
         let first = self.bases.partition_point(|base| base.from < new.from);
         let next = match &until {
             Some(until) => self.bases.partition_point(|base| base.from < *until),
             None => self.bases.len(),
         };
         let mut replaced: Vec<BaseV1> = self.bases.splice(first..next, [new]).collect();
-        // The rest of the last one counts on, unless its range ends there.
+        // The remainder of the last replaced base stays live, unless its range ends at `until`.
         if let (Some(until), Some(last)) = (until, replaced.pop())
             && self.bases.get(first + 1).is_none_or(|base| base.from != until)
         {

@@ -1,35 +1,24 @@
-//! The state at rest: bases that are written once, and the journals of what changed since.
+//! Checkpoints, the on-disk state: write-once bases, plus journals of the changes since.
 //!
-//! | in `state/` | |
+//! | Entry in `state/` | Contents |
 //! |---|---|
-//! | `manifest` | names what counts, see [`manifest`] |
-//! | `base-00000007/` | a sled directory with a range of keys, see [`base`] |
-//! | `journal-00000042` | what one checkpoint added, see [`journal`] |
+//! | `manifest` | list of the live files; see [`manifest`] |
+//! | `base-00000007/` | sled directory with one key range; see [`base`] |
+//! | `journal-00000042` | changes of one checkpoint; see [`journal`] |
 //!
-//! **A checkpoint** is one journal: the changes that the state noted since the last one, see [`Frozen`], written in one
-//! go. Only when it is durable does openraft hear of it, and the log is purged (invariant 4).
+//! **A checkpoint** writes one journal with the changes that the state has recorded since the previous checkpoint (see [`FrozenState`]). Only once the journal is durable is openraft notified and the log purged (invariant 4).
 //!
-//! **A start** reads every base, then all journals in their order over it, then the log. A base says which journals it
-//! includes, so each change is carried out once.
+//! **Startup** reads every base, replays the journals in order, and then replays the log. Each base records which journals it includes, so every change is applied exactly once.
 //!
-//! **Rewriting.** Journals may take half as many bytes as the data, see [`rewriting`]. In the background a range of keys
-//! after the other gets a new base from the view of a checkpoint, and a journal goes when every base includes it. No
-//! checkpoint waits for that. One range is an eighth of the data or less, so that old and new take little more than one.
+//! **Compaction.** Journals may grow to half the size of the data; see [`rewriting`]. In the background, one key range at a time gets a new base from a checkpoint's view, and a journal is deleted once every base includes it. Checkpoints never wait for compaction. A range is at most an eighth of the data, so compaction needs little extra space.
 //!
-//! **Why sled is written once.** It takes `sync_file_range` for durable and never syncs its side files, so that a power
-//! loss between two writes can tear what was whole before; and it writes to a directory whenever it opens it. What is
-//! never changed after it was synced cannot be torn.
+//! **Write-once sled.** sled treats `sync_file_range` as durable and never syncs its side files, so a power loss between two writes can tear previously intact data. It also writes to a directory whenever it opens it. Data that never changes after being synced cannot be torn.
 //!
-//! **Crashes.** The manifest is replaced atomically, and a journal begins to count when it is renamed. A crash at any
-//! point leaves the old or the new state, never a mixture; what does not count is removed at start. What the manifest
-//! names and is not there, or not as it was written, is damage. A newest journal that was lost as a whole is told by
-//! the log, which was purged up to it or still has everything.
+//! **Crashes.** The manifest is replaced atomically, and a journal is committed by renaming it. A crash at any point leaves either the old or the new state, never a mixture, and startup removes obsolete files. A file in the manifest that is missing or modified is reported as corruption. Loss of the entire newest journal is detected through the log, which either was purged up to that journal or still has all of its entries.
 //!
-//! **A full disk.** A checkpoint that meets it removes what it wrote, waits until there is room, and goes on by itself.
-//! The log is not purged meanwhile. Any other error ends the node.
+//! **Full disk.** A checkpoint that runs out of space removes its partial output, waits for free space, and retries automatically. The log is not purged in the meantime. Any other error stops the node.
 //!
-//! All of it runs on threads of low priority that rest as long as they work, unless the next checkpoint is due or the
-//! node stops.
+//! All of this runs on low-priority threads that are throttled to a 50% duty cycle, unless the next checkpoint is due or the node is shutting down.
 
 mod base;
 mod files;
@@ -50,123 +39,123 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use prometheus::{Histogram, IntGauge};
 
-use crate::checkpoint::files::Unneeded;
-use crate::checkpoint::filling::{Directories, Filled, Filling};
+use crate::checkpoint::files::RemoveOnDrop;
+use crate::checkpoint::filling::{DirectoryAllocator, StagedBases, BaseBuilder};
 use crate::checkpoint::journal::Journal;
 use crate::checkpoint::manifest::{BaseV1, ManifestV2};
 use crate::consensus::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::snapshot::items::{self, MetaV2};
 use crate::snapshot::transfer;
 use crate::state::contents::{State, View};
-use crate::state::frozen::Frozen;
+use crate::state::frozen::FrozenState;
 use crate::threads::background;
-use crate::threads::pace::Urgency;
+use crate::threads::pace::ThrottleControl;
 
-/// How often a full disk is looked at.
-const ROOM_TICK: Duration = Duration::from_millis(500);
-/// Left for others, the log above all, when a checkpoint that found no room tries again.
-const ROOM_BYTES: u64 = 4 << 20;
-/// After this time it tries again whatever the disk says: a quota does not show there.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Interval at which a full disk is polled for free space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Free space left for other writers, mainly the log, when a checkpoint retries on a full disk.
+const SPACE_RESERVE_BYTES: u64 = 4 << 20;
+/// Maximum wait before retrying regardless of the reported free space, which does not reflect quotas.
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Where a checkpoint is in the log: what is durable.
+/// Log position and membership of a durable checkpoint.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct CheckpointPosition {
     pub(crate) last_applied: Option<LogId>,
     membership: Arc<StoredMembership>,
 }
 
-impl From<&State> for Place {
+impl From<&State> for CheckpointPosition {
     fn from(state: &State) -> Self {
         Self { last_applied: state.last_applied, membership: Arc::clone(&state.membership) }
     }
 }
 
-impl Place {
-    /// Log index of the last entry that is in it, 0 for none.
+impl CheckpointPosition {
+    /// Returns the log index of the last included entry, or 0 if there is none.
     pub(crate) fn revision(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
     }
 
-    /// What a snapshot of it covers.
+    /// Returns the metadata of a snapshot at this position.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
     }
 }
 
-/// Writes checkpoints; one at a time.
+/// Writes checkpoints, one at a time.
 pub(crate) struct Checkpoints {
     dir: PathBuf,
-    /// What is durable; to be looked at without waiting for a checkpoint.
-    last: ArcSwap<Place>,
-    /// Held while a checkpoint is written, however long that takes.
-    writing: Mutex<()>,
-    /// Held while bases are written anew.
-    rewriting: Mutex<()>,
-    /// Held for moments only: a snapshot is installed while a checkpoint is written. `None` once closed.
-    counting: Mutex<Option<Counting>>,
-    /// The view of the last checkpoint and its journal, while there are bases to write anew from it.
-    fresh: Mutex<Option<(View, u64)>>,
-    /// Why bases could not be written anew: for the next checkpoint to report.
-    failure: Mutex<Option<io::Error>>,
-    urgency: Urgency,
+    /// Position of the last durable checkpoint. Readable without waiting for a checkpoint in progress.
+    last: ArcSwap<CheckpointPosition>,
+    /// Held for the entire time that a checkpoint is written.
+    write_lock: Mutex<()>,
+    /// Held during compaction.
+    compaction_lock: Mutex<()>,
+    /// Held only briefly, so that a snapshot can be installed while a checkpoint is written. `None` once closed.
+    live: Mutex<Option<LiveFiles>>,
+    /// View and journal number of the last checkpoint, kept while compaction needs them.
+    compaction_input: Mutex<Option<(View, u64)>>,
+    /// Compaction error, which the next checkpoint reports.
+    compaction_error: Mutex<Option<io::Error>>,
+    urgency: ThrottleControl,
     receiving: AtomicBool,
-    /// Whether the disk was full the last time.
-    is_cramped: AtomicBool,
-    /// Whether the disk has less room than it should; see [`Checkpoints::note_disk`].
+    /// Whether the last write failed because the disk was full.
+    is_disk_full: AtomicBool,
+    /// Whether free disk space is below the configured minimum; see [`Checkpoints::set_disk_low`].
     is_disk_low: AtomicBool,
     next_base: AtomicU32,
-    /// Threads that remove old files; a directory must not be opened again before they are done.
-    removing: Mutex<Vec<JoinHandle<()>>>,
+    /// Threads that remove obsolete files. The directory must not be reopened until they finish.
+    cleanup_threads: Mutex<Vec<JoinHandle<()>>>,
     duration_seconds: Histogram,
     written_unix_seconds: IntGauge,
 }
 
-/// What counts.
-struct Counting {
+/// The live manifest and journals.
+struct LiveFiles {
     manifest: ManifestV2,
-    /// Those that not every base includes, in their order.
+    /// Journals that at least one base does not include, in order.
     journals: Vec<Journal>,
-    /// The state as of the newest journal.
+    /// State metadata as of the newest journal.
     meta: MetaV2,
 }
 
-impl Counting {
+impl LiveFiles {
     fn newest_journal(&self) -> u64 {
         self.journals.last().map_or(0, |journal| journal.number).max(self.manifest.journal)
     }
 }
 
-/// A received state, durable in bases that do not count yet. Dropped, it is gone.
-pub struct Incoming {
-    filled: Filled,
+/// A received snapshot, stored in durable bases that are not live yet. Dropping it deletes them.
+pub struct ReceivedSnapshot {
+    staged: StagedBases,
     view: View,
 }
 
-impl std::fmt::Debug for Incoming {
+impl std::fmt::Debug for ReceivedSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Incoming({:?})", self.view.last_applied)
+        write!(f, "ReceivedSnapshot({:?})", self.view.last_applied)
     }
 }
 
-impl Incoming {
-    /// The state.
+impl ReceivedSnapshot {
+    /// Returns the received state.
     pub(crate) fn view(&self) -> &View {
         &self.view
     }
 }
 
-/// Sets a flag while it lives.
-struct Receiving<'a>(&'a AtomicBool);
+/// Guard that keeps a flag set until it is dropped.
+struct FlagGuard<'a>(&'a AtomicBool);
 
-impl<'a> Receiving<'a> {
-    fn begin(flag: &'a AtomicBool) -> Self {
+impl<'a> FlagGuard<'a> {
+    fn set(flag: &'a AtomicBool) -> Self {
         flag.store(true, Ordering::Relaxed);
         Self(flag)
     }
 }
 
-impl Drop for Receiving<'_> {
+impl Drop for FlagGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
@@ -179,29 +168,28 @@ impl Drop for Checkpoints {
 }
 
 impl Checkpoints {
-    /// Makes an empty state in `dir`, unless there is one already. Durable, with the directory itself.
+    /// Creates an empty state in `dir` unless one exists, and makes it durable, including the directory entry.
     ///
     /// # Errors
-    /// What the file system says.
+    /// Returns any file system error.
     pub(crate) fn create(dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         if !manifest::path(dir).try_exists()? {
-            write_first(dir, &State::default())?;
+            write_initial(dir, &State::default())?;
         }
         dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
     }
 
-    /// Loads the state in `dir`, and removes what does not count.
+    /// Loads the state in `dir` and removes obsolete files.
     ///
     /// # Errors
-    /// `InvalidData` naming the file when anything is damaged or missing; what the file system says otherwise.
+    /// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from the file system.
     pub(crate) fn open(
         dir: &Path,
         duration_seconds: Histogram,
         written_unix_seconds: IntGauge,
     ) -> io::Result<(Self, View)> {
-        // A process that was killed may have renamed what it had no time to sync. What is read now counts as durable, and
-        // the log is purged behind it.
+        // A killed process may have renamed a file without syncing the directory. The state loaded now is treated as durable, and the log is purged up to it.
         if dir.try_exists()? {
             File::open(dir)?.sync_all()?;
         }
@@ -210,78 +198,76 @@ impl Checkpoints {
         let next_base = remove_leftovers(dir, &manifest, &journals)?;
         let checkpoints = Self {
             dir: dir.to_owned(),
-            last: ArcSwap::from_pointee(Place::from(&state)),
-            writing: Mutex::default(),
-            rewriting: Mutex::default(),
-            counting: Mutex::new(Some(Counting { manifest, journals, meta: (&state).into() })),
-            fresh: Mutex::default(),
-            failure: Mutex::default(),
-            urgency: Urgency::default(),
+            last: ArcSwap::from_pointee(CheckpointPosition::from(&state)),
+            write_lock: Mutex::default(),
+            compaction_lock: Mutex::default(),
+            live: Mutex::new(Some(LiveFiles { manifest, journals, meta: (&state).into() })),
+            compaction_input: Mutex::default(),
+            compaction_error: Mutex::default(),
+            urgency: ThrottleControl::default(),
             receiving: AtomicBool::new(false),
-            is_cramped: AtomicBool::new(false),
+            is_disk_full: AtomicBool::new(false),
             is_disk_low: AtomicBool::new(false),
             next_base: AtomicU32::new(next_base),
-            removing: Mutex::default(),
+            cleanup_threads: Mutex::default(),
             duration_seconds,
             written_unix_seconds,
         };
-        checkpoints.note_written();
+        checkpoints.record_written();
         Ok((checkpoints, Arc::new(state)))
     }
 
-    /// What is durable. Never waits.
-    pub(crate) fn last(&self) -> Arc<Place> {
+    /// Returns the position of the last durable checkpoint. Never blocks.
+    pub(crate) fn last(&self) -> Arc<CheckpointPosition> {
         self.last.load_full()
     }
 
-    /// [`Checkpoints::write_now`] on a thread of low priority. Has bases written anew afterwards, if it is time.
-    pub(crate) async fn write(self: &Arc<Self>, frozen: Frozen) -> io::Result<Arc<Place>> {
+    /// Runs [`Checkpoints::write_blocking`] on a low-priority thread, then starts compaction if it is due.
+    pub(crate) async fn write(self: &Arc<Self>, frozen: FrozenState) -> io::Result<Arc<CheckpointPosition>> {
         let checkpoints = Arc::clone(self);
-        let place = background::run("checkpoint", move || checkpoints.write_now(frozen)).await?;
-        if lock(&self.fresh).is_some() {
+        let position = background::run("checkpoint", move || checkpoints.write_blocking(frozen)).await?;
+        if lock(&self.compaction_input).is_some() {
             let checkpoints = Arc::clone(self);
-            // Nobody waits for it.
+            // Compaction runs detached.
             drop(background::run("rewrite", move || {
-                checkpoints.rewrite_now();
+                checkpoints.compact_blocking();
                 Ok(())
             }));
         }
-        Ok(place)
+        Ok(position)
     }
 
-    /// Makes `frozen` durable and answers what is durable then: that, or something newer that was written or installed
-    /// meanwhile; something older only when the disk is full and the node stops. Blocks for the disk, also while that
-    /// is full, and takes its time: see [`Checkpoints::hurry`].
+    /// Makes `frozen` durable and returns the durable position. That position is newer than `frozen` if a newer state was written or installed in the meantime, and older only if the node shuts down while the disk is full. Blocks on disk I/O, waits while the disk is full, and is throttled; see [`Checkpoints::unthrottle`].
     ///
     /// # Errors
-    /// What sled or the file system says. The caller must stop the node.
-    pub(crate) fn write_now(&self, mut frozen: Frozen) -> io::Result<Arc<Place>> {
-        let _writing = lock(&self.writing);
-        if let Some(error) = lock(&self.failure).take() {
+    /// Returns any sled or file system error. The caller must stop the node.
+    pub(crate) fn write_blocking(&self, mut frozen: FrozenState) -> io::Result<Arc<CheckpointPosition>> {
+        let _write_guard = lock(&self.write_lock);
+        if let Some(error) = lock(&self.compaction_error).take() {
             return Err(error);
         }
-        self.urgency.calm();
-        let begun = Instant::now();
+        self.urgency.resume();
+        let started = Instant::now();
         loop {
-            drop(self.counting()?);
+            drop(self.lock_live()?);
             let last = self.last();
             if frozen.view.last_applied <= last.last_applied {
                 return Ok(last);
             }
-            let (written, bytes) = if frozen.continues(last.last_applied) {
-                let unfinished = Unneeded::new(journal::unfinished(&self.dir));
+            let (written, bytes) = if frozen.has_changes_since(last.last_applied) {
+                let temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
                 let written = self.write_journal(&mut frozen);
-                (written, fs::metadata(unfinished.path()).map_or(0, |file| file.len()))
+                (written, fs::metadata(temp_file.path()).map_or(0, |file| file.len()))
             } else {
                 tracing::info!(
-                    "what has changed since the last checkpoint is too much, or not known: all is written anew"
+                    "the changes since the last checkpoint are too large or unknown; writing a full checkpoint"
                 );
                 (self.replace(Arc::clone(&frozen.view)), frozen.view.data_bytes)
             };
             match written {
-                Ok(()) => self.duration_seconds.observe(begun.elapsed().as_secs_f64()),
-                Err(error) if is_lack_of_room(&error) => {
-                    if !self.wait_for_room(&error, bytes) {
+                Ok(()) => self.duration_seconds.observe(started.elapsed().as_secs_f64()),
+                Err(error) if is_out_of_space(&error) => {
+                    if !self.wait_for_space(&error, bytes) {
                         return Ok(last);
                     }
                 }
@@ -290,137 +276,136 @@ impl Checkpoints {
         }
     }
 
-    /// Adds a journal with what is changed since the last one.
-    fn write_journal(&self, frozen: &mut Frozen) -> io::Result<()> {
+    /// Adds a journal with the changes since the previous one.
+    fn write_journal(&self, frozen: &mut FrozenState) -> io::Result<()> {
         let bytes = journal::write(&self.dir, frozen, &self.urgency)?;
-        let mut counting = self.counting()?;
-        let Some(counting) = counting.as_mut() else { return Err(closed()) };
-        if !frozen.continues(self.last().last_applied) {
-            // A snapshot came between.
+        let mut live = self.lock_live()?;
+        let Some(live) = live.as_mut() else { return Err(closed()) };
+        if !frozen.has_changes_since(self.last().last_applied) {
+            // A snapshot was installed in the meantime.
             return Ok(());
         }
-        let number = counting.newest_journal() + 1;
+        let number = live.newest_journal() + 1;
         journal::commit(&self.dir, number)?;
-        counting.journals.push(Journal { number, bytes });
-        counting.meta = (&*frozen.view).into();
-        self.last.store(Arc::new(Place::from(&*frozen.view)));
-        self.note_written();
-        // The one before goes in any case: it keeps what is overwritten.
-        *lock(&self.fresh) = self.is_overdue(counting).then(|| (Arc::clone(&frozen.view), number));
+        live.journals.push(Journal { number, bytes });
+        live.meta = (&*frozen.view).into();
+        self.last.store(Arc::new(CheckpointPosition::from(&*frozen.view)));
+        self.record_written();
+        // Always drop the previous view, because it keeps overwritten values in memory.
+        *lock(&self.compaction_input) = self.needs_compaction(live).then(|| (Arc::clone(&frozen.view), number));
         Ok(())
     }
 
-    /// Has the checkpoint that is being written go on without rests: the next one waits for it.
-    pub(crate) fn hurry(&self) {
-        self.urgency.once();
+    /// Disables throttling for the checkpoint in progress, because the next one is waiting for it.
+    pub(crate) fn unthrottle(&self) {
+        self.urgency.suspend();
     }
 
-    /// Has all checkpoints from here on be written without rests: the node stops.
-    pub(crate) fn hurry_always(&self) {
-        self.urgency.always();
+    /// Disables throttling for all further checkpoints, because the node is shutting down.
+    pub(crate) fn unthrottle_permanently(&self) {
+        self.urgency.disable();
     }
 
-    /// Whether the disk has less room than it should. Journals are made to go sooner then.
-    pub(crate) fn note_disk(&self, is_low: bool) {
+    /// Records whether free disk space is low. While it is, journals are compacted sooner.
+    pub(crate) fn set_disk_low(&self, is_low: bool) {
         self.is_disk_low.store(is_low, Ordering::Relaxed);
     }
 
-    /// Whether a snapshot is being received: what is at rest will be replaced.
+    /// Returns whether a snapshot is being received, which will replace the on-disk state.
     pub(crate) fn is_receiving(&self) -> bool {
         self.receiving.load(Ordering::Relaxed)
     }
 
-    /// Reads the stream of a snapshot into bases that do not count before [`Checkpoints::install`]. Blocks for both,
-    /// and takes its time. One at a time.
+    /// Reads a snapshot stream into bases that become live only with [`Checkpoints::install`]. Blocks on the stream and the disk, and is throttled. Only one call may run at a time.
     ///
     /// # Errors
-    /// `InvalidData` naming the offset when the stream is damaged or incomplete; nothing is left then.
-    pub(crate) fn receive(&self, input: impl Read) -> io::Result<Incoming> {
-        let _receiving = Receiving::begin(&self.receiving);
-        // The one that was installed before may have left some urgency behind.
-        self.urgency.calm();
-        let (state, filling) = transfer::read(input, |meta| {
-            Filling::new(self.directories(), &self.urgency, items::START, meta.data_bytes)
+    /// Returns `InvalidData`, naming the offset, if the stream is corrupt or incomplete. No files are left behind.
+    pub(crate) fn receive(&self, input: impl Read) -> io::Result<ReceivedSnapshot> {
+        let _receiving = FlagGuard::set(&self.receiving);
+        // Installing the previous snapshot may have left throttling disabled.
+        self.urgency.resume();
+        let (state, builder) = transfer::read(input, |meta| {
+            BaseBuilder::new(self.directories(), &self.urgency, items::START, meta.data_bytes)
         })?;
-        Ok(Incoming { filled: filling.finish()?, view: Arc::new(state) })
+        Ok(ReceivedSnapshot { staged: builder.finish()?, view: Arc::new(state) })
     }
 
-    /// Replaces everything by what was received, atomically. Takes moments, unless the disk is full.
+    /// Atomically replaces the on-disk state with a received snapshot. Returns quickly unless the disk is full.
     ///
     /// # Errors
-    /// What the file system says.
-    pub(crate) fn install(&self, incoming: Incoming) -> io::Result<()> {
-        self.commit(incoming.filled, &incoming.view)
+    /// Returns any file system error.
+    pub(crate) fn install(&self, snapshot: ReceivedSnapshot) -> io::Result<()> {
+        self.commit(snapshot.staged, &snapshot.view)
     }
 
-    /// Replaces everything by `view`, atomically, in new bases. Blocks for the disk.
+    /// Atomically replaces the on-disk state with `view`, written to new bases. Blocks on disk I/O.
     ///
     /// # Errors
-    /// What sled or the file system says.
+    /// Returns any sled or file system error.
     pub(crate) fn replace(&self, view: View) -> io::Result<()> {
-        self.commit(Filled::with(self.directories(), &self.urgency, &view)?, &view)
+        self.commit(StagedBases::from_state(self.directories(), &self.urgency, &view)?, &view)
     }
 
-    fn directories(&self) -> Directories<'_> {
-        Directories { dir: &self.dir, next: &self.next_base }
+    fn directories(&self) -> DirectoryAllocator<'_> {
+        DirectoryAllocator { dir: &self.dir, next: &self.next_base }
     }
 
-    /// Lets `filled`, which durably holds `view`, take the place of everything, unless that is newer by now.
-    fn commit(&self, filled: Filled, view: &State) -> io::Result<()> {
-        let mut counting = self.counting()?;
-        let Some(counting) = counting.as_mut() else { return Err(closed()) };
+    /// Replaces the on-disk state with `staged`, which durably holds `view`, unless the on-disk state is already newer.
+    fn commit(&self, staged: StagedBases, view: &State) -> io::Result<()> {
+        let mut live = self.lock_live()?;
+        let Some(live) = live.as_mut() else { return Err(closed()) };
         if view.last_applied < self.last().last_applied {
             return Ok(());
         }
-        // No journal has this number: what is being written now does not belong to these bases.
-        let journal = counting.newest_journal() + 1;
+        // Use a number that no journal has: a journal being written now does not belong to these bases.
+        let journal = live.newest_journal() + 1;
         let meta = MetaV2::from(view);
-        let bases = filled.bases(journal);
-        let old = self.change_manifest(counting, ManifestV2 { journal, meta: meta.clone(), bases })?;
-        counting.meta = meta;
-        filled.keep();
-        // What is still being written is of no use.
-        self.urgency.once();
-        self.last.store(Arc::new(Place::from(view)));
-        self.note_written();
-        let mut removing = lock(&self.removing);
-        removing.retain(|thread| !thread.is_finished());
-        removing.extend(background::dispose(old));
+        let bases = staged.bases(journal);
+        let old = self.replace_manifest(live, ManifestV2 { journal, meta: meta.clone(), bases })?;
+        live.meta = meta;
+        staged.keep();
+        // Any write still in progress is obsolete, so let it finish quickly.
+        self.urgency.suspend();
+        self.last.store(Arc::new(CheckpointPosition::from(view)));
+        self.record_written();
+        let mut threads = lock(&self.cleanup_threads);
+        threads.retain(|thread| !thread.is_finished());
+        threads.extend(background::dispose(old));
         Ok(())
     }
 
-    /// Has `manifest` count, and gives what does not any more.
-    fn change_manifest(&self, counting: &mut Counting, manifest: ManifestV2) -> io::Result<Vec<Unneeded>> {
+    /// Makes `manifest` live and returns the files that are now obsolete.
+    fn replace_manifest(&self, live: &mut LiveFiles, manifest: ManifestV2) -> io::Result<Vec<RemoveOnDrop>> {
         while let Err(error) = manifest.write(&self.dir) {
-            if !is_lack_of_room(&error) || !self.wait_for_room(&error, 0) {
+            if !is_out_of_space(&error) || !self.wait_for_space(&error, 0) {
                 return Err(error);
             }
         }
-        let old = std::mem::replace(&mut counting.manifest, manifest);
-        let manifest = &counting.manifest;
+        let old = std::mem::replace(&mut live.manifest, manifest);
+        let manifest = &live.manifest;
         let is_kept = |old: &BaseV1| manifest.bases.iter().any(|base| base.number == old.number);
         let bases = old.bases.iter().filter(|old| !old.files.is_empty() && !is_kept(old));
-        let mut unneeded: Vec<Unneeded> =
-            bases.map(|base| Unneeded::new(base::path(&self.dir, base.number))).collect();
+        let mut obsolete: Vec<RemoveOnDrop> =
+            bases.map(|base| RemoveOnDrop::new(base::path(&self.dir, base.number))).collect();
         let oldest = manifest.oldest().map_or(0, |base| base.journal);
-        let first = counting.journals.partition_point(|journal| journal.number <= oldest);
-        let journals = counting.journals.drain(..first);
-        unneeded.extend(journals.map(|journal| Unneeded::new(journal::path(&self.dir, journal.number))));
-        Ok(unneeded)
+        let first = live.journals.partition_point(|journal| journal.number <= oldest);
+        let journals = live.journals.drain(..first);
+        obsolete.extend(journals.map(|journal| RemoveOnDrop::new(journal::path(&self.dir, journal.number))));
+        Ok(obsolete)
     }
 
-    /// Waits until there may be room for `bytes`; `false` when the node stops before that.
-    fn wait_for_room(&self, error: &io::Error, bytes: u64) -> bool {
-        if !self.is_cramped.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "no room for a checkpoint: it waits, and the log grows meanwhile");
+    /// Waits until `bytes` may fit on the disk. Returns `false` if the node shuts down first.
+    fn wait_for_space(&self, error: &io::Error, bytes: u64) -> bool {
+        if !self.is_disk_full.swap(true, Ordering::Relaxed) {
+            tracing::error!(%error, "not enough disk space for a checkpoint; waiting for free space while the log keeps growing");
         }
-        let begun = Instant::now();
-        while !self.urgency.is_always() {
-            // That the next one is due makes no room.
-            self.urgency.calm();
-            self.urgency.wait(ROOM_TICK);
-            let has_room = self.free_bytes().is_ok_and(|free| free >= bytes.saturating_add(ROOM_BYTES));
-            if has_room || begun.elapsed() >= ROOM_WAIT_MAX {
+        let started = Instant::now();
+        while !self.urgency.is_disabled() {
+            // Keep waiting even if the next checkpoint is due, since that frees no space.
+            self.urgency.resume();
+            self.urgency.wait(SPACE_POLL_INTERVAL);
+            let has_space = self.free_bytes().is_ok_and(|free| free >= bytes.saturating_add(SPACE_RESERVE_BYTES));
+            if has_space || started.elapsed() >= SPACE_WAIT_MAX {
                 return true;
             }
         }
@@ -432,79 +417,79 @@ impl Checkpoints {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// Waits for what is being written; nothing can be written any more.
+    /// Waits for writes in progress and rejects all further writes.
     pub(crate) fn close(&self) {
-        self.hurry_always();
-        let _writing = lock(&self.writing);
-        let _rewriting = lock(&self.rewriting);
-        *lock(&self.fresh) = None;
-        *lock(&self.counting) = None;
-        let removing = std::mem::take(&mut *lock(&self.removing));
-        for thread in removing {
+        self.unthrottle_permanently();
+        let _write_guard = lock(&self.write_lock);
+        let _compaction_guard = lock(&self.compaction_lock);
+        *lock(&self.compaction_input) = None;
+        *lock(&self.live) = None;
+        let threads = std::mem::take(&mut *lock(&self.cleanup_threads));
+        for thread in threads {
             if thread.join().is_err() {
-                tracing::error!("a thread panicked while it removed an old state");
+                tracing::error!("a thread panicked while removing obsolete checkpoint files");
             }
         }
     }
 
-    fn note_written(&self) {
-        if self.is_cramped.swap(false, Ordering::Relaxed) {
-            tracing::info!("there was room for a checkpoint again");
+    fn record_written(&self) {
+        if self.is_disk_full.swap(false, Ordering::Relaxed) {
+            tracing::info!("disk space is available again; the checkpoint was written");
         }
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         self.written_unix_seconds.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
 
-    /// What counts, which there is until the store is closed.
-    fn counting(&self) -> io::Result<MutexGuard<'_, Option<Counting>>> {
-        let counting = lock(&self.counting);
-        if counting.is_some() { Ok(counting) } else { Err(closed()) }
+    /// Locks the live files. Fails if the store is closed.
+    fn lock_live(&self) -> io::Result<MutexGuard<'_, Option<LiveFiles>>> {
+        let live = lock(&self.live);
+        if live.is_some() { Ok(live) } else { Err(closed()) }
     }
 }
 
-/// A panic while one was held cannot leave memory ahead of the disk: what is durable is noted at the end.
+/// Locks `mutex`, ignoring poisoning. A panic cannot leave memory ahead of the disk, because the in-memory state is updated only after a write is durable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Makes `state` the first that lies in `dir`. Durable, but for the name of `dir`.
+/// Writes `state` as the initial state in `dir`. Everything is synced except the directory entry of `dir` itself.
 ///
 /// # Errors
-/// What sled or the file system says.
-pub(crate) fn write_first(dir: &Path, state: &State) -> io::Result<()> {
-    let directories = Directories { dir, next: &AtomicU32::new(1) };
-    // Nothing else goes on in this process yet.
-    let urgency = Urgency::default();
-    urgency.always();
-    let filled = Filled::with(directories, &urgency, state)?;
-    ManifestV2 { journal: 0, meta: state.into(), bases: filled.bases(0) }.write(dir)?;
-    filled.keep();
+/// Returns any sled or file system error.
+pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
+    let directories = DirectoryAllocator { dir, next: &AtomicU32::new(1) };
+    // Nothing else is running in this process yet, so do not throttle.
+    let urgency = ThrottleControl::default();
+    urgency.disable();
+    let staged = StagedBases::from_state(directories, &urgency, state)?;
+    ManifestV2 { journal: 0, meta: state.into(), bases: staged.bases(0) }.write(dir)?;
+    staged.keep();
     Ok(())
 }
 
-/// Removes what a crash left. Gives a number that no base has.
+/// Removes files left by a crash, and returns the next unused base number.
 fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> io::Result<u32> {
     let mut next_base = 1;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
-        let counts = if let Some(number) = base::number(name) {
+        let is_live = if let Some(number) = base::parse_number(name) {
             next_base = next_base.max(number.saturating_add(1));
             manifest.bases.iter().any(|base| base.number == number)
-        } else if let Some(number) = journal::number(name) {
+        } else if let Some(number) = journal::parse_number(name) {
             journals.iter().any(|journal| journal.number == number)
         } else {
             !name.ends_with(".new")
         };
-        if !counts {
-            drop(Unneeded::new(entry.path()));
+        if !is_live {
+            drop(RemoveOnDrop::new(entry.path()));
         }
     }
     Ok(next_base)
 }
 
-fn is_lack_of_room(error: &io::Error) -> bool {
+fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

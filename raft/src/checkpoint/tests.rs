@@ -8,15 +8,15 @@ use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::checkpoint::rewriting::Source;
+use crate::checkpoint::rewriting::CompactionSource;
 use crate::command::op::Op;
 use crate::seed::seed;
-use crate::snapshot::items::{ItemWriter, KindV1, Stream};
+use crate::snapshot::items::{ItemWriter, ItemKindV1, StreamKind};
 use crate::snapshot::transfer;
 use crate::state::record::Record;
 use crate::state::tests::{age, apply, content, put, sample_state, state_after};
 
-/// Of a new node, or of one that was there before.
+/// Opens the checkpoints in `dir`, creating them if necessary.
 fn open(dir: &Path) -> io::Result<(Checkpoints, View)> {
     Checkpoints::create(dir)?;
     reopen(dir)
@@ -27,31 +27,31 @@ fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
     Checkpoints::open(dir, duration, IntGauge::new("w", "w").unwrap())
 }
 
-fn reopened(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
+fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
     drop(checkpoints);
     reopen(dir.path()).unwrap()
 }
 
 impl Checkpoints {
-    /// Writes every base anew from `view`, which is that of the newest journal.
-    pub(crate) fn rewrite_all(&self, view: &State) {
+    /// Compacts every base from `view`, which must be the view of the newest journal.
+    pub(crate) fn compact_all(&self, view: &State) {
         let mut source = self.source(view);
-        while self.rewrite_base(&mut source).unwrap() {}
+        while self.compact_base(&mut source).unwrap() {}
     }
 
-    fn source(&self, view: &State) -> Source {
-        let journal = lock(&self.counting).as_ref().unwrap().newest_journal();
-        Source::new(Arc::new(view.clone()), journal)
+    fn source(&self, view: &State) -> CompactionSource {
+        let journal = lock(&self.live).as_ref().unwrap().newest_journal();
+        CompactionSource::new(Arc::new(view.clone()), journal)
     }
 
-    fn counts(&self) -> (usize, usize) {
-        let counting = lock(&self.counting);
-        let counting = counting.as_ref().unwrap();
-        (counting.manifest.bases.len(), counting.journals.len())
+    fn base_and_journal_counts(&self) -> (usize, usize) {
+        let live = lock(&self.live);
+        let live = live.as_ref().unwrap();
+        (live.manifest.bases.len(), live.journals.len())
     }
 }
 
-/// What is in the directory, sorted.
+/// Returns the sorted names of the entries in `dir`.
 fn names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> =
         fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -59,7 +59,7 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Every file below `dir` by its name, with what it has.
+/// Returns the contents of every file under `dir`, by path.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -77,7 +77,7 @@ fn write(path: &Path, content: &[u8]) {
     fs::write(path, content).unwrap();
 }
 
-/// A state of several bases with everything that can be in one, and changes of all of it since.
+/// Returns a state that spans several bases and has every kind of item, all still unsaved.
 fn large_state() -> State {
     let mut state = sample_state();
     let puts = (0..400).map(|n| put(&format!("{n:03}"), &[7; 300]));
@@ -89,14 +89,14 @@ fn large_state() -> State {
 }
 
 #[test]
-fn what_was_written_is_loaded() {
+fn checkpoints_round_trip() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, empty) = open(dir.path()).unwrap();
     assert_eq!(empty.last_applied, None);
 
     let mut state = sample_state();
-    checkpoints.write_now(state.freeze()).unwrap();
-    let (checkpoints, loaded) = reopened(checkpoints, &dir);
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
     assert_eq!(content(&loaded), content(&state));
 
     let ops = [
@@ -109,108 +109,107 @@ fn what_was_written_is_loaded() {
     ];
     for (index, op) in (8..).zip(ops) {
         apply(&mut state, index, op);
-        checkpoints.write_now(state.freeze()).unwrap();
+        checkpoints.write_blocking(state.freeze()).unwrap();
     }
-    let (_, loaded) = reopened(checkpoints, &dir);
+    let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(content(&loaded), content(&state));
 }
 
 #[test]
-fn of_a_long_list_of_ages_only_the_new_ones_are_written() {
+fn journals_only_new_entries_of_an_age_list() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = state_after((0..150_000u32).map(|n| age("n", (n % 150) as u8)));
-    checkpoints.write_now(state.freeze()).unwrap();
+    checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 150_001, age("n", 5));
-    checkpoints.write_now(state.freeze()).unwrap();
-    let journals = lock(&checkpoints.counting).as_ref().unwrap().journals.clone();
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let journals = lock(&checkpoints.live).as_ref().unwrap().journals.clone();
     assert!(journals[0].bytes > 150_000 && journals[1].bytes < 500, "{journals:?}");
-    assert_eq!(content(&reopened(checkpoints, &dir).1), content(&state));
+    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
 }
 
-/// Else journals would grow for ever, and nobody be told.
+/// Otherwise journals would silently grow without bound.
 #[test]
-fn a_panic_while_bases_are_written_anew_fails_the_next_checkpoint() {
+fn compaction_panic_fails_next_checkpoint() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    checkpoints.or_fail(|| panic!("on purpose"));
-    let error = checkpoints.write_now(sample_state().freeze()).unwrap_err();
+    checkpoints.run_and_record_error(|| panic!("injected panic"));
+    let error = checkpoints.write_blocking(sample_state().freeze()).unwrap_err();
     assert!(error.to_string().contains("panicked"), "{error}");
 }
 
 #[test]
-fn an_older_view_does_not_undo_a_newer_checkpoint() {
+fn older_view_does_not_replace_newer_checkpoint() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut older = state_after([put("k", b"1")]);
-    let mut newer = State::thawed(&older);
+    let mut newer = State::from_checkpointed(&older);
     apply(&mut newer, 2, put("k", b"2"));
-    checkpoints.write_now(newer.freeze()).unwrap();
-    let durable = checkpoints.write_now(older.freeze()).unwrap();
+    checkpoints.write_blocking(newer.freeze()).unwrap();
+    let durable = checkpoints.write_blocking(older.freeze()).unwrap();
     assert_eq!(durable.revision(), 2);
 }
 
-/// Many checkpoints of random changes, as a node has them. Neither the number of journals nor their bytes grow, bases
-/// take turns, and every start finds the newest.
+/// Writes many checkpoints of random changes, as a node would. The number and size of the journals stay bounded, bases are compacted in turn, and every restart loads the latest state.
 #[test]
-fn journals_are_bounded_while_keys_change_and_come() {
-    let mut random = StdRng::seed_from_u64(seed());
+fn journals_stay_bounded_under_random_writes() {
+    let mut rng = StdRng::seed_from_u64(seed());
     let dir = TempDir::new().unwrap();
     let (mut checkpoints, _) = open(dir.path()).unwrap();
     let mut state = large_state();
-    let (mut index, mut most) = (1000, (0, 0.0_f64));
+    let (mut index, mut peak) = (1000, (0, 0.0_f64));
     for round in 0..60 {
-        for _ in 0..random.random_range(1..100) {
+        for _ in 0..rng.random_range(1..100) {
             index += 1;
-            let key = format!("{:03}", random.random_range(0..400 + round));
-            match random.random_range(0..10) {
+            let key = format!("{:03}", rng.random_range(0..400 + round));
+            match rng.random_range(0..10) {
                 0 => drop(apply(&mut state, index, Op::Delete { key: key.into() })),
                 1 => drop(apply(&mut state, index, age("long", 3))),
                 _ => drop(apply(&mut state, index, put(&key, &[1; 300]))),
             }
         }
-        checkpoints.write_now(state.freeze()).unwrap();
-        checkpoints.rewrite_now();
-        if let Some(error) = lock(&checkpoints.failure).take() {
+        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.compact_blocking();
+        if let Some(error) = lock(&checkpoints.compaction_error).take() {
             panic!("round {round}: {error}");
         }
-        let (_, journals) = checkpoints.counts();
+        let (_, journals) = checkpoints.base_and_journal_counts();
         let bytes: usize = files(dir.path())
             .iter()
             .filter(|(path, _)| path.file_name().unwrap().to_str().unwrap().starts_with("journal-"))
             .map(|(_, content)| content.len())
             .sum();
-        most = (most.0.max(journals), most.1.max(bytes as f64 / state.data_bytes as f64));
+        peak = (peak.0.max(journals), peak.1.max(bytes as f64 / state.data_bytes as f64));
         if round % 20 == 19 {
-            let (reopened, loaded) = reopened(checkpoints, &dir);
+            let (restarted, loaded) = restart(checkpoints, &dir);
             assert_eq!(content(&loaded), content(&state), "round {round}");
-            (checkpoints, state) = (reopened, State::thawed(&loaded));
+            (checkpoints, state) = (restarted, State::from_checkpointed(&loaded));
         }
     }
-    println!("{most:?}");
-    assert!(most.0 < 20 && most.1 < 0.8, "{most:?}");
-    assert!(checkpoints.counts().0 > 3, "{:?}", checkpoints.counts());
+    println!("{peak:?}");
+    assert!(peak.0 < 20 && peak.1 < 0.8, "{peak:?}");
+    assert!(checkpoints.base_and_journal_counts().0 > 3, "{:?}", checkpoints.base_and_journal_counts());
 }
 
-/// With hardly any changes the number of journals is bounded as well.
+/// The number of journals is also bounded when each one is tiny.
 #[test]
-fn many_small_journals_go() {
+fn small_journals_are_compacted() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = State::default();
     for index in 1..=300 {
         apply(&mut state, index, put("k", b"v"));
-        checkpoints.write_now(state.freeze()).unwrap();
-        checkpoints.rewrite_now();
-        assert!(checkpoints.counts().1 <= 130);
+        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.compact_blocking();
+        assert!(checkpoints.base_and_journal_counts().1 <= 130);
     }
-    // They go sooner when there is little room for them.
-    checkpoints.note_disk(true);
+    // Journals are compacted sooner when disk space is low.
+    checkpoints.set_disk_low(true);
     apply(&mut state, 301, put("k", b"v"));
-    checkpoints.write_now(state.freeze()).unwrap();
-    checkpoints.rewrite_now();
-    assert!(checkpoints.counts().1 <= 16, "{:?}", checkpoints.counts());
-    assert_eq!(content(&reopened(checkpoints, &dir).1), content(&state));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_blocking();
+    assert!(checkpoints.base_and_journal_counts().1 <= 16, "{:?}", checkpoints.base_and_journal_counts());
+    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
 }
 
 fn stream(state: &State) -> Vec<u8> {
@@ -220,14 +219,14 @@ fn stream(state: &State) -> Vec<u8> {
 }
 
 #[test]
-fn a_received_snapshot_counts_only_when_it_is_installed() {
+fn received_snapshot_takes_effect_only_when_installed() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut old = state_after([put("old", b"1")]);
-    checkpoints.write_now(old.freeze()).unwrap();
+    checkpoints.write_blocking(old.freeze()).unwrap();
     let (new, before) = (large_state(), names(dir.path()));
 
-    // Damaged or cut off: nothing is left of it.
+    // A corrupt or truncated snapshot leaves no files behind.
     let good = stream(&new);
     let mut flipped = good.clone();
     flipped[100] ^= 1;
@@ -236,31 +235,31 @@ fn a_received_snapshot_counts_only_when_it_is_installed() {
         assert_eq!(names(dir.path()), before);
     }
 
-    // All of it on disk, and never installed.
+    // Neither does a complete snapshot that is never installed.
     drop(checkpoints.receive(&good[..]).unwrap());
     assert_eq!(names(dir.path()), before);
-    let (checkpoints, loaded) = reopened(checkpoints, &dir);
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
     assert_eq!(content(&loaded), content(&old));
 
-    // While it arrives checkpoints go on, and what is written then is kept until it is installed.
-    let incoming = checkpoints.receive(&good[..]).unwrap();
-    let mut later = State::thawed(&old);
+    // Checkpoints continue while a snapshot is received, and stay valid until it is installed.
+    let snapshot = checkpoints.receive(&good[..]).unwrap();
+    let mut later = State::from_checkpointed(&old);
     apply(&mut later, 2, put("later", b"2"));
-    checkpoints.write_now(later.freeze()).unwrap();
-    checkpoints.install(incoming).unwrap();
+    checkpoints.write_blocking(later.freeze()).unwrap();
+    checkpoints.install(snapshot).unwrap();
     assert_eq!(checkpoints.last().meta(), new.meta());
-    let mut next = State::thawed(&new);
+    let mut next = State::from_checkpointed(&new);
     apply(&mut next, 1000, put("next", b"3"));
-    checkpoints.write_now(next.freeze()).unwrap();
-    let (_, loaded) = reopened(checkpoints, &dir);
+    checkpoints.write_blocking(next.freeze()).unwrap();
+    let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(content(&loaded), content(&next));
 }
 
 #[test]
-fn it_is_known_that_a_snapshot_is_being_received() {
-    /// A stream that is cut off, and looks while it is read.
-    struct Looking<'a>(&'a Checkpoints);
-    impl io::Read for Looking<'_> {
+fn reports_snapshot_being_received() {
+    /// An empty stream that checks `is_receiving` while it is read.
+    struct ProbeReader<'a>(&'a Checkpoints);
+    impl io::Read for ProbeReader<'_> {
         fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
             assert!(self.0.is_receiving());
             Ok(0)
@@ -269,75 +268,75 @@ fn it_is_known_that_a_snapshot_is_being_received() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     assert!(!checkpoints.is_receiving());
-    assert!(checkpoints.receive(Looking(&checkpoints)).is_err());
-    assert!(!checkpoints.is_receiving(), "it failed");
+    assert!(checkpoints.receive(ProbeReader(&checkpoints)).is_err());
+    assert!(!checkpoints.is_receiving(), "still set after a failed receive");
     drop(checkpoints.receive(&stream(&sample_state())[..]).unwrap());
-    assert!(!checkpoints.is_receiving(), "it is there");
+    assert!(!checkpoints.is_receiving(), "still set after a successful receive");
 }
 
 #[test]
-fn a_snapshot_that_came_too_late_does_not_undo_anything() {
+fn stale_snapshot_is_ignored() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let older = state_after([put("k", b"1")]);
-    let incoming = checkpoints.receive(&stream(&older)[..]).unwrap();
+    let snapshot = checkpoints.receive(&stream(&older)[..]).unwrap();
     let newer = sample_state();
     checkpoints.replace(Arc::new(newer.clone())).unwrap();
-    checkpoints.install(incoming).unwrap();
-    let (_, loaded) = reopened(checkpoints, &dir);
+    checkpoints.install(snapshot).unwrap();
+    let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(content(&loaded), content(&newer));
 }
 
-/// Else a view would keep every value that is overwritten until the last base is written.
+/// Otherwise the view would keep every overwritten value until the last base is written.
 #[test]
-fn what_is_written_anew_leaves_the_view() {
+fn compaction_releases_written_items() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = large_state();
-    checkpoints.write_now(state.freeze()).unwrap();
-    // It holds the whole view until somebody rewrites.
-    *lock(&checkpoints.fresh) = None;
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    // This holds the complete view until compaction runs.
+    *lock(&checkpoints.compaction_input) = None;
     let values = ["000", "399"].map(|key| state.keys[key].clone());
-    let mut source = Source::new(Arc::new(state), 1);
-    assert!(checkpoints.rewrite_base(&mut source).unwrap());
-    assert_eq!(values.each_ref().map(Record::owners), [1, 2]);
-    while checkpoints.rewrite_base(&mut source).unwrap() {}
-    assert_eq!(values.each_ref().map(Record::owners), [1, 1]);
+    let mut source = CompactionSource::new(Arc::new(state), 1);
+    assert!(checkpoints.compact_base(&mut source).unwrap());
+    assert_eq!(values.each_ref().map(Record::ref_count), [1, 2]);
+    while checkpoints.compact_base(&mut source).unwrap() {}
+    assert_eq!(values.each_ref().map(Record::ref_count), [1, 1]);
 }
 
-/// A range that has become small is written after those behind it, and what was written before has left the view.
+/// A range that has shrunk is compacted after the ranges that follow it, whose items have already left the view.
 #[test]
-fn a_base_ends_where_one_begins_that_was_just_written() {
+fn compaction_stops_at_already_compacted_range() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = large_state();
-    checkpoints.write_now(state.freeze()).unwrap();
-    checkpoints.rewrite_all(&state);
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_all(&state);
     apply(&mut state, 2000, put("000", b"changed"));
-    checkpoints.write_now(state.freeze()).unwrap();
-    // The first one alone, so that all others are behind it the next time.
-    assert!(checkpoints.rewrite_base(&mut checkpoints.source(&state)).unwrap());
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    // Compact only the first base, so that all others lag more than it does next time.
+    assert!(checkpoints.compact_base(&mut checkpoints.source(&state)).unwrap());
     for key in 0..30 {
         apply(&mut state, 2001 + key, Op::Delete { key: format!("{key:03}").into() });
     }
-    checkpoints.write_now(state.freeze()).unwrap();
-    checkpoints.rewrite_all(&state);
-    assert_eq!(content(&reopened(checkpoints, &dir).1), content(&state));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_all(&state);
+    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
 }
 
-/// Ranges grow and shrink, and only some of them are written anew before the next change.
+/// Ranges grow and shrink, and only some of them are compacted before the next change.
 #[test]
-fn nothing_is_lost_whatever_is_written_anew() {
+fn partial_compaction_loses_no_data() {
     const CLUSTERS: usize = 20;
     const CHANGES: usize = 25;
-    let mut random = StdRng::seed_from_u64(seed());
+    let mut rng = StdRng::seed_from_u64(seed());
     for _ in 0..CLUSTERS {
         let dir = TempDir::new().unwrap();
         let (mut checkpoints, _) = open(dir.path()).unwrap();
         let mut state = large_state();
         for _ in 0..CHANGES {
-            let keys = random.random_range(0..400)..random.random_range(0..500);
-            let is_removed = random.random_bool(0.5);
+            let keys = rng.random_range(0..400)..rng.random_range(0..500);
+            let is_removed = rng.random_bool(0.5);
             for key in keys.map(|key| format!("{key:03}")) {
                 let index = state.revision() + 1;
                 let op = if is_removed { Op::Delete { key: key.into() } } else { put(&key, &[8; 300]) };
@@ -345,83 +344,83 @@ fn nothing_is_lost_whatever_is_written_anew() {
             }
             let index = state.revision() + 1;
             apply(&mut state, index, age("long", 1));
-            checkpoints.write_now(state.freeze()).unwrap();
+            checkpoints.write_blocking(state.freeze()).unwrap();
             let mut source = checkpoints.source(&state);
-            let mut bases = random.random_range(0..6);
-            while bases > 0 && checkpoints.rewrite_base(&mut source).unwrap() {
+            let mut bases = rng.random_range(0..6);
+            while bases > 0 && checkpoints.compact_base(&mut source).unwrap() {
                 bases -= 1;
-                if random.random_bool(0.2) {
+                if rng.random_bool(0.2) {
                     let index = state.revision() + 1;
                     apply(&mut state, index, put("000", b"meanwhile"));
-                    checkpoints.write_now(state.freeze()).unwrap();
+                    checkpoints.write_blocking(state.freeze()).unwrap();
                 }
             }
-            if random.random_bool(0.3) {
+            if rng.random_bool(0.3) {
                 let loaded;
-                (checkpoints, loaded) = reopened(checkpoints, &dir);
+                (checkpoints, loaded) = restart(checkpoints, &dir);
                 assert_eq!(content(&loaded), content(&state));
             }
         }
-        assert_eq!(content(&reopened(checkpoints, &dir).1), content(&state));
+        assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
     }
 }
 
-/// A base that is written from the view of before does not get among those of a snapshot.
+/// A base compacted from the old view must not be mixed with the bases of a snapshot.
 #[test]
-fn a_snapshot_ends_the_rewriting_of_what_was_there() {
+fn snapshot_aborts_compaction_of_old_state() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut old = large_state();
-    checkpoints.write_now(old.freeze()).unwrap();
-    let incoming =
+    checkpoints.write_blocking(old.freeze()).unwrap();
+    let snapshot =
         checkpoints.receive(&stream(&state_after((0..999).map(|_| put("k", b"new"))))[..]).unwrap();
-    let new = Arc::clone(incoming.view());
-    checkpoints.install(incoming).unwrap();
-    assert!(!checkpoints.rewrite_base(&mut Source::new(Arc::new(old), 1)).unwrap());
-    assert_eq!(content(&reopened(checkpoints, &dir).1), content(&new));
+    let new = Arc::clone(snapshot.view());
+    checkpoints.install(snapshot).unwrap();
+    assert!(!checkpoints.compact_base(&mut CompactionSource::new(Arc::new(old), 1)).unwrap());
+    assert_eq!(content(&restart(checkpoints, &dir).1), content(&new));
 }
 
 #[test]
-fn nothing_is_written_after_it_is_closed() {
+fn rejects_writes_after_close() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     checkpoints.close();
-    let error = checkpoints.write_now(sample_state().freeze()).unwrap_err();
+    let error = checkpoints.write_blocking(sample_state().freeze()).unwrap_err();
     assert_eq!(error.to_string(), "the store is closed");
 }
 
-/// Damage of any file is found at start, and the file is named. Nothing is written then.
+/// Startup detects corruption of any file, names the file, and does not modify it.
 #[test]
-fn damage_is_found_and_named() {
+fn detects_and_names_corrupt_files() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = large_state();
-    checkpoints.write_now(state.freeze()).unwrap();
-    checkpoints.rewrite_all(&state);
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_all(&state);
     for index in 2000..2002 {
         apply(&mut state, index, put("a", b"later"));
-        checkpoints.write_now(state.freeze()).unwrap();
+        checkpoints.write_blocking(state.freeze()).unwrap();
     }
     drop(checkpoints);
     let good = files(dir.path());
     assert!(good.len() > 10, "{:?}", good.keys());
     for (path, content) in &good {
-        // The others are only looked at after all bases were read, which takes its time.
+        // Only sample the other files: they are checked after all bases have been read, which is slow.
         let step = if path.ends_with("manifest") { 1 } else { content.len() / 12 + 1 };
         for at in (0..content.len()).step_by(step) {
             let mut flipped = content.clone();
             flipped[at] ^= 1 << (at % 8);
-            for damaged in [&content[..at], &flipped] {
-                fs::write(path, damaged).unwrap();
-                let error = reopen(dir.path()).err().unwrap_or_else(|| panic!("{path:?} at {at}: not found"));
+            for corrupted in [&content[..at], &flipped] {
+                fs::write(path, corrupted).unwrap();
+                let error = reopen(dir.path()).err().unwrap_or_else(|| panic!("{path:?} at {at}: corruption was not detected"));
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
                 assert!(error.to_string().contains(path.to_str().unwrap()), "{path:?}: {error}");
-                assert!(fs::read(path).unwrap() == *damaged, "the evidence is touched");
+                assert!(fs::read(path).unwrap() == *corrupted, "the corrupt file was modified");
             }
         }
         fs::remove_file(path).unwrap();
         let removed = reopen(dir.path()).err().map(|error| error.to_string());
-        // A newest journal that is gone is told by the log.
+        // Loss of the newest journal is detected through the log instead.
         let is_newest = path.ends_with("journal-00000003");
         assert!(is_newest || removed.unwrap().contains(path.to_str().unwrap()), "{path:?}");
         fs::write(path, content).unwrap();
@@ -432,40 +431,40 @@ fn damage_is_found_and_named() {
     );
 }
 
-/// The file that a checkpoint is written to has no room, once.
+/// The first attempt to write the journal hits a full disk.
 #[test]
 #[cfg(target_os = "linux")]
-fn a_checkpoint_waits_for_room() {
+fn checkpoint_waits_for_disk_space() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    std::os::unix::fs::symlink("/dev/full", journal::unfinished(dir.path())).unwrap();
+    std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
     let mut state = sample_state();
-    assert_eq!(checkpoints.write_now(state.freeze()).unwrap().revision(), 7);
-    assert!(!checkpoints.is_cramped.load(Ordering::Relaxed));
+    assert_eq!(checkpoints.write_blocking(state.freeze()).unwrap().revision(), 7);
+    assert!(!checkpoints.is_disk_full.load(Ordering::Relaxed));
 
-    // A node that stops does not wait, and says what is durable.
-    std::os::unix::fs::symlink("/dev/full", journal::unfinished(dir.path())).unwrap();
+    // During shutdown, the write returns the last durable position instead of waiting.
+    std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
     apply(&mut state, 8, put("a", b"8"));
-    checkpoints.hurry_always();
-    assert_eq!(checkpoints.write_now(state.freeze()).unwrap().revision(), 7);
-    let (_, loaded) = reopened(checkpoints, &dir);
+    checkpoints.unthrottle_permanently();
+    assert_eq!(checkpoints.write_blocking(state.freeze()).unwrap().revision(), 7);
+    let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(loaded.revision(), 7);
     assert_eq!(names(dir.path()), ["journal-00000001", "manifest"]);
 }
 
-/// Any other error is for the caller, who stops the node.
+/// Any other error is returned to the caller, which stops the node.
 #[test]
-fn another_error_is_told() {
+fn returns_other_io_errors() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    fs::create_dir(journal::unfinished(dir.path())).unwrap();
+    fs::create_dir(journal::temp_path(dir.path())).unwrap();
     assert_eq!(
-        checkpoints.write_now(sample_state().freeze()).unwrap_err().kind(),
+        checkpoints.write_blocking(sample_state().freeze()).unwrap_err().kind(),
         io::ErrorKind::IsADirectory
     );
 }
 
-/// What is on disk stays readable: these bytes are frozen.
+/// These bytes are frozen, so that existing data stays readable.
 #[test]
 fn golden_bytes() {
     use crate::golden;
@@ -473,22 +472,22 @@ fn golden_bytes() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = state_after([put("a", b"1"), put("b", b"2"), age("n", 9), age("m", 1)]);
-    checkpoints.write_now(state.freeze()).unwrap();
+    checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 5, Op::Delete { key: "b".into() });
     apply(&mut state, 6, Op::AgeDelete { name: "m".into() });
     apply(&mut state, 7, age("n", 8));
-    checkpoints.write_now(state.freeze()).unwrap();
+    checkpoints.write_blocking(state.freeze()).unwrap();
     let read = |name: &str| fs::read(dir.path().join(name)).unwrap();
     let files = vec![manifest::FileV1 { name: "db".into(), bytes: 258, hash: 1 }];
-    let base = BaseV1 { from: (KindV1::Ages, "n".into()), journal: 1, number: 2, files };
-    let named = ManifestV2 { journal: 3, meta: (&state).into(), bases: vec![base] };
+    let base = BaseV1 { from: (ItemKindV1::Ages, "n".into()), journal: 1, number: 2, files };
+    let sample_manifest = ManifestV2 { journal: 3, meta: (&state).into(), bases: vec![base] };
     let other = TempDir::new().unwrap();
-    named.write(other.path()).unwrap();
-    assert_eq!(ManifestV2::read(other.path()).unwrap(), named);
-    let mut base = ItemWriter::begin(Vec::new(), Stream::Base).unwrap();
-    items::parts(&state, items::START).for_each(|part| part.put(&mut base).unwrap());
+    sample_manifest.write(other.path()).unwrap();
+    assert_eq!(ManifestV2::read(other.path()).unwrap(), sample_manifest);
+    let mut base = ItemWriter::new(Vec::new(), StreamKind::Base).unwrap();
+    items::entries(&state, items::START).for_each(|part| part.write_to(&mut base).unwrap());
     let written = [
-        ("base".to_owned(), base.end().unwrap()),
+        ("base".to_owned(), base.finish().unwrap()),
         ("journal".to_owned(), read("journal-00000002")),
         ("manifest".to_owned(), fs::read(manifest::path(other.path())).unwrap()),
         ("manifest of a new node".to_owned(), read("manifest")),

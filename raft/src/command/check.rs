@@ -1,7 +1,6 @@
-//! What the leader looks at before it proposes a command: whether the members can decode it, and its limits.
+//! Validation that the leader performs before proposing a command: members must be able to decode it, and it must be within the limits.
 //!
-//! An entry that cannot be decoded stops every node that applies it, at each start again. So whatever node
-//! encoded a command, it gets into the log only through [`Command::check`]. Values are not copied.
+//! An undecodable entry stops every node that applies it, again on each restart. Every command therefore enters the log through [`Command::check`], regardless of which node encoded it. Validation does not copy values.
 
 use std::num::NonZeroU64;
 
@@ -10,100 +9,98 @@ use crate::command::Command;
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, Expect, IDEMPOTENCY_KEY_BYTES_MAX, Idempotency,
+    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, Precondition, IDEMPOTENCY_KEY_BYTES_MAX, Idempotency,
     IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX,
-    SESSION_ABOUT_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
+    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use crate::command::wire::{ConditionV1, OpV1, TxnOpV1};
 use crate::mutation;
 
-/// Conditions on one key, and revisions that one of them may list. HTTP allows two and 64.
-const EXPECTATIONS_MAX: usize = 16;
+/// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API allows 2 and 64.
+const PRECONDITIONS_MAX: usize = 16;
 const REVISIONS_MAX: usize = 1024;
 
-/// Bytes of a command. The frame that replicates it has a head, and as much room as the command alone may take.
+/// Maximum size of a command. It leaves space for the header of the replication frame, which is also subject to the record limit.
 const COMMAND_BYTES_MAX: u64 = RECORD_BYTES_MAX - 1024;
 
-/// Why a command must not get into the log.
+/// Reason why a command must not enter the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
-pub(crate) struct Invalid {
-    /// What is wrong, such as `then[3].key`.
+pub(crate) struct InvalidCommand {
+    /// Path of the invalid field, such as `then[3].key`.
     pub(crate) field: String,
-    /// How, with the limit.
+    /// Description of the problem, including the limit.
     pub(crate) reason: String,
 }
 
-impl Invalid {
+impl InvalidCommand {
     pub(crate) fn new(field: &str, reason: impl Into<String>) -> Self {
         Self { field: field.to_owned(), reason: reason.into() }
     }
 
-    fn within(self, place: &str, at: usize) -> Self {
-        Self { field: format!("{place}[{at}].{}", self.field), ..self }
+    fn within(self, list: &str, index: usize) -> Self {
+        Self { field: format!("{list}[{index}].{}", self.field), ..self }
     }
 }
 
-type Checked = Result<(), Invalid>;
+type CheckResult = Result<(), InvalidCommand>;
 
 impl Command {
-    /// Whether it may get into the log, as far as this build can tell: gives the level that members must have
-    /// reached to apply it.
+    /// Validates the command against the rules that this build knows. Returns the feature level that members need to apply it.
     ///
     /// # Errors
-    /// [`Invalid`] names the field and the limit.
-    pub(crate) fn check(&self) -> Result<u16, Invalid> {
+    /// Returns an [`InvalidCommand`] error that names the field and the limit.
+    pub(crate) fn check(&self) -> Result<u16, InvalidCommand> {
         if mutation::is("unchecked-command") {
             return Ok(LEVEL_OLDEST);
         }
-        most("bytes of the command", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
-        let unknown = |field| {
+        check_max("command size", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
+        let undecodable = |field| {
             move |error: CodecError| {
-                Invalid::new(
+                InvalidCommand::new(
                     field,
-                    format!("the leader cannot decode it ({error}): upgrade every member first"),
+                    format!("the leader cannot decode this field ({error}). Upgrade every member first"),
                 )
             }
         };
-        let (context, idempotency, op) = self.split().map_err(unknown("envelope"))?;
+        let (context, idempotency, op) = self.split().map_err(undecodable("envelope"))?;
         context.check()?;
         idempotency.iter().try_for_each(Idempotency::check)?;
-        let op: OpV1<'_> = codec::decode("command", op).map_err(unknown("operation"))?;
+        let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         op.check()?;
         Ok(op.level())
     }
 }
 
 impl WriteContext {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         if let Some(principal) = &self.principal {
-            text("principal", &principal.name, KEY_BYTES_MAX)?;
-            principal.token_id.iter().try_for_each(|id| text("token_id", id, NAME_BYTES_MAX))?;
+            check_text("principal", &principal.name, KEY_BYTES_MAX)?;
+            principal.token_id.iter().try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
         }
-        most("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
-        most("fences", self.fences.len() as u64, FENCES_MAX as u64)?;
-        each("fences", &self.fences, |fence| lock_name(&fence.lock))
+        check_max("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
+        check_max("fences", self.fences.len() as u64, FENCES_MAX as u64)?;
+        check_each("fences", &self.fences, |fence| check_lock_name(&fence.lock))
     }
 }
 
 impl Idempotency {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         let bytes = IdempotencyKey::split_scope(&self.key).1.len();
         if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&bytes) {
-            let reason = format!("{bytes} bytes, not 1 to {IDEMPOTENCY_KEY_BYTES_MAX}");
-            return Err(Invalid::new("idempotency_key", reason));
+            let reason = format!("{bytes} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}");
+            return Err(InvalidCommand::new("idempotency_key", reason));
         }
         if !(1..=TTL_MS_MAX).contains(&self.window_ms) {
-            let reason = format!("{} ms, not 1 to {TTL_MS_MAX}", self.window_ms);
-            return Err(Invalid::new("idempotency.window", reason));
+            let reason = format!("{} ms; must be 1 to {TTL_MS_MAX}", self.window_ms);
+            return Err(InvalidCommand::new("idempotency.window", reason));
         }
         Ok(())
     }
 }
 
 impl OpV1<'_> {
-    /// The feature level that the operation requires. There is no wildcard, so that a new operation must declare its level.
-    /// An operation that uses a new kind of condition needs a new level too.
+    /// Returns the feature level that the operation requires. The match has no wildcard, so that every new operation must declare its level. An operation that uses a new kind of condition also needs a new level.
     fn level(&self) -> u16 {
         match self {
             Self::Put { .. }
@@ -128,141 +125,141 @@ impl OpV1<'_> {
         }
     }
 
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         match self {
-            Self::Put { key, value, content_type } => put(key, value, content_type, None),
-            Self::Delete { key } => text("key", key, KEY_BYTES_MAX),
+            Self::Put { key, value, content_type } => check_put(key, value, content_type, None),
+            Self::Delete { key } => check_text("key", key, KEY_BYTES_MAX),
             Self::AgeAppend { name, age } => {
-                text("name", name, NAME_BYTES_MAX)?;
-                most("age", u64::from(*age), u64::from(AGE_YEARS_MAX))
+                check_text("name", name, NAME_BYTES_MAX)?;
+                check_max("age", u64::from(*age), u64::from(AGE_YEARS_MAX))
             }
-            Self::AgeDelete { name } => text("name", name, NAME_BYTES_MAX),
+            Self::AgeDelete { name } => check_text("name", name, NAME_BYTES_MAX),
             Self::PutWith { key, value, content_type, ttl_ms, only_if } => {
-                put(key, value, content_type, *ttl_ms)?;
-                expectations(only_if)
+                check_put(key, value, content_type, *ttl_ms)?;
+                check_preconditions(only_if)
             }
             Self::DeleteIf { key, only_if } | Self::Add { key, only_if, .. } => {
-                text("key", key, KEY_BYTES_MAX)?;
-                expectations(only_if)
+                check_text("key", key, KEY_BYTES_MAX)?;
+                check_preconditions(only_if)
             }
-            Self::DeletePrefix { prefix } => text("prefix", prefix, KEY_BYTES_MAX),
+            Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
             Self::Txn { conditions, then, or_else } => {
-                most("if", conditions.len() as u64, TXN_OPS_MAX as u64)?;
-                most("then and else", (then.len() + or_else.len()) as u64, TXN_OPS_MAX as u64)?;
-                each("if", conditions, ConditionV1::check)?;
-                each("then", then, TxnOpV1::check)?;
-                each("else", or_else, TxnOpV1::check)
+                check_max("if", conditions.len() as u64, TXN_OPS_MAX as u64)?;
+                check_max("then and else", (then.len() + or_else.len()) as u64, TXN_OPS_MAX as u64)?;
+                check_each("if", conditions, ConditionV1::check)?;
+                check_each("then", then, TxnOpV1::check)?;
+                check_each("else", or_else, TxnOpV1::check)
             }
             Self::AgeDeleteIf { name, only_if } => {
-                text("name", name, NAME_BYTES_MAX)?;
-                expectations(only_if)
+                check_text("name", name, NAME_BYTES_MAX)?;
+                check_preconditions(only_if)
             }
-            Self::Expire { keys_max } => most("keys_max", u64::from(*keys_max), u64::from(EXPIRE_KEYS_MAX)),
+            Self::Expire { keys_max } => check_max("keys_max", u64::from(*keys_max), u64::from(EXPIRE_KEYS_MAX)),
             Self::PutInSession { key, value, content_type, only_if, .. } => {
-                put(key, value, content_type, None)?;
-                expectations(only_if)
+                check_put(key, value, content_type, None)?;
+                check_preconditions(only_if)
             }
-            Self::OpenSession { ttl_ms, about } => {
+            Self::OpenSession { ttl_ms, metadata } => {
                 if !SESSION_TTL_MS.contains(ttl_ms) {
-                    let (least, most) = (SESSION_TTL_MS.start(), SESSION_TTL_MS.end());
-                    return Err(Invalid::new("ttl", format!("{ttl_ms} ms, not {least} to {most}")));
+                    let (min, max) = (SESSION_TTL_MS.start(), SESSION_TTL_MS.end());
+                    return Err(InvalidCommand::new("ttl", format!("{ttl_ms} ms; must be {min} to {max}")));
                 }
-                most("about", about.len() as u64, SESSION_ABOUT_BYTES_MAX as u64)
+                check_max("metadata", metadata.len() as u64, SESSION_METADATA_BYTES_MAX as u64)
             }
             Self::EndSession { .. } => Ok(()),
             Self::AcquireLock { lock, permits, value, .. } => {
-                lock_name(lock)?;
+                check_lock_name(lock)?;
                 if *permits == 0 {
-                    return Err(Invalid::new("permits", "0, not 1 or more"));
+                    return Err(InvalidCommand::new("permits", "must be at least 1"));
                 }
-                most("permits", u64::from(*permits), u64::from(LOCK_PERMITS_MAX))?;
-                most("value", value.len() as u64, LOCK_VALUE_BYTES_MAX as u64)
+                check_max("permits", u64::from(*permits), u64::from(LOCK_PERMITS_MAX))?;
+                check_max("value", value.len() as u64, LOCK_VALUE_BYTES_MAX as u64)
             }
-            Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => lock_name(lock),
+            Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => check_lock_name(lock),
             Self::CreateToken { id, name, ttl_ms, data } => {
-                text("id", id, NAME_BYTES_MAX)?;
-                text("name", name, NAME_BYTES_MAX)?;
-                put(id, data, "", *ttl_ms)
+                check_text("id", id, NAME_BYTES_MAX)?;
+                check_text("name", name, NAME_BYTES_MAX)?;
+                check_put(id, data, "", *ttl_ms)
             }
-            Self::RevokeToken { name_or_id } => text("token", name_or_id, NAME_BYTES_MAX),
+            Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
     }
 }
 
 impl ConditionV1<'_> {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         match self {
             Self::Expect { key, expect } => {
-                text("key", key, KEY_BYTES_MAX)?;
-                expectations(std::slice::from_ref(expect))
+                check_text("key", key, KEY_BYTES_MAX)?;
+                check_preconditions(std::slice::from_ref(expect))
             }
             Self::Value { key, value } => {
-                text("key", key, KEY_BYTES_MAX)?;
-                most("value", value.len() as u64, VALUE_BYTES_MAX as u64)
+                check_text("key", key, KEY_BYTES_MAX)?;
+                check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)
             }
         }
     }
 }
 
 impl TxnOpV1<'_> {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         match self {
             Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
-                Err(Invalid::new("session", "cannot be combined with ttl"))
+                Err(InvalidCommand::new("session", "cannot be combined with ttl"))
             }
-            Self::Put { key, value, content_type, ttl_ms, .. } => put(key, value, content_type, *ttl_ms),
+            Self::Put { key, value, content_type, ttl_ms, .. } => check_put(key, value, content_type, *ttl_ms),
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
-                text("key", key, KEY_BYTES_MAX)
+                check_text("key", key, KEY_BYTES_MAX)
             }
         }
     }
 }
 
-fn put(key: &str, value: &[u8], content_type: &str, ttl_ms: Option<NonZeroU64>) -> Checked {
-    text("key", key, KEY_BYTES_MAX)?;
-    most("value", value.len() as u64, VALUE_BYTES_MAX as u64)?;
-    most("content_type", content_type.len() as u64, CONTENT_TYPE_BYTES_MAX as u64)?;
-    // It is sent as a header with every read.
+fn check_put(key: &str, value: &[u8], content_type: &str, ttl_ms: Option<NonZeroU64>) -> CheckResult {
+    check_text("key", key, KEY_BYTES_MAX)?;
+    check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)?;
+    check_max("content_type", content_type.len() as u64, CONTENT_TYPE_BYTES_MAX as u64)?;
+    // The content type is returned as a header on every read.
     if !content_type.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-        return Err(Invalid::new("content_type", "not visible ASCII"));
+        return Err(InvalidCommand::new("content_type", "must be visible ASCII"));
     }
-    most("ttl", ttl_ms.map_or(0, NonZeroU64::get), TTL_MS_MAX)
+    check_max("ttl", ttl_ms.map_or(0, NonZeroU64::get), TTL_MS_MAX)
 }
 
-fn text(field: &str, text: &str, bytes_max: usize) -> Checked {
+fn check_text(field: &str, text: &str, bytes_max: usize) -> CheckResult {
     match text.len() {
-        0 => Err(Invalid::new(field, "empty")),
-        bytes => most(field, bytes as u64, bytes_max as u64),
+        0 => Err(InvalidCommand::new(field, "must not be empty")),
+        bytes => check_max(field, bytes as u64, bytes_max as u64),
     }
 }
 
-/// The name of a lock. A zero ends it in the keys under which its places are.
-fn lock_name(name: &str) -> Checked {
-    text("lock", name, NAME_BYTES_MAX)?;
+/// Validates a lock name. NUL is not allowed, because it terminates the name in the keys of the lock's queue entries.
+fn check_lock_name(name: &str) -> CheckResult {
+    check_text("lock", name, NAME_BYTES_MAX)?;
     if name.contains('\0') {
-        return Err(Invalid::new("lock", "has a zero byte"));
+        return Err(InvalidCommand::new("lock", "must not contain a NUL byte"));
     }
     Ok(())
 }
 
-fn expectations(only_if: &[Expect]) -> Checked {
-    most("only_if", only_if.len() as u64, EXPECTATIONS_MAX as u64)?;
+fn check_preconditions(only_if: &[Precondition]) -> CheckResult {
+    check_max("only_if", only_if.len() as u64, PRECONDITIONS_MAX as u64)?;
     only_if.iter().try_for_each(|expect| match expect {
-        Expect::Exists | Expect::Absent => Ok(()),
-        Expect::Revisions(revisions) | Expect::NotRevisions(revisions) => {
-            most("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
+        Precondition::Exists | Precondition::Absent => Ok(()),
+        Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
+            check_max("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
         }
-        Expect::Held { lock, .. } => lock_name(lock),
+        Precondition::Held { lock, .. } => check_lock_name(lock),
     })
 }
 
-fn each<T>(place: &str, items: &[T], check: impl Fn(&T) -> Checked) -> Checked {
+fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> CheckResult {
     let mut items = items.iter().enumerate();
-    items.try_for_each(|(at, item)| check(item).map_err(|invalid| invalid.within(place, at)))
+    items.try_for_each(|(index, item)| check(item).map_err(|invalid| invalid.within(list, index)))
 }
 
-fn most(field: &str, value: u64, most: u64) -> Checked {
-    if value <= most { Ok(()) } else { Err(Invalid::new(field, format!("{value}, more than {most}"))) }
+fn check_max(field: &str, value: u64, max: u64) -> CheckResult {
+    if value <= max { Ok(()) } else { Err(InvalidCommand::new(field, format!("{value} exceeds the limit of {max}"))) }
 }
 
 #[cfg(test)]
@@ -272,7 +269,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::op::{Condition, Op, Test, Txn, TxnOp};
+    use crate::command::op::{Condition, Op, Predicate, Txn, TxnOp};
 
     fn put(key_bytes: usize, value_bytes: usize, content_type: &str) -> Op {
         Op::Put {
@@ -282,7 +279,7 @@ mod tests {
         }
     }
 
-    fn said(op: &Op) -> String {
+    fn check_result(op: &Op) -> String {
         let once =
             Command::encode_once(&Default::default(), op, &"key".parse().unwrap(), Duration::from_secs(1))
                 .unwrap()
@@ -293,16 +290,16 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_is_checked_and_named() {
+    fn checks_and_names_every_limit() {
         let txn = |conditions: usize, then: usize, key: &str| {
-            let condition = Condition { key: "a".into(), test: Test::Value(Bytes::new()) };
+            let condition = Condition { key: "a".into(), test: Predicate::Value(Bytes::new()) };
             let mut then = vec![TxnOp::Get { key: "a".into() }; then];
             then.push(TxnOp::Add { key: key.into(), by: 1 });
             Op::Txn(Txn { conditions: vec![condition; conditions], then, or_else: vec![] })
         };
         let only_if = |only_if| Op::DeleteIf { key: "k".into(), only_if };
-        let session = |ttl_ms, about| Op::OpenSession { ttl_ms, about: vec![0; about].into() };
-        let place = |lock: &str, permits, value: usize| Op::AcquireLock {
+        let session = |ttl_ms, metadata_bytes| Op::OpenSession { ttl_ms, metadata: vec![0; metadata_bytes].into() };
+        let acquire = |lock: &str, permits, value: usize| Op::AcquireLock {
             lock: lock.into(),
             session: 1,
             permits,
@@ -311,45 +308,45 @@ mod tests {
         };
         for (op, expected) in [
             (put(1024, 1 << 20, &"t".repeat(256)), "level 5"),
-            (put(0, 0, ""), "key: empty"),
-            (put(1025, 0, ""), "key: 1025, more than 1024"),
-            (put(1, (1 << 20) + 1, ""), "value: 1048577, more than 1048576"),
-            (put(1, 1, &"t".repeat(257)), "content_type: 257, more than 256"),
-            (put(1, 1, "a\nb"), "content_type: not visible ASCII"),
+            (put(0, 0, ""), "key: must not be empty"),
+            (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
+            (put(1, (1 << 20) + 1, ""), "value: 1048577 exceeds the limit of 1048576"),
+            (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
+            (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
             (Op::AgeAppend { name: "n".repeat(256), age: 150 }, "level 5"),
             (Op::AgeDeleteIf { name: "n".into(), only_if: vec![] }, "level 5"),
-            (Op::AgeDeleteIf { name: String::new(), only_if: vec![] }, "name: empty"),
-            (Op::AgeAppend { name: "n".repeat(257), age: 150 }, "name: 257, more than 256"),
-            (Op::AgeAppend { name: "n".into(), age: 151 }, "age: 151, more than 150"),
-            (Op::DeletePrefix { prefix: String::new() }, "prefix: empty"),
-            (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295, more than 1000"),
-            (session(999, 0), "ttl: 999 ms, not 1000 to 86400000"),
-            (session(86_400_001, 0), "ttl: 86400001 ms, not 1000 to 86400000"),
+            (Op::AgeDeleteIf { name: String::new(), only_if: vec![] }, "name: must not be empty"),
+            (Op::AgeAppend { name: "n".repeat(257), age: 150 }, "name: 257 exceeds the limit of 256"),
+            (Op::AgeAppend { name: "n".into(), age: 151 }, "age: 151 exceeds the limit of 150"),
+            (Op::DeletePrefix { prefix: String::new() }, "prefix: must not be empty"),
+            (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295 exceeds the limit of 1000"),
+            (session(999, 0), "ttl: 999 ms; must be 1000 to 86400000"),
+            (session(86_400_001, 0), "ttl: 86400001 ms; must be 1000 to 86400000"),
             (session(86_400_000, 1024), "level 5"),
-            (session(1000, 1025), "about: 1025, more than 1024"),
+            (session(1000, 1025), "metadata: 1025 exceeds the limit of 1024"),
             (Op::EndSession { session: 1, expired: true }, "level 5"),
-            (place("l", 1000, 4096), "level 5"),
-            (place("", 1, 0), "lock: empty"),
-            (place("a\0b", 1, 0), "lock: has a zero byte"),
-            (place("l", 0, 0), "permits: 0, not 1 or more"),
-            (place("l", 1001, 0), "permits: 1001, more than 1000"),
-            (place("l", 1, 4097), "value: 4097, more than 4096"),
-            (Op::ReleaseLock { lock: "l".repeat(257), session: 1 }, "lock: 257, more than 256"),
-            (only_if(vec![Expect::Held { lock: "l".into(), token: 1 }]), "level 5"),
-            (only_if(vec![Expect::Held { lock: String::new(), token: 1 }]), "lock: empty"),
-            (only_if(vec![Expect::Exists; 17]), "only_if: 17, more than 16"),
-            (only_if(vec![Expect::Revisions(vec![1; 1025])]), "revisions: 1025, more than 1024"),
+            (acquire("l", 1000, 4096), "level 5"),
+            (acquire("", 1, 0), "lock: must not be empty"),
+            (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
+            (acquire("l", 0, 0), "permits: must be at least 1"),
+            (acquire("l", 1001, 0), "permits: 1001 exceeds the limit of 1000"),
+            (acquire("l", 1, 4097), "value: 4097 exceeds the limit of 4096"),
+            (Op::ReleaseLock { lock: "l".repeat(257), session: 1 }, "lock: 257 exceeds the limit of 256"),
+            (only_if(vec![Precondition::Held { lock: "l".into(), token: 1 }]), "level 5"),
+            (only_if(vec![Precondition::Held { lock: String::new(), token: 1 }]), "lock: must not be empty"),
+            (only_if(vec![Precondition::Exists; 17]), "only_if: 17 exceeds the limit of 16"),
+            (only_if(vec![Precondition::Revisions(vec![1; 1025])]), "revisions: 1025 exceeds the limit of 1024"),
             (txn(128, 127, "a"), "level 5"),
-            (txn(129, 0, "a"), "if: 129, more than 128"),
-            (txn(0, 128, "a"), "then and else: 129, more than 128"),
-            (txn(0, 2, ""), "then[2].key: empty"),
+            (txn(129, 0, "a"), "if: 129 exceeds the limit of 128"),
+            (txn(0, 128, "a"), "then and else: 129 exceeds the limit of 128"),
+            (txn(0, 2, ""), "then[2].key: must not be empty"),
         ] {
-            assert_eq!(said(&op), expected);
+            assert_eq!(check_result(&op), expected);
         }
     }
 
     #[test]
-    fn what_is_committed_fits_into_a_frame() {
+    fn largest_command_fits_in_a_frame() {
         let command = |last: usize| {
             let value = |bytes| Bytes::from(vec![0; bytes]);
             let put = |value| TxnOp::Put {
@@ -363,15 +360,15 @@ mod tests {
             then.push(put(value(last)));
             Command::encode(&Op::Txn(Txn { then, ..Txn::default() })).unwrap()
         };
-        let room = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
-        assert_eq!(command(room).check(), Ok(LEVEL_OLDEST));
-        let error = command(room + 1).check().unwrap_err().to_string();
-        assert_eq!(error, "bytes of the command: 33553409, more than 33553408");
+        let available = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
+        assert_eq!(command(available).check(), Ok(LEVEL_OLDEST));
+        let error = command(available + 1).check().unwrap_err().to_string();
+        assert_eq!(error, "command size: 33553409 exceeds the limit of 33553408");
     }
 
     #[test]
-    fn what_cannot_be_decoded_is_named() {
-        let damaged = |at: usize, byte: u8| {
+    fn names_the_undecodable_part() {
+        let corrupt = |at: usize, byte: u8| {
             let op = Op::Delete { key: "k".into() };
             let command = Command::encode_once(
                 &Default::default(),
@@ -385,10 +382,10 @@ mod tests {
             bytes[at] = byte;
             Command::from_bytes(bytes.into()).unwrap().check().unwrap_err().to_string()
         };
-        let unknown = damaged(0, 77);
+        let unknown = corrupt(0, 77);
         assert!(unknown.starts_with("operation: ") && unknown.contains("77"), "{unknown}");
         for (at, byte) in [(17, 0xff), (19, 9), (20, 0xff)] {
-            let error = damaged(at, byte);
+            let error = corrupt(at, byte);
             assert!(error.starts_with("envelope: "), "{error}");
         }
     }

@@ -1,5 +1,4 @@
-//! The principal and the preconditions of a write. They travel in the command, so that every replica
-//! evaluates them against the state that the write is applied to.
+//! The principal and preconditions of a write. They are part of the command, so that every replica evaluates them against the state that the write is applied to.
 
 use serde::{Deserialize, Serialize};
 

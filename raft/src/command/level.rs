@@ -1,6 +1,6 @@
 //! Feature levels: the set of features that every member of a cluster supports, see [`crate::membership`].
 
-/// The oldest level that this build supports. Data directories of a lower level are refused.
+/// The oldest level that this build supports. Data directories with a lower level are rejected.
 ///
 /// Levels 1 to 4 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds the oldest compatible
 /// commit by this declaration.
@@ -23,14 +23,14 @@ mod tests {
     use crate::peer::net::TcpListener;
     use crate::recovery::new_cluster::{self, TokenPolicy};
     use crate::{
-        ChangeRequest, Member, MemberChange, Risk, State, Step, Store, StoreOptions, checkpoint, simulation,
+        ChangeRequest, Member, MemberChange, Risk, State, ChangeMode, Store, StoreOptions, checkpoint, simulation,
     };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_upgrade_raises_the_level_durably() {
-        // A cluster of one whose membership is one level behind this build.
+    async fn upgrade_raises_feature_level_durably() {
+        // Create a single-node cluster that is one feature level behind this build.
         let dir = tempfile::TempDir::new().unwrap();
         let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
         let created =
@@ -41,7 +41,7 @@ mod tests {
         let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
         let last_applied = Some(LogId::new_term_index(0, revision));
         let membership = Arc::new(StoredMembership::new(last_applied, membership));
-        checkpoint::write_first(
+        checkpoint::write_initial(
             &dir.path().join(STATE),
             &State { last_applied, membership, ..State::default() },
         )
@@ -66,9 +66,9 @@ mod tests {
         let upgrade = ChangeRequest {
             change: MemberChange::Upgrade,
             accepted: Some(Risk::Downgrade),
-            step: Step::Make,
+            step: ChangeMode::Apply,
         };
-        store.change(&upgrade).await.unwrap();
+        store.change_membership(&upgrade).await.unwrap();
         store.close(TIMEOUT).await.unwrap();
         drop(store);
 

@@ -1,4 +1,4 @@
-//! The operations that change the store, and what must hold before they do.
+//! Operations that modify the store, their preconditions and their limits.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -9,22 +9,21 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// Bytes of a key, and of a prefix of keys.
+/// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// What keys begin with that are the store's own, such as those of tokens. They are written and kept as all others are.
-/// Watchers are not told of them, and whoever lets clients name keys must refuse them.
-pub const OWN_KEYS: &str = "\u{0}hearth/";
-/// Bytes of a value.
+/// Prefix of internal keys, such as those that store tokens. They are written and stored like any other key, but are hidden from watchers. Any API that accepts keys from clients must reject them.
+pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
+/// Maximum size of a value.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of a media type.
+/// Maximum length of a media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-/// Bytes of a name.
+/// Maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 256;
-/// The highest age, in years.
+/// Maximum age, in years.
 pub const AGE_YEARS_MAX: u8 = 150;
-/// The longest time to live, in milliseconds: 100 years. Also of the answer to an idempotency key.
+/// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
-/// Operations of one transaction, both branches together, and conditions of one.
+/// Maximum number of operations in a transaction (both branches combined), and of conditions.
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum total size of the values that one transaction reads.
 pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -34,131 +33,129 @@ pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
 pub(crate) const SESSIONS_MAX: u64 = 100_000;
 /// Maximum number of replicated tokens in a cluster.
 pub(crate) const TOKENS_MAX: usize = 1000;
-/// Keys that one prefix delete removes at most: it is one command, and everything behind it waits
-/// until it is applied.
+/// Maximum number of keys that one prefix delete removes. It is a single command, which blocks all later ones while it is applied.
 pub const PREFIX_KEYS_MAX: usize = 100_000;
-/// Keys that one [`Op::Expire`] removes at most: a few milliseconds of applying.
+/// Maximum number of keys that one [`Op::Expire`] removes, which takes a few milliseconds to apply.
 pub(crate) const EXPIRE_KEYS_MAX: u32 = 1000;
-/// Times to live of sessions, in milliseconds: a second to a day.
+/// Allowed session TTLs, in milliseconds: one second to one day.
 pub const SESSION_TTL_MS: RangeInclusive<u64> = 1000..=24 * 60 * 60 * 1000;
-/// Bytes that are kept about a session.
-pub const SESSION_ABOUT_BYTES_MAX: usize = 1024;
-/// Keys and places at locks that one session has at most: they go with it in one command.
+/// Maximum size of a session's metadata.
+pub const SESSION_METADATA_BYTES_MAX: usize = 1024;
+/// Maximum number of keys and lock queue entries per session. A single command removes all of them when the session ends.
 pub const SESSION_KEYS_MAX: usize = 1000;
-/// How many may hold one lock at once.
+/// Maximum number of concurrent holders of a lock.
 pub const LOCK_PERMITS_MAX: u32 = 1000;
-/// How many may wait for one lock.
+/// Maximum number of waiters for a lock.
 pub const LOCK_WAITING_MAX: usize = 1000;
-/// Bytes of what the holder of a lock announces.
+/// Maximum size of the value that a lock holder publishes.
 pub const LOCK_VALUE_BYTES_MAX: usize = 4096;
-/// Bytes of an idempotency key.
+/// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
-/// An operation that changes the store. The leader refuses what is beyond a limit.
+/// An operation that modifies the store. The leader rejects operations that exceed a limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Sets `key` to `value`, whatever was there, for good.
+    /// Sets `key` to `value`, unconditionally and without a TTL.
     Put {
-        /// 1..=[`KEY_BYTES_MAX`] bytes of UTF-8. Up to 23 bytes take no memory of their own.
+        /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8. Keys of up to 23 bytes are stored inline.
         key: SmolStr,
-        /// 0..=[`VALUE_BYTES_MAX`] of any bytes.
+        /// The value: up to [`VALUE_BYTES_MAX`] arbitrary bytes.
         value: Bytes,
-        /// The media type the client gave; empty when it gave none.
+        /// The media type that the client specified, or empty.
         content_type: String,
     },
-    /// Removes `key`; no error when it is not there.
+    /// Removes `key`. A missing key is not an error.
     Delete {
-        /// As in [`Op::Put`].
+        /// The key to remove.
         key: SmolStr,
     },
-    /// Appends `age` to the list of `name`.
+    /// Appends `age` to the age list `name`.
     AgeAppend {
-        /// 1..=[`NAME_BYTES_MAX`] bytes of UTF-8.
+        /// The list name: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8.
         name: String,
-        /// 0..=[`AGE_YEARS_MAX`] years.
+        /// The age: 0..=[`AGE_YEARS_MAX`] years.
         age: u8,
     },
-    /// Removes the whole list of `name`.
+    /// Removes the age list `name`.
     AgeDelete {
-        /// As in [`Op::AgeAppend`].
+        /// The list name.
         name: String,
     },
-    /// As [`Op::Put`], for a time or under conditions.
+    /// Like [`Op::Put`], with an optional TTL and preconditions.
     PutWith {
-        /// As in [`Op::Put`].
+        /// The key to set.
         key: SmolStr,
-        /// As in [`Op::Put`].
+        /// The new value.
         value: Bytes,
-        /// As in [`Op::Put`].
+        /// The media type, or empty.
         content_type: String,
-        /// Milliseconds until it goes away by itself.
+        /// The TTL, in milliseconds.
         ttl_ms: Option<NonZeroU64>,
-        /// What must hold of the key; all of it.
-        only_if: Vec<Expect>,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
-    /// As [`Op::Delete`], under conditions.
+    /// Like [`Op::Delete`], with preconditions.
     DeleteIf {
-        /// As in [`Op::Put`].
+        /// The key to remove.
         key: SmolStr,
-        /// As in [`Op::PutWith`].
-        only_if: Vec<Expect>,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
-    /// Removes every key that begins with `prefix`; none when there are more than
-    /// [`PREFIX_KEYS_MAX`].
+    /// Removes every key that starts with `prefix`. Removes nothing if more than [`PREFIX_KEYS_MAX`] keys match.
     DeletePrefix {
-        /// 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
+        /// The prefix: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
         prefix: String,
     },
-    /// Several operations as one.
+    /// Applies a transaction atomically.
     Txn(Txn),
-    /// Removes keys whose time is up. The leader's own.
+    /// Removes expired keys. Only the leader submits this operation.
     Expire {
-        /// How many at most.
+        /// Maximum number of keys to remove.
         keys_max: u32,
     },
-    /// As [`Op::AgeDelete`], under conditions.
+    /// Like [`Op::AgeDelete`], with preconditions.
     AgeDeleteIf {
-        /// As in [`Op::AgeAppend`].
+        /// The list name.
         name: String,
-        /// What must hold of the list; all of it.
-        only_if: Vec<Expect>,
+        /// Preconditions on the list, all of which must hold.
+        only_if: Vec<Precondition>,
     },
-    /// As [`Op::PutWith`]; the key goes away with a session.
+    /// Like [`Op::PutWith`], but the key is removed when its session ends.
     PutInSession {
-        /// As in [`Op::Put`].
+        /// The key to set.
         key: SmolStr,
-        /// As in [`Op::Put`].
+        /// The new value.
         value: Bytes,
-        /// As in [`Op::Put`].
+        /// The media type, or empty.
         content_type: String,
-        /// The session, by its id.
+        /// The session ID.
         session: u64,
-        /// As in [`Op::PutWith`].
-        only_if: Vec<Expect>,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
-    /// Opens a session. The log index is its id.
+    /// Opens a session. Its ID is the log index of the entry.
     OpenSession {
-        /// How long its client may be silent, within [`SESSION_TTL_MS`].
+        /// Time without a keepalive after which the session expires, within [`SESSION_TTL_MS`].
         ttl_ms: u64,
-        /// What is to be known of it; up to [`SESSION_ABOUT_BYTES_MAX`] of any bytes.
-        about: Bytes,
+        /// Opaque metadata of up to [`SESSION_METADATA_BYTES_MAX`] bytes.
+        metadata: Bytes,
     },
-    /// Ends a session, and removes the keys and the places that it has.
+    /// Closes a session and removes its keys and lock queue entries.
     EndSession {
-        /// The session, by its id.
+        /// The session ID.
         session: u64,
-        /// Whether its client was silent for too long; else somebody wants it.
+        /// Whether the session expired, as opposed to being closed on request.
         expired: bool,
     },
-    /// Acquires a lock or joins its queue. A session that has an entry already keeps it, with the new value.
+    /// Acquires a lock or joins its queue. If the session already has an entry, the entry is kept and its value is updated.
     AcquireLock {
-        /// The lock: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8 without zeros.
+        /// The lock name: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8 without NUL.
         lock: String,
-        /// The session, by its id.
+        /// The session ID.
         session: u64,
-        /// How many may hold the lock at once; the same for all who have places there.
+        /// Maximum number of concurrent holders. All entries in the lock's queue must use the same number.
         permits: u32,
-        /// What the session announces when it holds the lock; up to [`LOCK_VALUE_BYTES_MAX`].
+        /// Value that the session publishes while it holds the lock, up to [`LOCK_VALUE_BYTES_MAX`] bytes.
         value: Bytes,
         /// Whether to join the queue if the lock is not available.
         wait: bool,
@@ -179,14 +176,14 @@ pub enum Op {
         /// The revision of the [`Op::AcquireLock`] to cancel. A later request of the session is not affected.
         revision: u64,
     },
-    /// Adds to an integer like [`TxnOp::Add`], under conditions.
+    /// Adds to an integer like [`TxnOp::Add`], with preconditions.
     Add {
-        /// 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
+        /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
         key: String,
         /// The amount to add.
         by: i64,
-        /// Conditions on the key.
-        only_if: Vec<Expect>,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
     /// Creates an API token.
     CreateToken {
@@ -236,110 +233,109 @@ impl Op {
     }
 }
 
-/// What must hold of a key before it is written.
+/// A condition that must hold before a key is written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Expect {
-    /// It exists.
+pub enum Precondition {
+    /// The key exists.
     Exists,
-    /// It does not exist.
+    /// The key does not exist.
     Absent,
-    /// It exists, and one of these log indexes last wrote it.
+    /// The key exists, and its revision is one of these.
     Revisions(Vec<u64>),
-    /// It does not exist, or none of these log indexes last wrote it.
+    /// The key does not exist, or its revision is none of these.
     NotRevisions(Vec<u64>),
-    /// Whatever the key: somebody holds a lock by this token.
+    /// A lock is held with this fencing token. Independent of the key.
     Held {
-        /// As in [`Op::AcquireLock`].
+        /// The lock name.
         lock: String,
-        /// What the holder got for its place.
+        /// The fencing token that the holder received.
         token: u64,
     },
 }
 
-impl Expect {
-    /// Whether it holds of a key with this revision; `None` is a key that does not exist. `is_held` knows who holds a lock.
+impl Precondition {
+    /// Evaluates the condition for a key at revision `current`, or `None` if the key does not exist. `is_held` reports whether a lock is held with a token.
     pub(crate) fn holds(&self, current: Option<u64>, is_held: impl Fn(&str, u64) -> bool) -> bool {
         match self {
             Self::Exists => current.is_some(),
             Self::Absent => current.is_none(),
-            Self::Revisions(wanted) => current.is_some_and(|revision| wanted.contains(&revision)),
-            Self::NotRevisions(others) => current.is_none_or(|revision| !others.contains(&revision)),
+            Self::Revisions(expected) => current.is_some_and(|revision| expected.contains(&revision)),
+            Self::NotRevisions(excluded) => current.is_none_or(|revision| !excluded.contains(&revision)),
             Self::Held { lock, token } => is_held(lock, *token),
         }
     }
 }
 
-/// Several operations that are applied together or not at all.
+/// A transaction: operations that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// What decides between the two branches; at most [`TXN_OPS_MAX`].
+    /// Conditions that select the branch. At most [`TXN_OPS_MAX`].
     pub conditions: Vec<Condition>,
-    /// Applied when all conditions hold; at most [`TXN_OPS_MAX`].
+    /// Operations applied if all conditions hold. At most [`TXN_OPS_MAX`].
     pub then: Vec<TxnOp>,
-    /// Applied when one does not; at most [`TXN_OPS_MAX`].
+    /// Operations applied otherwise. At most [`TXN_OPS_MAX`].
     pub or_else: Vec<TxnOp>,
 }
 
 /// A condition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
-    /// 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
+    /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
     pub key: String,
-    /// What must hold of the key.
-    pub test: Test,
+    /// The predicate that the key must satisfy.
+    pub test: Predicate,
 }
 
-/// What a [`Condition`] says.
+/// Predicate of a [`Condition`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Test {
-    /// Of its existence or revision.
-    Expect(Expect),
-    /// It exists and has this value.
+pub enum Predicate {
+    /// A precondition on the key's existence or revision.
+    Expect(Precondition),
+    /// The key exists and has this value.
     Value(Bytes),
 }
 
-/// An operation of a transaction. It sees what those before it did.
+/// An operation within a transaction. It sees the effects of the preceding operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnOp {
     /// Sets a key.
     Put {
-        /// As in [`Op::Put`].
+        /// The key to set.
         key: String,
-        /// As in [`Op::Put`].
+        /// The new value.
         value: Bytes,
-        /// As in [`Op::Put`].
+        /// The media type, or empty.
         content_type: String,
-        /// As in [`Op::PutWith`].
+        /// The TTL, in milliseconds.
         ttl_ms: Option<NonZeroU64>,
-        /// The session to attach the key to. Excludes `ttl_ms`.
+        /// The session to attach the key to. Cannot be combined with `ttl_ms`.
         session: Option<u64>,
     },
-    /// Removes a key; no error when it is not there.
+    /// Removes a key. A missing key is not an error.
     Delete {
-        /// As in [`Op::Put`].
+        /// The key to remove.
         key: String,
     },
     /// Reads a key.
     Get {
-        /// As in [`Op::Put`].
+        /// The key to read.
         key: String,
     },
-    /// Adds to the integer that a key holds as decimal digits; 0 when there is no such key. Keeps the
-    /// key's time to live.
+    /// Adds to the decimal integer stored in a key, treating a missing key as 0. Preserves the key's TTL.
     Add {
-        /// As in [`Op::Put`].
+        /// The key to update.
         key: String,
-        /// What to add.
+        /// The amount to add.
         by: i64,
     },
 }
 
-/// A client's name for one write, under which it may be sent any number of times and is applied once.
+/// Client-chosen identifier of a write, which is applied only once no matter how often it is retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey(String);
 
 impl IdempotencyKey {
-    /// The key as it was given.
+    /// Returns the key as the client sent it.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -360,13 +356,13 @@ impl FromStr for IdempotencyKey {
     type Err = String;
 
     /// # Errors
-    /// Names the limit when it is not 1 to 128 bytes of visible ASCII.
+    /// Returns a message that names the limit unless `text` is 1 to 128 bytes of visible ASCII.
     fn from_str(text: &str) -> Result<Self, String> {
         if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
-            return Err(format!("{} bytes, not 1 to {IDEMPOTENCY_KEY_BYTES_MAX}", text.len()));
+            return Err(format!("{} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}", text.len()));
         }
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("only visible ASCII without spaces".to_owned());
+            return Err("only visible ASCII characters are allowed, without spaces".to_owned());
         }
         Ok(Self(text.to_owned()))
     }
@@ -378,15 +374,14 @@ impl fmt::Display for IdempotencyKey {
     }
 }
 
-/// What has a write applied once, however often it is sent.
+/// Data with which the state machine deduplicates a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Idempotency {
     /// The result of [`IdempotencyKey::scoped_to`].
     pub(crate) key: String,
-    /// A hash of the operation: the same name for another one is a mistake.
+    /// Hash of the operation, used to detect reuse of the key for a different operation.
     pub(crate) fingerprint: u128,
-    /// How long the answer is kept. It travels in the command because the nodes' settings may differ
-    /// and must not decide what a replica does.
+    /// Time for which the response is cached. It is part of the command, because node settings may differ and must not affect the replicated state.
     pub(crate) window_ms: u64,
 }
 
@@ -395,31 +390,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expectations() {
+    fn evaluates_preconditions() {
         let cases = [
-            (Expect::Exists, true, true, false),
-            (Expect::Absent, false, false, true),
-            (Expect::Revisions(vec![5, 7]), true, false, false),
-            (Expect::Revisions(vec![]), false, false, false),
-            (Expect::NotRevisions(vec![5, 7]), false, true, true),
-            (Expect::NotRevisions(vec![]), true, true, true),
+            (Precondition::Exists, true, true, false),
+            (Precondition::Absent, false, false, true),
+            (Precondition::Revisions(vec![5, 7]), true, false, false),
+            (Precondition::Revisions(vec![]), false, false, false),
+            (Precondition::NotRevisions(vec![5, 7]), false, true, true),
+            (Precondition::NotRevisions(vec![]), true, true, true),
         ];
-        for (expect, of_7, of_8, of_none) in cases {
+        for (expect, at_7, at_8, if_absent) in cases {
             let holds = |current| expect.holds(current, |_, _| false);
-            let got = (holds(Some(7)), holds(Some(8)), holds(None));
-            assert_eq!(got, (of_7, of_8, of_none), "{expect:?}");
+            let actual = (holds(Some(7)), holds(Some(8)), holds(None));
+            assert_eq!(actual, (at_7, at_8, if_absent), "{expect:?}");
         }
     }
 
     #[test]
-    fn idempotency_keys() {
+    fn validates_idempotency_keys() {
         let longest = "k".repeat(128);
         for good in ["a", "7a1c-…".trim_end_matches('…'), "!~\"", &longest] {
             assert_eq!(good.parse::<IdempotencyKey>().unwrap().as_str(), good);
         }
         for (bad, message) in [
-            (String::new(), "0 bytes, not 1 to 128"),
-            ("k".repeat(129), "129 bytes, not 1 to 128"),
+            (String::new(), "0 bytes; must be 1 to 128"),
+            ("k".repeat(129), "129 bytes; must be 1 to 128"),
             ("a b".into(), "visible ASCII"),
             ("ключ".into(), "visible ASCII"),
             ("a\n".into(), "visible ASCII"),

@@ -1,58 +1,57 @@
-//! What applying a command answers.
+//! Results of applying commands.
 //!
-//! These layouts lie on disk, in snapshots and on the wire: variants and fields are only ever added,
-//! at the end of their enum or in a new variant.
+//! These layouts are stored on disk and in snapshots, and sent on the wire. They may only be extended, by appending variants. New fields need a new variant.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What applying an entry answers.
+/// Result of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The entry carried no command.
     Nothing,
-    /// A put, or an age appended.
+    /// A key was set, or an age was appended.
     Written {
-        /// Whether the key, or the name, did not exist before.
+        /// Whether the key or age list was newly created.
         created: bool,
     },
-    /// A delete.
+    /// Result of a delete.
     Deleted {
-        /// Whether there was something to delete.
+        /// Whether the target existed.
         existed: bool,
     },
-    /// A delete of a prefix.
+    /// Result of a prefix delete.
     PrefixDeleted {
-        /// How many keys there were.
+        /// Number of keys deleted.
         keys: u64,
     },
-    /// A prefix has more keys than one command deletes. Nothing was changed.
+    /// The prefix matches more keys than one command may delete. Nothing was changed.
     PrefixTooLarge {
-        /// How many it may have.
+        /// Maximum number of keys.
         keys_max: u64,
     },
     /// A condition did not hold. Nothing was changed.
     PreconditionFailed {
-        /// The revision of the key; `None` when it does not exist.
+        /// The revision of the key, or `None` if it does not exist.
         current: Option<u64>,
     },
-    /// A transaction.
+    /// Result of a transaction.
     Txn(Box<TxnReply>),
-    /// An operation of a transaction could not be done. Nothing was changed.
-    TxnRefused {
-        /// Whether the conditions held, so that it was an operation of `then`.
+    /// An operation in a transaction failed. Nothing was changed.
+    TxnFailed {
+        /// Whether the conditions held, meaning that the operation is in `then`.
         succeeded: bool,
-        /// Which operation, from 0.
+        /// Zero-based index of the operation.
         operation: u32,
-        /// Why.
-        reason: TxnRefusal,
+        /// Cause of the failure.
+        reason: TxnError,
     },
-    /// Keys whose time was up.
+    /// Expired keys were removed.
     Expired {
-        /// How many went away.
+        /// Number of keys removed.
         keys: u64,
     },
-    /// The idempotency key was used for another write. Nothing was changed.
+    /// The idempotency key was already used for a different write. Nothing was changed.
     KeyReused,
     /// The session has an entry in the queue of a lock.
     Lock {
@@ -61,8 +60,8 @@ pub enum Reply {
         /// Whether the session holds the lock. Otherwise it is waiting.
         granted: bool,
     },
-    /// What a session or a lock was asked for is not possible. Nothing was changed.
-    SessionRefused(SessionRefusal),
+    /// A session or lock operation failed. Nothing was changed.
+    SessionFailed(SessionError),
     /// The result of an addition.
     Added(i64),
     /// The command had no effect. This reply is not cached under an idempotency key, and callers of the
@@ -80,118 +79,117 @@ pub enum Rejection {
     #[error("the token has expired. Request a new one from an administrator")]
     TokenExpired,
     /// The session with this ID belongs to another principal.
-    #[error("session: {0} was opened with another token. Open your own session")]
+    #[error("session: {0} was opened with a different token. Open your own session")]
     ForeignSession(u64),
     /// The write would exceed this data quota, in bytes.
     #[error("the write would exceed storage.data_bytes_max ({0} bytes). Delete data or raise the limit")]
     QuotaExceeded(u64),
     /// The cluster or the principal has reached this number of sessions.
-    #[error("the limit of {0} sessions is reached. End unused sessions or let them expire")]
+    #[error("the limit of {0} sessions has been reached. Close unused sessions or let them expire")]
     TooManySessions(u64),
     /// The cluster has reached this number of valid tokens.
-    #[error("the limit of {0} tokens is reached. Revoke unused tokens")]
+    #[error("the limit of {0} tokens has been reached. Revoke unused tokens")]
     TooManyTokens(u64),
     /// A valid token has the requested name.
     #[error("name: another token has this name. Revoke it or choose another name")]
     TokenNameTaken,
 }
 
-/// Why something could not be done with a session, or at a lock.
+/// Reason why a session or lock operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SessionRefusal {
-    /// There is no such session: it has ended, or never was.
+pub enum SessionError {
+    /// The session has ended or never existed.
     NoSession,
-    /// The session has as many keys and places as it may.
+    /// The session has reached its limit of keys and lock queue entries.
     SessionFull {
-        /// How many.
+        /// Maximum number of keys and lock queue entries.
         keys_max: u64,
     },
-    /// Others hold the lock, and the session was not to wait.
+    /// Other sessions hold the lock, and the request chose not to wait.
     LockTaken,
-    /// The lock is held with another number of permits.
-    OtherPermits {
-        /// How many.
+    /// The lock is in use with a different number of permits.
+    PermitsMismatch {
+        /// The lock's current number of permits.
         permits: u32,
     },
-    /// As many wait for the lock as may.
-    TooManyWait {
-        /// How many.
+    /// The lock's wait queue is full.
+    TooManyWaiters {
+        /// Maximum number of waiters.
         waiting_max: u64,
     },
-    /// The lock is not held by the token that a write came with.
+    /// The lock is not held with the write's fencing token.
     NotHeld,
 }
 
-/// What a transaction did.
+/// Result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnReply {
     /// Whether the conditions held, so that `then` was applied.
     pub succeeded: bool,
-    /// An answer for each operation, in their order.
+    /// The result of each operation, in order.
     pub results: Vec<TxnResult>,
 }
 
-/// What one operation of a transaction answers.
+/// Result of one operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnResult {
-    /// A put.
+    /// Result of a put.
     Put {
-        /// Whether the key did not exist before.
+        /// Whether the key was newly created.
         created: bool,
     },
-    /// A delete.
+    /// Result of a delete.
     Deleted {
-        /// Whether there was something to delete.
+        /// Whether the key existed.
         existed: bool,
     },
-    /// A get; `None` when there is no such key.
-    Got(Option<Got>),
-    /// An addition, and the sum.
+    /// Result of a get, or `None` if the key does not exist.
+    Get(Option<TxnValue>),
+    /// Result of an addition: the new value.
     Added(i64),
 }
 
-/// A key as a transaction found it.
+/// Value and metadata of a key that a transaction read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Got {
-    /// Its value.
+pub struct TxnValue {
+    /// The value.
     pub value: Bytes,
-    /// Its media type; empty when none was given.
+    /// The media type, or empty if none was specified.
     pub content_type: String,
-    /// Log index of the entry that last wrote it.
+    /// Log index of the entry that last wrote the key.
     pub revision: u64,
-    /// Log index of the entry that created it.
+    /// Log index of the entry that created the key.
     pub created_revision: u64,
-    /// Milliseconds until it goes away by itself, by the clock of the transaction.
+    /// Remaining TTL in milliseconds, as of the transaction's clock.
     pub expires_in_ms: Option<u64>,
 }
 
-/// Why an operation of a transaction could not be done.
+/// Reason why an operation in a transaction failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TxnRefusal {
-    /// What is to be added to is not a decimal integer of 64 bits.
+pub enum TxnError {
+    /// The value to add to is not a 64-bit decimal integer.
     NotAnInteger,
-    /// The sum does not fit into 64 bits.
+    /// The sum does not fit in 64 bits.
     Overflow,
-    /// The values that are read have more bytes than an answer may.
+    /// The values read exceed the response size limit.
     ResultTooLarge {
-        /// How many it may have.
+        /// Maximum total size of the values.
         bytes_max: u64,
     },
     /// A key could not be attached to the session with this ID.
-    Session(u64, SessionRefusal),
+    Session(u64, SessionError),
 }
 
-/// An entry that was applied.
+/// Outcome of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
-    /// What it answers.
+pub struct ApplyResult {
+    /// The state machine's reply.
     pub reply: Reply,
-    /// Log index of the entry that was applied under the same idempotency key before, when nothing was
-    /// applied this time.
+    /// If the reply was replayed for a repeated idempotency key, the log index of the original entry.
     pub replay_of: Option<u64>,
 }
 
-impl From<Reply> for Applied {
+impl From<Reply> for ApplyResult {
     fn from(reply: Reply) -> Self {
         Self { reply, replay_of: None }
     }

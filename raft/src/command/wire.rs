@@ -1,11 +1,11 @@
-//! The frozen layouts of operations. Variants and fields are only ever added at the end.
+//! Frozen wire layouts of operations. Variants and fields may only be appended.
 
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::op::{Condition, Expect, Op, Test, Txn, TxnOp};
+use crate::command::op::{Condition, Precondition, Op, Predicate, Txn, TxnOp};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum OpV1<'a> {
@@ -31,11 +31,11 @@ pub(super) enum OpV1<'a> {
         value: &'a [u8],
         content_type: &'a str,
         ttl_ms: Option<NonZeroU64>,
-        only_if: Vec<Expect>,
+        only_if: Vec<Precondition>,
     },
     DeleteIf {
         key: &'a str,
-        only_if: Vec<Expect>,
+        only_if: Vec<Precondition>,
     },
     DeletePrefix {
         prefix: &'a str,
@@ -53,7 +53,7 @@ pub(super) enum OpV1<'a> {
     },
     AgeDeleteIf {
         name: &'a str,
-        only_if: Vec<Expect>,
+        only_if: Vec<Precondition>,
     },
     PutInSession {
         key: &'a str,
@@ -61,12 +61,12 @@ pub(super) enum OpV1<'a> {
         value: &'a [u8],
         content_type: &'a str,
         session: u64,
-        only_if: Vec<Expect>,
+        only_if: Vec<Precondition>,
     },
     OpenSession {
         ttl_ms: u64,
         #[serde(with = "serde_bytes")]
-        about: &'a [u8],
+        metadata: &'a [u8],
     },
     EndSession {
         session: u64,
@@ -92,7 +92,7 @@ pub(super) enum OpV1<'a> {
     Add {
         key: &'a str,
         by: i64,
-        only_if: Vec<Expect>,
+        only_if: Vec<Precondition>,
     },
     CreateToken {
         id: &'a str,
@@ -110,7 +110,7 @@ pub(super) enum OpV1<'a> {
 pub(super) enum ConditionV1<'a> {
     Expect {
         key: &'a str,
-        expect: Expect,
+        expect: Precondition,
     },
     Value {
         key: &'a str,
@@ -163,7 +163,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             Op::PutInSession { key, value, content_type, session, only_if } => {
                 Self::PutInSession { key, value, content_type, session: *session, only_if: only_if.clone() }
             }
-            Op::OpenSession { ttl_ms, about } => Self::OpenSession { ttl_ms: *ttl_ms, about },
+            Op::OpenSession { ttl_ms, metadata } => Self::OpenSession { ttl_ms: *ttl_ms, metadata },
             Op::EndSession { session, expired } => Self::EndSession { session: *session, expired: *expired },
             Op::AcquireLock { lock, session, permits, value, wait } => {
                 Self::AcquireLock { lock, session: *session, permits: *permits, value, wait: *wait }
@@ -182,7 +182,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
 }
 
 impl OpV1<'_> {
-    /// The operation. Its values are parts of `command`, which this borrows from.
+    /// Converts to an operation whose values are slices of `command`, the buffer that `self` borrows from.
     pub(super) fn into_op(self, command: &Bytes) -> Op {
         match self {
             Self::Put { key, value, content_type } => Op::Put {
@@ -219,8 +219,8 @@ impl OpV1<'_> {
                 session,
                 only_if,
             },
-            Self::OpenSession { ttl_ms, about } => {
-                Op::OpenSession { ttl_ms, about: command.slice_ref(about) }
+            Self::OpenSession { ttl_ms, metadata } => {
+                Op::OpenSession { ttl_ms, metadata: command.slice_ref(metadata) }
             }
             Self::EndSession { session, expired } => Op::EndSession { session, expired },
             Self::AcquireLock { lock, session, permits, value, wait } => {
@@ -247,8 +247,8 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
     fn from(condition: &'a Condition) -> Self {
         let key = &condition.key;
         match &condition.test {
-            Test::Expect(expect) => Self::Expect { key, expect: expect.clone() },
-            Test::Value(value) => Self::Value { key, value },
+            Predicate::Expect(expect) => Self::Expect { key, expect: expect.clone() },
+            Predicate::Value(value) => Self::Value { key, value },
         }
     }
 }
@@ -256,9 +256,9 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
 impl ConditionV1<'_> {
     fn into(self, command: &Bytes) -> Condition {
         match self {
-            Self::Expect { key, expect } => Condition { key: key.to_owned(), test: Test::Expect(expect) },
+            Self::Expect { key, expect } => Condition { key: key.to_owned(), test: Predicate::Expect(expect) },
             Self::Value { key, value } => {
-                Condition { key: key.to_owned(), test: Test::Value(command.slice_ref(value)) }
+                Condition { key: key.to_owned(), test: Predicate::Value(command.slice_ref(value)) }
             }
         }
     }

@@ -1,69 +1,66 @@
-//! Room for the answers that are kept under idempotency keys.
+//! Quota for the responses cached in the idempotency table.
 //!
-//! To apply a write once however often it is sent, its answer has to be kept for the whole window. So that this promise
-//! can always be kept, a leader that has no room for another answer refuses the write before it proposes it. What was
-//! proposed is applied and remembered: the answers to writes in flight, at most `raft.proposals_max`, may go beyond
-//! the bound.
+//! Deduplicating a write requires its response to stay cached for the whole idempotency window. To guarantee that, a leader whose table is full rejects the write before proposing it. A write that has been proposed is always applied and cached, so in-flight writes (at most `raft.proposals_max`) may exceed the limit.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::command::Command;
 use crate::command::context::principal_share;
 use crate::command::op::{Idempotency, IdempotencyKey};
-use crate::consensus::outcome::WriteRefusal;
+use crate::consensus::outcome::ProposeError;
 use crate::state::contents::State;
-use crate::state::machine::Published;
+use crate::state::machine::StateHandle;
 use crate::time::clock::Clock;
 
-/// The bounds, from the `idempotency.` keys.
+/// Limits from the `idempotency.*` settings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AnswerLimits {
-    /// Memory for answers.
+pub(crate) struct IdempotencyLimits {
+    /// Maximum memory for cached responses.
     pub(crate) bytes_max: u64,
-    /// How many there may be.
+    /// Maximum number of cached responses.
     pub(crate) keys_max: u64,
 }
 
-/// How full it is, as far as the log was told. Each is told once, until there is plenty of room again.
+/// Highest usage level that has been logged. Each level is logged once, until usage is low again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-enum Warned {
-    Nothing = 0,
-    /// Less than a fifth of one principal's share may be left.
+enum WarningLevel {
+    Normal = 0,
+    /// A principal may have less than a fifth of its share left.
     High = 1,
     Full = 2,
 }
 
-/// Refuses writes whose answers could not be kept.
-pub(crate) struct AnswerRoom {
-    limits: AnswerLimits,
-    /// A [`Warned`].
+/// Rejects writes whose responses could not be cached.
+pub(crate) struct IdempotencyQuota {
+    limits: IdempotencyLimits,
+    /// The last logged [`WarningLevel`].
     warned: AtomicU8,
 }
 
-impl AnswerRoom {
-    pub(crate) fn new(limits: AnswerLimits) -> Self {
-        Self { limits, warned: AtomicU8::new(Warned::Nothing as u8) }
+impl IdempotencyQuota {
+    pub(crate) fn new(limits: IdempotencyLimits) -> Self {
+        Self { limits, warned: AtomicU8::new(WarningLevel::Normal as u8) }
     }
 
-    /// Refuses `command` when its answer would have to be kept and there is no room. To be called by the leader.
+    /// Rejects `command` if its response must be cached and the table is full. Called on the leader.
     pub(crate) fn check(
         &self,
-        published: &Published,
+        published: &StateHandle,
         clock: &Clock,
         command: &Command,
-    ) -> Result<(), WriteRefusal> {
-        let (answers, bytes) = published.answers();
-        let AnswerLimits { bytes_max, keys_max } = self.limits;
-        let is_beyond = |percent: u64| {
+    ) -> Result<(), ProposeError> {
+        let (answers, bytes) = published.idempotency_usage();
+        let IdempotencyLimits { bytes_max, keys_max } = self.limits;
+        let usage_reaches = |percent: u64| {
             answers >= keys_max.saturating_mul(percent) / 100
                 || bytes >= bytes_max.saturating_mul(percent) / 100
         };
         let may_be_full = answers >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
-        if !may_be_full && !is_beyond(50) {
-            // Nearly always so already: then this cache line is only read.
-            if self.warned.load(Ordering::Relaxed) != Warned::Nothing as u8 {
-                self.warned.store(Warned::Nothing as u8, Ordering::Relaxed);
+        if !may_be_full && !usage_reaches(50) {
+            // Check before storing, so that the common case only reads this cache line.
+            if self.warned.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
+                self.warned.store(WarningLevel::Normal as u8, Ordering::Relaxed);
             }
             return Ok(());
         }
@@ -71,48 +68,45 @@ impl AnswerRoom {
         let Ok(Some(idempotency)) = command.idempotency() else { return Ok(()) };
         let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
         let is_full = |state: &State| {
-            state.answers.key_usage.limit_reached(principal, keys_max).is_some()
-                || state.answers.byte_usage.limit_reached(principal, bytes_max).is_some()
+            state.cached_responses.key_usage.limit_reached(principal, keys_max).is_some()
+                || state.cached_responses.byte_usage.limit_reached(principal, bytes_max).is_some()
         };
-        if !(may_be_full && published.look(is_full)) {
-            if is_beyond(60) && self.is_news(Warned::High) {
-                tracing::warn!(answers, bytes, bytes_max, "{HIGH}");
+        if !(may_be_full && published.with_state(is_full)) {
+            if usage_reaches(60) && self.should_warn(WarningLevel::High) {
+                tracing::warn!(answers, bytes, bytes_max, "{NEARLY_FULL_WARNING}");
             }
             return Ok(());
         }
-        // What the state has stands still while writes are refused.
+        // The state's clock does not advance while writes are rejected.
         let now_ms = clock.now_ms().unwrap_or(0);
-        match published.look(|state| ends_in_ms(state, &idempotency, now_ms.max(state.clock_ms))) {
-            // To apply it makes room: answers whose time is up go with it.
+        match published.with_state(|state| next_expiry_in_ms(state, &idempotency, now_ms.max(state.clock_ms))) {
+            // Applying the command frees capacity, because it evicts expired responses.
             None | Some(0) => Ok(()),
             Some(ends_in_ms) => {
-                if self.is_news(Warned::Full) {
-                    tracing::warn!(principal, answers, bytes, bytes_max, ends_in_ms, "{FULL}");
+                if self.should_warn(WarningLevel::Full) {
+                    tracing::warn!(principal, answers, bytes, bytes_max, ends_in_ms, "{FULL_WARNING}");
                 }
-                Err(WriteRefusal::AnswersFull { answers, ends_in_ms })
+                Err(ProposeError::IdempotencyFull { entries: answers, expires_in_ms: ends_in_ms })
             }
         }
     }
 
-    /// Whether the log was not told yet.
-    fn is_news(&self, now: Warned) -> bool {
-        self.warned.fetch_max(now as u8, Ordering::Relaxed) < now as u8
+    /// Records `level`, and returns whether it has not been logged yet.
+    fn should_warn(&self, level: WarningLevel) -> bool {
+        self.warned.fetch_max(level as u8, Ordering::Relaxed) < level as u8
     }
 }
 
-const HIGH: &str = "idempotency.bytes_max or .keys_max is nearly reached: soon writes with an Idempotency-Key are refused; \
-                    raise it, or shorten idempotency.window";
-const FULL: &str = "idempotency.bytes_max or .keys_max is reached: writes with an Idempotency-Key are refused until \
-                    answers have been kept for idempotency.window";
+const NEARLY_FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max is nearly reached; writes with an Idempotency-Key will soon be rejected. Raise the limit or shorten idempotency.window";
+const FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max has been reached; writes with an Idempotency-Key are rejected until cached responses expire after idempotency.window";
 
-/// Milliseconds from `clock_ms` until the oldest answer is forgotten; `None` when the answer to the write is kept
-/// already, and only wanted again.
-fn ends_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) -> Option<u64> {
-    if state.answers.knows(&idempotency.key, clock_ms) {
+/// Returns the milliseconds from `clock_ms` until the oldest cached response expires, or `None` if the write is a retry whose response is already cached.
+fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) -> Option<u64> {
+    if state.cached_responses.contains_unexpired(&idempotency.key, clock_ms) {
         return None;
     }
-    let ends_at_ms = state.answers.oldest_expires_at_ms().unwrap_or(clock_ms);
-    Some(ends_at_ms.saturating_sub(clock_ms))
+    let expires_at_ms = state.cached_responses.oldest_expires_at_ms().unwrap_or(clock_ms);
+    Some(expires_at_ms.saturating_sub(clock_ms))
 }
 
 #[cfg(test)]
@@ -135,59 +129,59 @@ mod tests {
         .unwrap()
     }
 
-    fn room(bytes_max: u64, keys_max: u64) -> AnswerRoom {
-        AnswerRoom::new(AnswerLimits { bytes_max, keys_max })
+    fn new_quota(bytes_max: u64, keys_max: u64) -> IdempotencyQuota {
+        IdempotencyQuota::new(IdempotencyLimits { bytes_max, keys_max })
     }
 
     #[test]
-    fn without_room_only_what_has_to_be_remembered_is_refused() {
+    fn full_table_rejects_only_new_idempotent_writes() {
         let mut state = State::default();
         apply_at(&mut state, 1, 1000, write("a"));
         apply_at(&mut state, 2, 11_000, write("b"));
-        let bytes = state.answers.memory_bytes();
-        let published = Published::new(Arc::new(state));
+        let bytes = state.cached_responses.memory_bytes();
+        let published = StateHandle::new(Arc::new(state));
         let another = write("c");
         let clock = Clock::new(None);
-        for full in [room(bytes, u64::MAX), room(u64::MAX, 2), room(1, 1)] {
-            let refused = full.check(&published, &clock, &another);
-            let Err(WriteRefusal::AnswersFull { answers: 2, ends_in_ms: 50_000 }) = refused else {
-                panic!("{refused:?}")
+        for full in [new_quota(bytes, u64::MAX), new_quota(u64::MAX, 2), new_quota(1, 1)] {
+            let result = full.check(&published, &clock, &another);
+            let Err(ProposeError::IdempotencyFull { entries: 2, expires_in_ms: 50_000 }) = result else {
+                panic!("{result:?}")
             };
-            for taken in [
-                // Its answer is kept already.
+            for accepted in [
+                // This response is already cached.
                 write("a"),
                 Command::encode(&Op::Delete { key: "k".into() }).unwrap(),
             ] {
-                full.check(&published, &clock, &taken).unwrap();
+                full.check(&published, &clock, &accepted).unwrap();
             }
         }
-        room(bytes + 1, 3).check(&published, &clock, &another).unwrap();
+        new_quota(bytes + 1, 3).check(&published, &clock, &another).unwrap();
     }
 
-    /// While every write is refused, the state's own clock stands still.
+    /// The state's clock does not advance while every write is rejected.
     #[test]
-    fn there_is_room_again_when_the_time_of_the_oldest_answer_is_up() {
+    fn accepts_writes_once_oldest_response_expires() {
         let mut state = State::default();
         apply_at(&mut state, 1, 1000, write("a"));
-        let published = Published::new(Arc::new(state));
-        let (full, another) = (room(u64::MAX, 1), write("b"));
+        let published = StateHandle::new(Arc::new(state));
+        let (full, another) = (new_quota(u64::MAX, 1), write("b"));
         let check = |clock_ms| {
             let clock = Clock::new(None);
-            clock.settle(clock_ms, BootTime::now(), &[]);
+            clock.set_from_estimates(clock_ms, BootTime::now(), &[]);
             full.check(&published, &clock, &another)
         };
-        let refused = check(31_000).unwrap_err();
-        assert!(matches!(refused, WriteRefusal::AnswersFull { ends_in_ms: 1..=30_000, .. }), "{refused:?}");
+        let error = check(31_000).unwrap_err();
+        assert!(matches!(error, ProposeError::IdempotencyFull { expires_in_ms: 1..=30_000, .. }), "{error:?}");
         check(61_000).unwrap();
     }
 
     #[test]
-    fn the_log_is_told_once_of_each_until_there_is_room_again() {
-        let room = room(1000, 1000);
-        assert!(room.is_news(Warned::High) && !room.is_news(Warned::High));
-        assert!(room.is_news(Warned::Full) && !room.is_news(Warned::Full) && !room.is_news(Warned::High));
+    fn warns_once_per_level_until_usage_drops() {
+        let quota = new_quota(1000, 1000);
+        assert!(quota.should_warn(WarningLevel::High) && !quota.should_warn(WarningLevel::High));
+        assert!(quota.should_warn(WarningLevel::Full) && !quota.should_warn(WarningLevel::Full) && !quota.should_warn(WarningLevel::High));
         let another = write("c");
-        room.check(&Published::new(Arc::new(State::default())), &Clock::new(None), &another).unwrap();
-        assert!(room.is_news(Warned::High));
+        quota.check(&StateHandle::new(Arc::new(State::default())), &Clock::new(None), &another).unwrap();
+        assert!(quota.should_warn(WarningLevel::High));
     }
 }

@@ -1,61 +1,60 @@
-//! Whether this node stands for election.
+//! Controls whether this node may campaign in elections.
 //!
-//! Several things speak against it, and each is known to another task. The node stands only while there is none: what
-//! ends for one of them changes nothing for the others. Nobody else tells openraft.
+//! Several conditions block campaigning, and each is detected by a different task. The node campaigns only while none applies, so clearing one does not affect the others. Only this module changes the setting in openraft.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use crate::state::machine::Raft;
 
-/// What speaks against it.
+/// Reason why the node must not campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Obstacle {
-    /// The log waits for its disk. The node might win an election that it cannot make durable, and hold the others up.
+pub(crate) enum ElectionBlocker {
+    /// The log is stalled on its disk. The node could win an election that it cannot persist, and block the cluster.
     Stall,
-    /// It is no member, and would only ask for votes that nobody gives.
+    /// The node is no longer a member, so no node would vote for it.
     Removal,
-    /// Its state is wrong, and another leader can be had.
+    /// The node's state is corrupt, and another node can lead.
     Quarantine,
 }
 
-/// The obstacles that there are.
-pub(crate) struct Elections {
-    /// Held while openraft is told, so that the last word is the right one.
-    obstacles: Mutex<BTreeSet<Obstacle>>,
-    tell: Box<dyn Fn(bool) + Send + Sync>,
+/// Tracks the active blockers and enables elections only while there are none.
+pub(crate) struct ElectionGate {
+    /// Held while openraft is updated, so that the last update reflects the current set.
+    blockers: Mutex<BTreeSet<ElectionBlocker>>,
+    set_enabled: Box<dyn Fn(bool) + Send + Sync>,
 }
 
-impl Elections {
-    /// Those in which `raft` may stand.
-    pub(crate) fn of(raft: Raft) -> Self {
-        Self::new(move |stands| raft.runtime_config().elect(stands))
+impl ElectionGate {
+    /// Creates the gate that controls the elections of `raft`.
+    pub(crate) fn for_raft(raft: Raft) -> Self {
+        Self::new(move |enabled| raft.runtime_config().elect(enabled))
     }
 
-    fn new(tell: impl Fn(bool) + Send + Sync + 'static) -> Self {
-        Self { obstacles: Mutex::default(), tell: Box::new(tell) }
+    fn new(set_enabled: impl Fn(bool) + Send + Sync + 'static) -> Self {
+        Self { blockers: Mutex::default(), set_enabled: Box::new(set_enabled) }
     }
 
-    /// Whether nothing speaks against it.
-    pub(crate) fn stands(&self) -> bool {
-        self.obstacles.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    /// Returns whether the node may campaign.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.blockers.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// From now on `obstacle` speaks against it.
-    pub(crate) fn hold_off(&self, obstacle: Obstacle) {
-        self.change(|obstacles| obstacles.insert(obstacle));
+    /// Adds a blocker.
+    pub(crate) fn block(&self, blocker: ElectionBlocker) {
+        self.change(|blockers| blockers.insert(blocker));
     }
 
-    /// From now on `obstacle` does not speak against it; others may.
-    pub(crate) fn allow(&self, obstacle: Obstacle) {
-        self.change(|obstacles| obstacles.remove(&obstacle));
+    /// Removes a blocker. Others may still prevent campaigning.
+    pub(crate) fn unblock(&self, blocker: ElectionBlocker) {
+        self.change(|blockers| blockers.remove(&blocker));
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeSet<Obstacle>) -> bool) {
-        // Nothing panics while it is held.
-        let mut obstacles = self.obstacles.lock().unwrap_or_else(PoisonError::into_inner);
-        if change(&mut obstacles) {
-            (self.tell)(obstacles.is_empty());
+    fn change(&self, change: impl FnOnce(&mut BTreeSet<ElectionBlocker>) -> bool) {
+        // No code panics while holding this lock.
+        let mut blockers = self.blockers.lock().unwrap_or_else(PoisonError::into_inner);
+        if change(&mut blockers) {
+            (self.set_enabled)(blockers.is_empty());
         }
     }
 }
@@ -68,23 +67,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_stands_only_when_nothing_speaks_against_it() {
-        let stands = Arc::new(AtomicBool::new(true));
-        let told = Arc::clone(&stands);
-        let elections = Elections::new(move |stands| told.store(stands, Ordering::Relaxed));
-        let stands = || stands.load(Ordering::Relaxed);
+    fn campaigns_only_without_blockers() {
+        let enabled = Arc::new(AtomicBool::new(true));
+        let shared = Arc::clone(&enabled);
+        let elections = ElectionGate::new(move |enabled| shared.store(enabled, Ordering::Relaxed));
+        let enabled = || enabled.load(Ordering::Relaxed);
 
-        elections.allow(Obstacle::Removal);
-        assert!(stands());
-        elections.hold_off(Obstacle::Removal);
-        elections.hold_off(Obstacle::Stall);
-        elections.hold_off(Obstacle::Stall);
-        elections.allow(Obstacle::Stall);
-        assert!(!stands(), "the disk answers again, and the node is still no member");
-        elections.hold_off(Obstacle::Quarantine);
-        elections.allow(Obstacle::Removal);
-        assert!(!stands(), "a member again, and its state is still wrong");
-        elections.allow(Obstacle::Quarantine);
-        assert!(stands());
+        elections.unblock(ElectionBlocker::Removal);
+        assert!(enabled());
+        elections.block(ElectionBlocker::Removal);
+        elections.block(ElectionBlocker::Stall);
+        elections.block(ElectionBlocker::Stall);
+        elections.unblock(ElectionBlocker::Stall);
+        assert!(!enabled(), "the disk has recovered, but the node is still not a member");
+        elections.block(ElectionBlocker::Quarantine);
+        elections.unblock(ElectionBlocker::Removal);
+        assert!(!enabled(), "the node is a member again, but still quarantined");
+        elections.unblock(ElectionBlocker::Quarantine);
+        assert!(enabled());
     }
 }

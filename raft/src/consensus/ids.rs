@@ -1,10 +1,10 @@
-//! Layouts of log ids and votes, at rest and on the wire.
+//! Disk and wire layouts of log IDs and votes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::types::{LogId, Vote};
 
-/// A log id at rest and on the wire.
+/// Disk and wire layout of a log ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LogIdV1 {
     pub(crate) term: u64,
@@ -23,8 +23,7 @@ impl From<LogIdV1> for LogId {
     }
 }
 
-/// A vote at rest and on the wire: whom this node supports, in which term, and whether a quorum
-/// made that node leader.
+/// Disk and wire layout of a vote: the term, the candidate, and whether a quorum elected that candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteV1 {
     pub(crate) term: u64,
@@ -33,8 +32,8 @@ pub(crate) struct VoteV1 {
 }
 
 impl VoteV1 {
-    /// Whether both are for the same node in the same term.
-    pub(crate) fn is_for_same(&self, other: &Self) -> bool {
+    /// Returns whether both votes are for the same node in the same term.
+    pub(crate) fn same_term_and_candidate(&self, other: &Self) -> bool {
         (self.term, self.node_id) == (other.term, other.node_id)
     }
 }
@@ -55,7 +54,7 @@ impl From<VoteV1> for Vote {
     }
 }
 
-/// Votes of one term for different nodes are not ordered: openraft's rule, which the log repeats.
+/// Votes for different nodes in the same term are unordered. The log follows openraft's rule here.
 impl PartialOrd for VoteV1 {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Vote::from(*self).partial_cmp(&Vote::from(*other))

@@ -1,4 +1,4 @@
-//! What this node does itself, as the leader or about itself.
+//! Operations that this node handles locally: leader duties and queries about its own state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,89 +8,88 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::command::check::Invalid;
+use crate::command::check::InvalidCommand;
 use crate::command::level::LEVEL_OLDEST;
-use crate::command::{Command, Decoded};
-use crate::consensus::answer_room::{AnswerLimits, AnswerRoom};
-use crate::consensus::elections::Elections;
+use crate::command::{Command, DecodedCommand};
+use crate::consensus::answer_room::{IdempotencyLimits, IdempotencyQuota};
+use crate::consensus::elections::ElectionGate;
 use crate::consensus::ids::VoteV1;
 use crate::consensus::metrics::StoreMetrics;
-use crate::consensus::outcome::{Outcome, WriteRefusal};
+use crate::consensus::outcome::{ProposeResult, ProposeError};
 use crate::consensus::proposal::{Claim, Proposal};
 use crate::consensus::read_index::ReadIndex;
-use crate::consensus::rounds::Rounds;
-use crate::disk::room::Disk;
-use crate::log::underway::Stall;
-use crate::membership::change::level;
+use crate::consensus::rounds::ProposalBatcher;
+use crate::disk::room::DiskMonitor;
+use crate::log::underway::StallDetector;
+use crate::membership::change::cluster_feature_level;
 use crate::peer::message::{StateHashV1, StatusV1};
-use crate::sessions::table::Sessions;
-use crate::stages::{Stages, TracedWrite};
+use crate::sessions::table::SessionTracker;
+use crate::stages::{StageTracker, TracedWrite};
 use crate::state::contents::State;
-use crate::state::machine::{Published, Raft};
-use crate::state::marks::{Digest, Hashing};
-use crate::state::quarantine::Difference;
+use crate::state::machine::{StateHandle, Raft};
+use crate::state::marks::{StateDigest, HashStatus};
+use crate::state::quarantine::Divergence;
 use crate::time::clock::{Clock, ClockV1};
 
-/// Bounds of what a leader takes on.
+/// Limits on the writes that a leader accepts.
 #[derive(Debug, Clone)]
-pub(crate) struct Limits {
-    /// Bytes of keys, values, names and ages beyond which the store may not grow.
+pub(crate) struct ProposalLimits {
+    /// Maximum total size of keys, values and age lists.
     pub(crate) data_bytes_max: u64,
-    /// Commands that may be proposed and not yet applied.
+    /// Maximum number of commands that are proposed but not yet applied.
     pub(crate) proposals_max: usize,
-    /// How long a proposal may take until its outcome counts as unknown.
+    /// Time after which the outcome of a proposal is reported as unknown.
     pub(crate) request_timeout: Duration,
-    /// Answers that are kept under idempotency keys.
-    pub(crate) answers: AnswerLimits,
+    /// Limits of the idempotency table.
+    pub(crate) idempotency: IdempotencyLimits,
 }
 
-/// The local Raft and what surrounds it.
-pub(crate) struct Local {
+/// The local Raft instance and its supporting components.
+pub(crate) struct LocalRaft {
     pub(crate) raft: Raft,
-    pub(crate) published: Published,
-    limits: Limits,
-    room: Arc<Semaphore>,
-    answer_room: AnswerRoom,
-    rounds: Rounds,
+    pub(crate) published: StateHandle,
+    limits: ProposalLimits,
+    proposal_permits: Arc<Semaphore>,
+    idempotency_quota: IdempotencyQuota,
+    batcher: ProposalBatcher,
     pub(crate) clock: Arc<Clock>,
     metrics: Arc<StoreMetrics>,
     pub(crate) read_index: ReadIndex,
-    pub(crate) disk: Arc<Disk>,
-    pub(crate) stall: Stall,
-    pub(crate) elections: Arc<Elections>,
+    pub(crate) disk: Arc<DiskMonitor>,
+    pub(crate) stall: StallDetector,
+    pub(crate) elections: Arc<ElectionGate>,
     http_advertise: String,
-    pub(crate) sessions: Sessions,
-    /// Where writes are traced.
-    stages: Option<Arc<Stages>>,
+    pub(crate) sessions: SessionTracker,
+    /// Tracing of write stages, if enabled.
+    stages: Option<Arc<StageTracker>>,
 }
 
-impl Local {
-    #[allow(clippy::too_many_arguments, reason = "called once, with the parts that a node has one of each")]
+impl LocalRaft {
+    #[allow(clippy::too_many_arguments, reason = "called once, with the node's singleton components")]
     pub(crate) fn new(
         raft: Raft,
-        published: Published,
-        limits: Limits,
+        published: StateHandle,
+        limits: ProposalLimits,
         metrics: StoreMetrics,
         read_index: ReadIndex,
-        disk: Arc<Disk>,
-        stall: Stall,
-        elections: Arc<Elections>,
+        disk: Arc<DiskMonitor>,
+        stall: StallDetector,
+        elections: Arc<ElectionGate>,
         http_advertise: String,
         clock: Arc<Clock>,
-        stages: Option<Arc<Stages>>,
+        stages: Option<Arc<StageTracker>>,
     ) -> Arc<Self> {
-        // Another node that forwarded a command waits for its answer as long as a request may take: what was not
-        // proposed has to be told before.
-        let rounds = Rounds::new(raft.clone(), Arc::clone(&clock), limits.request_timeout * 3 / 4);
-        let room = Arc::new(Semaphore::new(limits.proposals_max));
+        // A node that forwards a command waits at most `request_timeout`, so it must learn before then if the command was not proposed.
+        let batcher = ProposalBatcher::new(raft.clone(), Arc::clone(&clock), limits.request_timeout * 3 / 4);
+        let proposal_permits = Arc::new(Semaphore::new(limits.proposals_max));
         let metrics = Arc::new(metrics);
         Arc::new(Self {
             raft,
             published,
-            answer_room: AnswerRoom::new(limits.answers),
+            idempotency_quota: IdempotencyQuota::new(limits.idempotency),
             limits,
-            room,
-            rounds,
+            proposal_permits,
+            batcher,
             clock,
             metrics,
             read_index,
@@ -98,101 +97,102 @@ impl Local {
             stall,
             elections,
             http_advertise,
-            sessions: Sessions::default(),
+            sessions: SessionTracker::default(),
             stages,
         })
     }
 
-    /// [`Local::propose_until`] the time for one request is over.
+    /// Calls [`LocalRaft::propose_until`] with a deadline of one request timeout.
     ///
     /// # Errors
-    /// As there.
-    pub(crate) async fn propose(&self, command: Command) -> Outcome {
+    /// See [`LocalRaft::propose_until`].
+    pub(crate) async fn propose(&self, command: Command) -> ProposeResult {
         self.propose_until(command, Instant::now() + self.limits.request_timeout).await
     }
 
-    /// Proposes `command` and waits until it is applied here, which is after a majority has it on
-    /// disk. When it still waits for its round at `deadline`, it is given up.
+    /// Proposes `command` and waits until it is applied locally, which happens after a majority has persisted it. The command is withdrawn if it is still waiting for its batch at `deadline`.
     ///
     /// # Errors
-    /// Every refusal but `OutcomeUnknown` means that nothing was proposed.
-    pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> Outcome {
+    /// Every error except `OutcomeUnknown` means that the command was not proposed.
+    pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let claim = Claim::default();
-        // Whoever waited may have given up.
-        let answer = move |outcome| drop(sender.send(outcome));
-        self.enqueue(command, Some(claim.clone()), traces::current(), answer);
+        // The caller may have stopped waiting.
+        let respond = move |outcome| drop(sender.send(outcome));
+        self.enqueue(command, Some(claim.clone()), traces::current(), respond);
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            // A proposal answers before it is dropped.
-            Ok(Err(_)) => Err(WriteRefusal::OutcomeUnknown("the node stopped".to_owned())),
-            Err(_) if claim.take() => Err(WriteRefusal::NotLeader(None)),
+            // A proposal always responds before it is dropped.
+            Ok(Err(_)) => Err(ProposeError::OutcomeUnknown("the node stopped".to_owned())),
+            Err(_) if claim.take() => Err(ProposeError::NotLeader(None)),
             Err(_) => {
                 let timeout = self.limits.request_timeout;
-                Err(WriteRefusal::OutcomeUnknown(format!("not applied within {timeout:?}")))
+                Err(ProposeError::OutcomeUnknown(format!("not applied within {timeout:?}")))
             }
         }
     }
 
-    /// Proposes `command`, as a part of `request` if that is traced; `answer` is called once, with what became of it.
-    pub(crate) fn propose_with<A>(&self, command: Command, request: Option<TraceContext>, answer: A)
+    /// Proposes `command` and calls `respond` exactly once with the result. `request` is the trace context, if the request is traced.
+    pub(crate) fn propose_with<A>(&self, command: Command, request: Option<TraceContext>, respond: A)
     where
-        A: FnOnce(Outcome) + Send + 'static,
+        A: FnOnce(ProposeResult) + Send + 'static,
     {
-        self.enqueue(command, None, request, answer);
+        self.enqueue(command, None, request, respond);
     }
 
-    fn enqueue<A>(&self, command: Command, claim: Option<Claim>, request: Option<TraceContext>, answer: A)
+    fn enqueue<A>(&self, command: Command, claim: Option<Claim>, request: Option<TraceContext>, respond: A)
     where
-        A: FnOnce(Outcome) + Send + 'static,
+        A: FnOnce(ProposeResult) + Send + 'static,
     {
-        let place = match self.check(&command).and_then(|()| self.check_room(&command)) {
-            Ok(()) => Arc::clone(&self.room).try_acquire_owned().map_err(|_| WriteRefusal::Overloaded),
-            Err(refusal) => Err(refusal),
+        let permit = match self.check(&command).and_then(|()| self.check_capacity(&command)) {
+            Ok(()) => Arc::clone(&self.proposal_permits).try_acquire_owned().map_err(|_| ProposeError::Overloaded),
+            Err(error) => Err(error),
         };
-        let place = match place {
-            Ok(place) => place,
-            Err(refusal) => {
-                let outcome = Err(refusal);
+        let permit = match permit {
+            Ok(permit) => permit,
+            Err(error) => {
+                let outcome = Err(error);
                 self.metrics.count_proposal(&outcome);
-                return answer(outcome);
+                return respond(outcome);
             }
         };
         let traced = self.stages.as_ref().zip(request);
         let traced =
             traced.map(|(stages, request)| Box::new(TracedWrite::new(stages, request, claim.is_none())));
         let command = command.with_quota(self.limits.data_bytes_max);
-        let proposal = Proposal::new(command, answer, claim, Arc::clone(&self.metrics), traced, place);
-        self.rounds.propose(proposal);
+        let proposal = Proposal::new(command, respond, claim, Arc::clone(&self.metrics), traced, permit);
+        self.batcher.propose(proposal);
     }
 
-    /// Refuses what some member could not apply: that would stop it for good.
-    fn check(&self, command: &Command) -> Result<(), WriteRefusal> {
-        let needed = command.check()?;
-        if needed > LEVEL_OLDEST {
+    /// Rejects a command that some member could not apply, because it would stop that member permanently.
+    fn check(&self, command: &Command) -> Result<(), ProposeError> {
+        let required = command.check()?;
+        if required > LEVEL_OLDEST {
             let membership = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
-            let level = level(membership.nodes().map(|(_, member)| member));
-            if needed > level {
+            let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
+            if required > level {
                 let reason = format!(
-                    "it needs level {needed}, and the cluster is at level {level}: upgrade every member, then run hearth cluster upgrade --commit"
+                    "requires feature level {required}, but the cluster is at level {level}. Upgrade every member, then run hearth cluster upgrade --commit"
                 );
-                return Err(Invalid::new("operation", reason).into());
+                return Err(InvalidCommand::new("operation", reason).into());
             }
         }
         Ok(())
     }
 
-    /// Refuses what would grow the data past the limit, or while the disk is nearly full; deletes pass, and so do
-    /// overwrites that do not grow it, unless half of the disk's reserve is used up. What has to be remembered, when
-    /// there is no room for that. And everything while the disk stalls, or the state cannot be trusted.
+    /// Rejects a command for which there is no capacity:
+    ///
+    /// - any command while the disk is stalled or the state is quarantined;
+    /// - a command whose response must be cached while the idempotency table is full;
+    /// - a command that grows the data beyond the quota, or at all while disk space is low. Deletes are always allowed. So are overwrites that do not grow the data, until half of the disk reserve is used.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
-    fn check_room(&self, command: &Command) -> Result<(), WriteRefusal> {
-        // It hands over; whoever asks tries again with the next leader.
-        if self.stall.lasting().is_some() || self.published.quarantine().get().is_some() {
-            return Err(WriteRefusal::NotLeader(None));
+    fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
+        // This node is transferring leadership. The caller retries with the next leader.
+        if self.stall.stalled_for().is_some() || self.published.quarantine().get().is_some() {
+            return Err(ProposeError::NotLeader(None));
         }
-        self.answer_room.check(&self.published, &self.clock, command)?;
+        self.idempotency_quota.check(&self.published, &self.clock, command)?;
         let data_bytes_max = self.limits.data_bytes_max;
         let disk_low = self.disk.is_low();
         if !disk_low && self.published.data_bytes() + command.bytes().len() as u64 <= data_bytes_max {
@@ -200,111 +200,108 @@ impl Local {
         }
         let view = self.published.view();
         let (growth, puts) = match command.decode() {
-            // It may have been applied already, and then only its answer is wanted again.
-            Ok(Decoded { idempotency: Some(idempotency), .. })
-                if view.answers.knows(&idempotency.key, view.clock_ms) =>
+            // A retry of a write that was already applied only returns the cached response.
+            Ok(DecodedCommand { idempotency: Some(idempotency), .. })
+                if view.cached_responses.contains_unexpired(&idempotency.key, view.clock_ms) =>
             {
                 (0, false)
             }
-            Ok(Decoded { op, .. }) => (view.growth_bytes(&op), view.puts(&op)),
-            // It was decoded a moment ago.
+            Ok(DecodedCommand { op, .. }) => (view.growth_bytes(&op), view.writes_value(&op)),
+            // Validation has just decoded the command successfully.
             Err(_) => (0, false),
         };
-        if disk_low && (growth > 0 || puts && self.disk.is_half_used()) {
+        if disk_low && (growth > 0 || puts && self.disk.is_critical()) {
             let (free_bytes, free_min) = (self.disk.free_bytes(), self.disk.free_min());
-            return Err(WriteRefusal::DiskLow { free_bytes, free_min });
+            return Err(ProposeError::DiskLow { free_bytes, free_min });
         }
         if growth > 0 && view.data_bytes.saturating_add_signed(growth) > data_bytes_max {
-            return Err(WriteRefusal::StorageFull { data_bytes_max });
+            return Err(ProposeError::StorageFull { data_bytes_max });
         }
         Ok(())
     }
 
-    /// Counts a write that this node sent to the leader.
-    pub(crate) fn note_forwarded(&self, result: &str) {
+    /// Records a write that this node forwarded to the leader.
+    pub(crate) fn record_forwarded(&self, result: &str) {
         self.metrics.count_forwarded(result);
     }
 
-    /// Counts an answer to a question for a read index.
-    pub(crate) fn note_read_index(&self, took: Duration) {
-        self.metrics.read_index_duration_seconds.observe(took.as_secs_f64());
+    /// Records the latency of a read index request.
+    pub(crate) fn record_read_index(&self, elapsed: Duration) {
+        self.metrics.read_index_duration_seconds.observe(elapsed.as_secs_f64());
     }
 
-    /// Renews sessions, if this node leads, and gives those of them that have ended. `second` is the node that passed them on
-    /// after they had begun, and the vote that it held then.
+    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer exist. `forwarder` is the node that forwarded the renewals, with the vote that it held after they started.
     pub(crate) async fn renew_sessions(
         &self,
         ids: &[u64],
-        second: Option<(u64, VoteV1)>,
+        forwarder: Option<(u64, VoteV1)>,
     ) -> Option<Vec<u64>> {
         let ttl = |state: &State, id: &u64| Some(Duration::from_millis(state.session(*id)?.ttl_ms));
-        let ttls = || self.published.look(|state| ids.iter().map(|id| ttl(state, id)).collect());
-        let ended = self.sessions.renew(ids, ttls)?;
-        // A leader that was replaced before they began does not count. One that is replaced later does no harm: the next
-        // one gives them their whole time from then on.
-        let is_seconded = second.is_some_and(|(node, held)| self.read_index.seconded(node, held).is_some());
-        if !is_seconded {
+        let ttls = || self.published.with_state(|state| ids.iter().map(|id| ttl(state, id)).collect());
+        let missing = self.sessions.renew(ids, ttls)?;
+        // Confirm leadership, because a leader deposed before the renewals started must not acknowledge them. Being deposed later is harmless: the next leader restarts every session's full TTL.
+        let is_confirmed = forwarder.is_some_and(|(node, held)| self.read_index.get_with_vote(node, held).is_some());
+        if !is_confirmed {
             self.read_index.get().await.ok()?;
         }
-        self.metrics.renewed_sessions.inc_by((ids.len() - ended.len()) as u64);
-        Some(ended)
+        self.metrics.renewed_sessions.inc_by((ids.len() - missing.len()) as u64);
+        Some(missing)
     }
 
-    /// Counts a session whose client was silent for too long.
-    pub(crate) fn note_expired_session(&self) {
+    /// Records an expired session.
+    pub(crate) fn record_expired_session(&self) {
         self.metrics.expired_sessions.inc();
     }
 
-    /// Brings the number of sessions up to date; called before it is read.
+    /// Updates the session count gauge. Called before the metrics are read.
     pub(crate) fn refresh_sessions(&self) {
         let count =
-            if self.sessions.is_active() { self.published.look(|state| state.session_count()) } else { 0 };
+            if self.sessions.is_active() { self.published.with_state(|state| state.session_count()) } else { 0 };
         self.metrics.sessions.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    /// The cluster's clock as this node knows it.
+    /// Returns this node's view of the cluster clock.
     pub(crate) fn clock(&self) -> ClockV1 {
-        self.clock.answer(self.published.clock_ms())
+        self.clock.report(self.published.clock_ms())
     }
 
-    /// What this node knows of its state at the mark with log index `index`.
+    /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
     pub(crate) fn state_hash(&self, index: u64) -> StateHashV1 {
         if let Some(difference) = self.published.quarantine().get() {
             return StateHashV1::Quarantined { index: difference.index };
         }
-        // In this order: a mark is set before its index counts as applied.
+        // Read the applied index first: a hash check is registered before its index is published as applied.
         let applied = self.published.applied_index();
-        match self.published.marks().at(index) {
-            Some(Hashing::Done(digest)) => StateHashV1::Hashed(digest.into()),
-            Some(Hashing::Underway) => StateHashV1::Hashing,
-            Some(Hashing::Failed(reason)) => StateHashV1::Failed(reason),
+        match self.published.hash_checks().status_at(index) {
+            Some(HashStatus::Done(digest)) => StateHashV1::Hashed(digest.into()),
+            Some(HashStatus::InProgress) => StateHashV1::Hashing,
+            Some(HashStatus::Failed(reason)) => StateHashV1::Failed(reason),
             None if applied < index => StateHashV1::Behind { applied },
             None => StateHashV1::Missed,
         }
     }
 
-    /// Takes this node out of service when its state at the mark with log index `index` is not what the majority
-    /// agrees on.
+    /// Quarantines this node if its state at the hash-check entry `index` differs from the majority's digest, `agreed`.
     ///
     /// # Errors
-    /// When it is the same, or this node does not know.
-    pub(crate) fn doubt_state(&self, index: u64, agreed: Digest) -> Result<(), String> {
-        match self.published.marks().at(index) {
-            Some(Hashing::Done(own)) if own != agreed => {
-                // When the contents are right, the hash that is kept of them is not.
-                let own = if own.contents == agreed.contents { own.kept } else { own.contents };
-                let difference = Difference { index, own, agreed: agreed.contents };
+    /// Fails if the digests are equal, or if this node has no digest for `index`.
+    pub(crate) fn quarantine_if_diverged(&self, index: u64, agreed: StateDigest) -> Result<(), String> {
+        match self.published.hash_checks().status_at(index) {
+            Some(HashStatus::Done(own)) if own != agreed => {
+                // If the contents match, then the incrementally maintained hash is what differs.
+                let own = if own.recomputed == agreed.recomputed { own.incremental } else { own.recomputed };
+                let difference = Divergence { index, local_hash: own, majority_hash: agreed.recomputed };
                 self.published.quarantine().enter(difference);
                 Ok(())
             }
-            known => Err(format!("nothing differs from {agreed:?} at log index {index}: {known:?}")),
+            known => Err(format!("no mismatch with {agreed:?} at log index {index}: {known:?}")),
         }
     }
 
-    /// How this node stands.
+    /// Returns this node's status.
     pub(crate) fn status(&self) -> StatusV1 {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        self.published.look(|state| StatusV1 {
+        self.published.with_state(|state| StatusV1 {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             http: self.http_advertise.clone(),
             state: format!("{:?}", metrics.state).to_lowercase(),

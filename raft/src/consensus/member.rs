@@ -4,36 +4,36 @@ use std::fmt;
 
 use crate::command::level::LEVEL_OLDEST;
 
-/// A member of the cluster, as the replicated membership knows it.
+/// A cluster member, as recorded in the replicated membership.
 ///
-/// Addresses are kept as they were given, host names included, and resolved at each connect.
+/// Addresses are stored as configured, including host names, and are resolved on each connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The configured, unique name of the node.
     pub name: String,
-    /// `host:port` of its peer listener; empty while it is awaited and has not said so.
+    /// `host:port` of the peer listener. Empty for a reserved member whose address is not known yet.
     pub peer: String,
-    /// `host:port` of its HTTP listener; empty until it has said so.
+    /// `host:port` of the HTTP listener. Empty until the member has advertised it.
     pub http: String,
-    /// What it is to be.
+    /// The member's intended role.
     pub role: Role,
-    /// The member whose place it takes as soon as it has caught up, by id.
+    /// ID of the member that this one replaces once it has caught up.
     pub replaces: Option<u64>,
-    /// Whether no node has taken this place yet.
-    pub awaited: bool,
-    /// Room for the key that it will prove its identity with; empty so far.
+    /// Whether this is a reserved member that no node has claimed yet.
+    pub reserved: bool,
+    /// Reserved for a key that proves the member's identity. Currently always empty.
     pub public_key: Vec<u8>,
-    /// The level of the cluster, the same in every record: what all members can do.
+    /// The cluster's feature level, which all members support. It is the same in every member record.
     pub level: u16,
 }
 
-/// What a member is to be.
+/// Intended role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Role {
-    /// It votes, as soon as it has caught up.
+    /// Votes once it has caught up.
     #[default]
     Voter,
-    /// It has everything and answers everything, and never votes.
+    /// Replicates all data and serves all requests, but never votes.
     Learner,
 }
 
@@ -47,14 +47,14 @@ impl Member {
             http: String::new(),
             role: Role::Voter,
             replaces: None,
-            awaited: false,
+            reserved: false,
             public_key: Vec::new(),
             level: LEVEL_OLDEST,
         }
     }
 }
 
-/// openraft asks for one; no member is ever made of it.
+/// Required by openraft. No real member is created from the default.
 impl Default for Member {
     fn default() -> Self {
         Self::new("", "")

@@ -1,4 +1,4 @@
-//! Layouts of memberships.
+//! Disk and wire layouts of memberships.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,14 +24,13 @@ pub(crate) struct MemberV2 {
     http: String,
     role: Role,
     replaces: Option<u64>,
-    awaited: bool,
+    reserved: bool,
     #[serde(with = "serde_bytes")]
     public_key: Vec<u8>,
     level: u16,
 }
 
-/// A membership at rest and on the wire: one voter set, or two while a joint change is under way, and where every
-/// member is.
+/// Disk and wire layout of a membership: one voter set (two during joint consensus) and the member records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipV2 {
     pub(crate) voters: Vec<BTreeSet<u64>>,
@@ -48,15 +47,15 @@ pub(crate) struct StoredMembershipV2 {
 /// Encodes `membership` as the payload of a log entry.
 ///
 /// # Errors
-/// As [`codec::encode`].
+/// See [`codec::encode`].
 pub(crate) fn encode(membership: &Membership) -> Result<Vec<u8>, CodecError> {
     codec::encode_v2("membership", &MembershipV2::from(membership))
 }
 
-/// Reads what [`encode`] wrote.
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
-/// As [`codec::decode`].
+/// See [`codec::decode`].
 pub(crate) fn decode(bytes: &[u8]) -> Result<Membership, CodecError> {
     codec::decode_v2::<MembershipV2>("membership", bytes)?.try_into()
 }
@@ -75,15 +74,15 @@ impl From<MemberAddressV1> for Member {
 
 impl From<Member> for MemberV2 {
     fn from(member: Member) -> Self {
-        let Member { name, peer, http, role, replaces, awaited, public_key, level } = member;
-        Self { name, peer, http, role, replaces, awaited, public_key, level }
+        let Member { name, peer, http, role, replaces, reserved, public_key, level } = member;
+        Self { name, peer, http, role, replaces, reserved, public_key, level }
     }
 }
 
 impl From<MemberV2> for Member {
     fn from(member: MemberV2) -> Self {
-        let MemberV2 { name, peer, http, role, replaces, awaited, public_key, level } = member;
-        Self { name, peer, http, role, replaces, awaited, public_key, level }
+        let MemberV2 { name, peer, http, role, replaces, reserved, public_key, level } = member;
+        Self { name, peer, http, role, replaces, reserved, public_key, level }
     }
 }
 
@@ -150,7 +149,7 @@ mod tests {
             http: "h:2".into(),
             role: Role::Learner,
             replaces: Some(258),
-            awaited: true,
+            reserved: true,
             public_key: vec![1, 2],
             ..minimal.clone()
         };
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_of_a_newer_level_is_refused() {
+    fn rejects_membership_with_newer_feature_level() {
         let newer = membership(Member { level: LEVEL_LATEST + 1, ..Member::new("n1", "h:1") });
         let error = decode(&encode(&newer).unwrap()).unwrap_err().to_string();
         assert!(error.contains("feature level") && error.contains("a newer Hearth wrote it"), "{error}");

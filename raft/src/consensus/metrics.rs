@@ -1,11 +1,11 @@
-//! Figures about writes and reads on their way through Raft.
+//! Metrics for writes and reads that go through Raft.
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
 
-use crate::consensus::outcome::{Outcome, WriteRefusal};
-use crate::metrics::{counter, counters, gauge, histogram};
+use crate::consensus::outcome::{ProposeResult, ProposeError};
+use crate::metrics::{counter, counter_vec, gauge, histogram};
 
-/// Figures about requests to the store.
+/// Metrics for requests to the store.
 pub(crate) struct StoreMetrics {
     applied: IntCounter,
     proposals: IntCounterVec,
@@ -20,16 +20,16 @@ pub(crate) struct StoreMetrics {
 
 impl StoreMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let proposals = counters(
+        let proposals = counter_vec(
             registry,
             "hearth_raft_proposals_total",
-            "Commands proposed on this node as the leader, by result.",
+            "Number of commands proposed on this node as the leader, by result.",
             "result",
         )?;
-        let forwarded = counters(
+        let forwarded = counter_vec(
             registry,
             "hearth_raft_forwarded_total",
-            "Commands that this node forwarded to the leader, by result.",
+            "Number of commands that this node forwarded to the leader, by result.",
             "result",
         )?;
         Ok(Self {
@@ -44,7 +44,7 @@ impl StoreMetrics {
             read_index_duration_seconds: histogram(
                 registry,
                 "hearth_raft_read_index_duration_seconds",
-                "Time until a leader said up to where linearizable reads on this node have to see the log; reads that wait at the same time share an answer.",
+                "Time to obtain a read index from the leader for linearizable reads on this node. Concurrent reads share one request.",
                 prometheus::exponential_buckets(0.000_1, 2.0, 15)?,
             )?,
             forwarded_applied: forwarded.with_label_values(&["applied"]),
@@ -52,37 +52,37 @@ impl StoreMetrics {
             sessions: gauge(
                 registry,
                 "hearth_sessions",
-                "Sessions of the cluster, on the leader; 0 on the others.",
+                "Number of sessions in the cluster. Reported by the leader; 0 on other nodes.",
             )?,
             renewed_sessions: counter(
                 registry,
                 "hearth_sessions_renewed_total",
-                "Renewals of sessions that this node took as the leader.",
+                "Number of session renewals that this node handled as the leader.",
             )?,
             expired_sessions: counter(
                 registry,
                 "hearth_sessions_expired_total",
-                "Sessions that this node ended as the leader, because their clients were silent for too long.",
+                "Number of sessions that this node expired as the leader because they were not renewed within their TTL.",
             )?,
         })
     }
 }
 
 impl StoreMetrics {
-    pub(crate) fn count_proposal(&self, outcome: &Outcome) {
+    pub(crate) fn count_proposal(&self, outcome: &ProposeResult) {
         let label = match outcome {
             Ok(_) => return self.applied.inc(),
-            Err(WriteRefusal::NotLeader(_)) => "not_leader",
-            Err(WriteRefusal::StorageFull { .. } | WriteRefusal::DiskLow { .. }) => "storage_full",
-            Err(WriteRefusal::Overloaded) => "overloaded",
-            Err(WriteRefusal::AnswersFull { .. }) => "answers_full",
-            Err(WriteRefusal::OutcomeUnknown(_)) => "unknown",
-            Err(WriteRefusal::Invalid { .. }) => "invalid",
+            Err(ProposeError::NotLeader(_)) => "not_leader",
+            Err(ProposeError::StorageFull { .. } | ProposeError::DiskLow { .. }) => "storage_full",
+            Err(ProposeError::Overloaded) => "overloaded",
+            Err(ProposeError::IdempotencyFull { .. }) => "answers_full",
+            Err(ProposeError::OutcomeUnknown(_)) => "unknown",
+            Err(ProposeError::Invalid { .. }) => "invalid",
         };
         self.proposals.with_label_values(&[label]).inc();
     }
 
-    /// A command that was sent to the leader.
+    /// Counts a command that was forwarded to the leader.
     pub(crate) fn count_forwarded(&self, result: &str) {
         match result {
             "applied" => self.forwarded_applied.inc(),

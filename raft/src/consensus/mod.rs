@@ -1,13 +1,13 @@
-//! One order of all writes: openraft, and what a node adds to it.
+//! Consensus: openraft, which totally orders all writes, and the components that Hearth adds to it.
 //!
-//! | | |
+//! | Module | Purpose |
 //! |---|---|
-//! | `types`, `member`, `ids`, `memberships`, `payload` | what Raft is about here, on disk and over the wire |
-//! | `local` | what this node does itself: it checks a command and has it proposed |
-//! | `proposal`, `rounds`, `outcome` | a command from there to its answer; those that wait go together |
-//! | `answer_room` | whether there is room for the answer to a write with an idempotency key |
-//! | `read_index` | up to where a linearizable read has to see the log |
-//! | `elections` | when this node stands for election |
+//! | `types`, `member`, `ids`, `memberships`, `payload` | Raft types and their layouts |
+//! | `local` | validates and proposes commands on this node |
+//! | `proposal`, `batcher`, `outcome` | batches proposals and delivers their results |
+//! | `idempotency_quota` | enforces the capacity of the idempotency table |
+//! | `read_index` | determines the log index that a linearizable read must wait for |
+//! | `elections` | controls whether this node may campaign |
 
 pub(crate) mod answer_room;
 pub(crate) mod elections;

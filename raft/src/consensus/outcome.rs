@@ -1,61 +1,61 @@
-//! What became of a write.
+//! Result of a write.
 
-use crate::command::check::Invalid;
+use crate::command::check::InvalidCommand;
 use crate::command::reply::Reply;
 
-/// A write that was acknowledged: on disk on a majority, and applied.
+/// An acknowledged write: persisted on a majority and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
+pub struct CommittedWrite {
     /// The log index of the write.
     pub revision: u64,
-    /// What it did.
+    /// The state machine's reply.
     pub reply: Reply,
-    /// Whether it was applied before, under the same idempotency key: revision and reply are of then.
+    /// Whether the write was already applied under the same idempotency key. If so, `revision` and `reply` are those of the original.
     pub replayed: bool,
 }
 
-/// Why a leader did not apply a command.
+/// Reason why a leader did not apply a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum WriteRefusal {
-    /// Not proposed: the node is not the leader; the one that it knows of, by id.
+pub(crate) enum ProposeError {
+    /// Not proposed: this node is not the leader. Contains the leader's ID, if known.
     NotLeader(Option<u64>),
-    /// Not proposed: the data limit is reached.
+    /// Not proposed: the data quota has been reached.
     StorageFull {
         /// The limit, in bytes.
         data_bytes_max: u64,
     },
-    /// Not proposed: too many writes wait.
+    /// Not proposed: too many writes are pending.
     Overloaded,
-    /// Proposed; whether it was or will be applied is not known.
+    /// Proposed, but it is unknown whether the command was or will be applied.
     OutcomeUnknown(String),
     /// Not proposed: the leader's disk is nearly full.
     DiskLow {
-        /// What is free, in bytes.
+        /// Free space, in bytes.
         free_bytes: u64,
-        /// What must be, in bytes.
+        /// Required free space, in bytes.
         free_min: u64,
     },
-    /// Not proposed: there is no room for the answer to one more write with an idempotency key.
-    AnswersFull {
-        /// How many are kept.
-        answers: u64,
-        /// Milliseconds until the oldest is forgotten.
-        ends_in_ms: u64,
+    /// Not proposed: the idempotency table is full.
+    IdempotencyFull {
+        /// Number of cached responses.
+        entries: u64,
+        /// Milliseconds until the oldest cached response expires.
+        expires_in_ms: u64,
     },
-    /// Not proposed: the members cannot apply it, or a limit is exceeded.
+    /// Not proposed: the members cannot apply the command, or it exceeds a limit.
     Invalid {
-        /// What is wrong, such as `then[3].key`.
+        /// Path of the invalid field, such as `then[3].key`.
         field: String,
-        /// How, with the limit.
+        /// Description of the problem, including the limit.
         reason: String,
     },
 }
 
-impl From<Invalid> for WriteRefusal {
-    fn from(Invalid { field, reason }: Invalid) -> Self {
+impl From<InvalidCommand> for ProposeError {
+    fn from(InvalidCommand { field, reason }: InvalidCommand) -> Self {
         Self::Invalid { field, reason }
     }
 }
 
-/// What became of a command. Every refusal but `OutcomeUnknown` means that nothing was proposed.
-pub(crate) type Outcome = Result<Written, WriteRefusal>;
+/// Result of proposing a command. Every error except `OutcomeUnknown` means that it was not proposed.
+pub(crate) type ProposeResult = Result<CommittedWrite, ProposeError>;

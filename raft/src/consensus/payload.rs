@@ -1,4 +1,4 @@
-//! What an entry carries, as its kind and its bytes. The log and the peers put the same two into their own layouts.
+//! Converts entry payloads to and from a kind and a body, which the log and the peer protocol embed in their own layouts.
 
 use std::io;
 
@@ -13,7 +13,7 @@ const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// The kind and the bytes of a payload. Those of a command are shared, not copied.
+/// Returns the kind and body of a payload. A command's bytes are shared, not copied.
 pub(crate) fn payload_parts(payload: &Payload) -> io::Result<(u8, Bytes)> {
     Ok(match payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
@@ -22,23 +22,23 @@ pub(crate) fn payload_parts(payload: &Payload) -> io::Result<(u8, Bytes)> {
     })
 }
 
-/// The inverse of [`payload_parts`].
+/// Reverses [`payload_parts`].
 ///
 /// # Errors
-/// `InvalidData` for a kind that is not known, or a body that is not of its kind.
+/// Returns `InvalidData` if the kind is unknown or the body is invalid for that kind.
 pub(crate) fn payload_from_parts(kind: u8, body: Bytes) -> io::Result<Payload> {
     match kind {
         BLANK if body.is_empty() => Ok(EntryPayload::Blank),
         COMMAND => Ok(EntryPayload::Normal(Command::from_bytes(body)?)),
         MEMBERSHIP => Ok(EntryPayload::Membership(memberships::decode(&body)?)),
         other => {
-            let message = format!("entry: kind {other} is not known, or its body is too long");
+            let message = format!("entry: unknown kind {other}, or its body is too long");
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
     }
 }
 
-/// Bytes of memory and of log that a payload stands for, about.
+/// Returns the approximate size of a payload in memory and in the log.
 pub(crate) fn payload_bytes(payload: &Payload) -> u64 {
     match payload {
         EntryPayload::Normal(command) => command.bytes().len() as u64 + 64,

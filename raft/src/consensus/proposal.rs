@@ -1,4 +1,4 @@
-//! A command between being proposed and being answered.
+//! Tracks a command from submission until its result is delivered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,70 +10,67 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::command::reply::Applied;
+use crate::command::reply::ApplyResult;
 use crate::consensus::metrics::StoreMetrics;
-use crate::consensus::outcome::{Outcome, WriteRefusal, Written};
+use crate::consensus::outcome::{ProposeResult, ProposeError, CommittedWrite};
 use crate::consensus::types::{Responder, TypeConfig};
 use crate::stages::TracedWrite;
 
-/// Held by a command that waits to be proposed and by who asked for it: the first to take it decides whether it is
-/// proposed or given up.
+/// Flag shared by a queued command and its caller. Whichever takes it first decides whether the command is proposed or withdrawn.
 #[derive(Clone, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 
 impl Claim {
-    /// Whether the caller is the first.
+    /// Takes the claim. Returns whether the caller was first.
     pub(crate) fn take(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
 }
 
-/// A command that waits to be proposed. It holds one of the places for proposals until it is answered,
-/// which happens exactly once: also when it is dropped unanswered because the node stops.
+/// A command that is waiting to be proposed. It holds a proposal permit until it responds. It responds exactly once, even if it is dropped because the node shuts down.
 pub(crate) struct Proposal {
     command: Option<Command>,
-    answer: Option<Box<dyn FnOnce(Outcome) + Send>>,
-    begun: Instant,
+    respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,
+    started: Instant,
     metrics: Arc<StoreMetrics>,
-    /// Of who may give it up; nobody, when there is none.
+    /// Lets the caller withdraw the command. `None` if it cannot be withdrawn.
     claim: Option<Claim>,
-    /// Whether openraft has it, so that what becomes of it is out of this node's hands.
+    /// Whether the command was passed to openraft, after which this node no longer controls its outcome.
     proposed: bool,
     traced: Option<Box<TracedWrite>>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Proposal {
     pub(crate) fn new(
         command: Command,
-        answer: impl FnOnce(Outcome) + Send + 'static,
+        respond: impl FnOnce(ProposeResult) + Send + 'static,
         claim: Option<Claim>,
         metrics: Arc<StoreMetrics>,
         traced: Option<Box<TracedWrite>>,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
             command: Some(command),
-            answer: Some(Box::new(answer)),
-            begun: Instant::now(),
+            respond: Some(Box::new(respond)),
+            started: Instant::now(),
             metrics,
             claim,
             proposed: false,
             traced,
-            _place: place,
+            _permit: permit,
         }
     }
 
-    /// How long it waits.
+    /// Returns the time since the proposal was created.
     pub(crate) fn age(&self) -> Duration {
-        self.begun.elapsed()
+        self.started.elapsed()
     }
 
-    /// The command, and what openraft calls when it was applied, or will not be as far as it knows.
-    /// `round` is kept until then. `None` when it was given up.
+    /// Returns the command and the responder that openraft calls with its result, or `None` if the command was withdrawn. `batch` is held until the responder runs.
     pub(crate) fn propose<R: Send + 'static>(
         mut self,
-        round: R,
+        batch: R,
     ) -> Option<(Command, Responder<ClientWriteResult<TypeConfig>>)> {
         if self.claim.as_ref().is_some_and(|claim| !claim.take()) {
             return None;
@@ -85,7 +82,7 @@ impl Proposal {
         }
         let responder = Responder(Box::new(move |result| {
             self.complete(result);
-            drop(round);
+            drop(batch);
         }));
         Some((command, responder))
     }
@@ -93,32 +90,31 @@ impl Proposal {
     fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let outcome = match result {
             Ok(written) => {
-                self.metrics.propose_duration_seconds.observe(self.begun.elapsed().as_secs_f64());
+                self.metrics.propose_duration_seconds.observe(self.started.elapsed().as_secs_f64());
                 if let Some(traced) = self.traced.take() {
                     traced.applied(written.log_id.index);
                 }
-                let Applied { reply, replay_of } = written.data;
+                let ApplyResult { reply, replay_of } = written.data;
                 let revision = replay_of.unwrap_or(written.log_id.index);
-                Ok(Written { revision, reply, replayed: replay_of.is_some() })
+                Ok(CommittedWrite { revision, reply, replayed: replay_of.is_some() })
             }
-            // In openraft 0.10 alpha 37 this means that nothing was appended: an entry that was, and
-            // is cut off, is answered with `LogEntryDiscarded`.
+            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was appended and later truncated gets `LogEntryDiscarded` instead.
             Err(ClientWriteError::ForwardToLeader(forward)) => {
-                Err(WriteRefusal::NotLeader(forward.leader_id))
+                Err(ProposeError::NotLeader(forward.leader_id))
             }
-            Err(other) => Err(WriteRefusal::OutcomeUnknown(other.to_string())),
+            Err(other) => Err(ProposeError::OutcomeUnknown(other.to_string())),
         };
         self.settle(outcome);
     }
 
-    /// Answers, once.
-    fn settle(&mut self, outcome: Outcome) {
-        if let Some(answer) = self.answer.take() {
+    /// Delivers the result, unless that has already happened.
+    fn settle(&mut self, outcome: ProposeResult) {
+        if let Some(respond) = self.respond.take() {
             self.metrics.count_proposal(&outcome);
-            if let (Some(traced), Err(refusal)) = (self.traced.take(), &outcome) {
-                traced.failed(format!("{refusal:?}"));
+            if let (Some(traced), Err(error)) = (self.traced.take(), &outcome) {
+                traced.failed(format!("{error:?}"));
             }
-            answer(outcome);
+            respond(outcome);
         }
     }
 }
@@ -126,8 +122,8 @@ impl Proposal {
 impl Drop for Proposal {
     fn drop(&mut self) {
         self.settle(Err(match self.proposed {
-            true => WriteRefusal::OutcomeUnknown("the node stopped".to_owned()),
-            false => WriteRefusal::NotLeader(None),
+            true => ProposeError::OutcomeUnknown("the node stopped".to_owned()),
+            false => ProposeError::NotLeader(None),
         }));
     }
 }

@@ -1,27 +1,16 @@
-//! The log index that a linearizable read has to wait for.
+//! Read index: the log index that a linearizable read must wait for.
 //!
-//! **Idea.** A read index is right when, at some moment after the read began, a majority had not voted for
-//! a later leader: then nothing that the read must see was committed elsewhere (Ongaro's dissertation,
-//! 6.4). What counts is the vote that a node holds, so that is what is asked for, and it is asked of the
-//! log, which knows it without going through the Raft core. A follower that asks says which vote it
-//! holds itself: with the leader's own that is a majority of three, and one question and one answer are
-//! all that is exchanged. For its own reads, and in larger clusters, the leader asks the other voters.
+//! **Overview.** A read index is valid if, at some point after the read started, a majority had not voted for a later leader. Nothing that the read must see can then have been committed elsewhere (Ongaro's dissertation, 6.4). The protocol therefore queries the vote that each node holds, and reads it from the log without going through the Raft core. A follower includes its own vote in its request. In a cluster of three, that vote and the leader's form a majority, so one round trip is enough. For its own reads, and in larger clusters, the leader queries the other voters.
 //!
-//! **Why it is safe.**
-//! - A node grants a vote only after the log has it ([`HeldVote`] changes before that), so a node that
-//!   holds the leader's vote has not helped to elect a later leader. Any two majorities share a node.
-//! - Votes are looked at after the reads that they are for have begun: by the follower before it asks, by
-//!   the leader when it is asked, by the others when the leader asks them.
-//! - The index covers all that any node may have shown: what this leader applied, hence acknowledged, and
-//!   what it told others to be committed, which they may have applied first ([`Announced`](crate::peer::announced::Announced)).
-//! - What earlier leaders committed is covered by an entry that this one committed in its own term, with the same
-//!   vote and in the same process ([`Confirmed`]). A node that was restarted still holds its old vote, but does not
-//!   lead with it, and has confirmed nothing.
+//! **Safety.**
+//! - A node grants a vote only after the log has it ([`CurrentVote`] changes before that), so a node that holds the leader's vote has not helped to elect a later leader. Any two majorities intersect.
+//! - Votes are sampled after the reads that they cover have started: by the follower before it sends its request, by the leader when it receives the request, and by other voters when the leader queries them.
+//! - The index covers everything that any node may have exposed: the entries that this leader has applied, and hence acknowledged, and those that it advertised as committed, which followers may have applied first ([`AdvertisedCommitIndex`](crate::peer::announced::AdvertisedCommitIndex)).
+//! - Entries committed by earlier leaders are covered by an entry that this leader committed in its own term, with the same vote and in the same process ([`TermCommit`]). A restarted node still holds its old vote, but does not lead with it and has no such confirmation.
 //!
-//! openraft's own read index would do for that as well, but counts only heartbeats that are answered within their
-//! interval: over longer lines it never comes.
+//! openraft's own read index would also be safe, but it counts only heartbeats that are acknowledged within the heartbeat interval, so it never succeeds over high-latency links.
 //!
-//! **Absent on purpose.** Leases: no clock is involved.
+//! Leases are deliberately not used, so correctness does not depend on clocks.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,205 +25,202 @@ use openraft::metrics::RaftMetrics;
 
 use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::types::{StoredMembership, TypeConfig};
-use crate::log::held::HeldVote;
-use crate::peer::hello::Lane;
-use crate::peer::message::{ReadRefusalV1, RequestV1, ResponseV1};
+use crate::log::held::CurrentVote;
+use crate::peer::hello::Channel;
+use crate::peer::message::{ReadRejectionV1, RequestV1, ResponseV1};
 use crate::peer::peers::Peers;
-use crate::state::machine::{Published, Raft};
-use crate::threads::coalesce::Coalesced;
+use crate::state::machine::{StateHandle, Raft};
+use crate::threads::coalesce::Coalescer;
 
-/// How long the leader waits for the votes of the others. Whoever waits asks again after that.
+/// Time that the leader waits for the other voters' votes. Callers retry after it elapses.
 const VOTES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long those who answered last time have before the others are asked too: many times what an answer
-/// takes, and too short for a caller to notice.
-const PATIENCE: Duration = Duration::from_millis(10);
+/// Delay before also querying the voters outside the previous quorum. It is many times a typical response time, yet too short for a caller to notice.
+const HEDGE_DELAY: Duration = Duration::from_millis(10);
 
-/// As the leader with this vote the node has committed up to here, an entry of its own term at least.
+/// Proof that this node, as the leader with `vote`, has committed up to `index`, including an entry of its own term.
 #[derive(Debug, Clone, Copy)]
-struct Confirmed {
+struct TermCommit {
     vote: VoteV1,
     index: u64,
 }
 
-/// Gives read indexes, on the leader, and says which vote this node holds.
+/// Provides read indexes on the leader, and reports the vote that this node holds.
 pub(crate) struct ReadIndex {
-    leading: Arc<Leading>,
-    asked: Coalesced<Result<u64, ReadRefusalV1>>,
+    checker: Arc<QuorumChecker>,
+    coalesced: Coalescer<Result<u64, ReadRejectionV1>>,
 }
 
-struct Leading {
+struct QuorumChecker {
     raft: Raft,
-    held: Arc<HeldVote>,
+    held_vote: Arc<CurrentVote>,
     peers: Arc<Peers>,
-    published: Published,
-    confirmed: Mutex<Option<Confirmed>>,
-    /// The last majority that voted, this node included.
-    seconders: Mutex<BTreeSet<u64>>,
+    published: StateHandle,
+    term_commit: Mutex<Option<TermCommit>>,
+    /// The last quorum that confirmed this node's leadership, including this node.
+    last_quorum: Mutex<BTreeSet<u64>>,
 }
 
 impl ReadIndex {
-    /// Starts the task that asks the others; it ends with this.
-    pub(crate) fn new(raft: Raft, held: Arc<HeldVote>, peers: Arc<Peers>, published: Published) -> Self {
-        let leading = Arc::new(Leading {
+    /// Starts the task that queries the other voters. The task stops when this value is dropped.
+    pub(crate) fn new(raft: Raft, held_vote: Arc<CurrentVote>, peers: Arc<Peers>, published: StateHandle) -> Self {
+        let checker = Arc::new(QuorumChecker {
             raft,
-            held,
+            held_vote,
             peers,
             published,
-            confirmed: Mutex::default(),
-            seconders: Mutex::default(),
+            term_commit: Mutex::default(),
+            last_quorum: Mutex::default(),
         });
-        let asking = Arc::clone(&leading);
-        let asked = Coalesced::new(move || {
-            let leading = Arc::clone(&asking);
-            async move { leading.ask().await }
+        let shared = Arc::clone(&checker);
+        let coalesced = Coalescer::new(move || {
+            let checker = Arc::clone(&shared);
+            async move { checker.confirm_read_index().await }
         });
-        Self { leading, asked }
+        Self { checker, coalesced }
     }
 
-    /// The vote that this node holds.
+    /// Returns the vote that this node holds.
     pub(crate) fn held_vote(&self) -> VoteV1 {
-        self.leading.held.get()
+        self.checker.held_vote.get()
     }
 
-    /// Whether a majority of the voters that this node knows, but for itself, follow the leader that `vote` makes.
-    pub(crate) async fn is_followed(&self, vote: VoteV1) -> bool {
-        let membership = self.leading.membership();
-        let others = membership.voter_ids().filter(|id| *id != self.leading.own_id());
-        let held = join_all(others.map(|id| self.leading.ask_one(&membership, id))).await;
-        let followers = held.into_iter().filter(|(_, held)| held.is_some_and(|held| held.is_for_same(&vote)));
+    /// Returns whether a majority of the known voters, not counting this node, follow the leader that `vote` names.
+    pub(crate) async fn has_quorum_for(&self, vote: VoteV1) -> bool {
+        let membership = self.checker.membership();
+        let others = membership.voter_ids().filter(|id| *id != self.checker.own_id());
+        let held = join_all(others.map(|id| self.checker.query_vote(&membership, id))).await;
+        let followers = held.into_iter().filter(|(_, held)| held.is_some_and(|held| held.same_term_and_candidate(&vote)));
         is_quorum(&membership, &followers.map(|(id, _)| id).collect())
     }
 
-    /// A read index for reads that began before this call. Callers share questions to the others.
+    /// Returns a read index for reads that started before this call. Concurrent callers share the queries to other voters.
     ///
     /// # Errors
-    /// [`ReadRefusalV1`] when this node does not lead, or no majority said in time that it does.
-    pub(crate) async fn get(&self) -> Result<u64, ReadRefusalV1> {
-        self.asked.ask().await.unwrap_or(Err(ReadRefusalV1::NotLeader(None)))
+    /// Returns [`ReadRejectionV1`] if this node is not the leader, or no majority confirmed its leadership in time.
+    pub(crate) async fn get(&self) -> Result<u64, ReadRejectionV1> {
+        self.coalesced.request().await.unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
     }
 
-    /// As [`ReadIndex::get`], for a caller that asks for many reads at once already.
-    pub(crate) async fn get_for_all(&self) -> Result<u64, ReadRefusalV1> {
-        self.leading.ask().await
+    /// Like [`ReadIndex::get`], but without coalescing, for a caller that already batches reads.
+    pub(crate) async fn get_uncoalesced(&self) -> Result<u64, ReadRejectionV1> {
+        self.checker.confirm_read_index().await
     }
 
-    /// The same for reads on `node`, which holds `vote` and sent that after they began; `None` when its
-    /// vote and this node's are not enough.
-    pub(crate) fn seconded(&self, node: u64, vote: VoteV1) -> Option<u64> {
-        let confirmed = self.leading.confirmed()?;
-        if !vote.is_for_same(&confirmed.vote) {
+    /// Returns a read index for reads on `node`, which reported holding `vote` after they started. Returns `None` unless the two nodes' votes form a quorum.
+    pub(crate) fn get_with_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
+        let term_commit = self.checker.current_term_commit()?;
+        if !vote.same_term_and_candidate(&term_commit.vote) {
             return None;
         }
-        let votes = BTreeSet::from([self.leading.own_id(), node]);
-        is_quorum(&self.leading.membership(), &votes).then(|| self.leading.index(confirmed))
+        let votes = BTreeSet::from([self.checker.own_id(), node]);
+        is_quorum(&self.checker.membership(), &votes).then(|| self.checker.index(term_commit))
     }
 }
 
-impl Leading {
+impl QuorumChecker {
     fn own_id(&self) -> u64 {
         *self.raft.node_id()
     }
 
-    /// What is confirmed for the vote that this node holds.
-    fn confirmed(&self) -> Option<Confirmed> {
-        let confirmed = *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        confirmed.filter(|confirmed| confirmed.vote == self.held.get())
+    /// Returns the recorded commit of this term, if it matches the vote that this node holds.
+    fn current_term_commit(&self) -> Option<TermCommit> {
+        let term_commit = *self.term_commit.lock().unwrap_or_else(PoisonError::into_inner);
+        term_commit.filter(|term_commit| term_commit.vote == self.held_vote.get())
     }
 
-    /// Everything that was acknowledged, or shown by any node, before this call.
-    fn index(&self, confirmed: Confirmed) -> u64 {
-        confirmed.index.max(self.published.applied_index()).max(self.peers.announced.index())
+    /// Returns an index that covers everything acknowledged, or exposed by any node, before this call.
+    fn index(&self, term_commit: TermCommit) -> u64 {
+        term_commit.index.max(self.published.applied_index()).max(self.peers.advertised_commit.index())
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
         Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    async fn ask(&self) -> Result<u64, ReadRefusalV1> {
-        let confirmed = match self.confirmed() {
-            Some(confirmed) => confirmed,
-            None => self.confirm().await?,
+    async fn confirm_read_index(&self) -> Result<u64, ReadRejectionV1> {
+        let term_commit = match self.current_term_commit() {
+            Some(term_commit) => term_commit,
+            None => self.await_term_commit().await?,
         };
-        let index = self.index(confirmed);
+        let index = self.index(term_commit);
         let membership = self.membership();
         let mut votes = BTreeSet::from([self.own_id()]);
         if is_quorum(&membership, &votes) {
             return Ok(index);
         }
-        // Those who answered last time, unless they alone are not enough; the rest when these do not
-        // answer well.
-        let likely = self.seconders.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let enough = is_quorum(&membership, &(&likely | &votes));
+        // Query the previous quorum first, if it is still sufficient. Query the remaining voters if one of those fails or is slow.
+        let previous = self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let is_sufficient = is_quorum(&membership, &(&previous | &votes));
         let others: Vec<u64> = membership.voter_ids().filter(|id| *id != self.own_id()).collect();
         let (first, mut rest): (Vec<u64>, _) =
-            others.into_iter().partition(|id| !enough || likely.contains(id));
-        let ask = |id| self.ask_one(&membership, id);
-        let mut asked: FuturesUnordered<_> = first.into_iter().map(ask).collect();
-        let patience = tokio::time::sleep(PATIENCE);
-        tokio::pin!(patience);
+            others.into_iter().partition(|id| !is_sufficient || previous.contains(id));
+        let query = |id| self.query_vote(&membership, id);
+        let mut pending: FuturesUnordered<_> = first.into_iter().map(query).collect();
+        let hedge_timer = tokio::time::sleep(HEDGE_DELAY);
+        tokio::pin!(hedge_timer);
         loop {
             tokio::select! {
-                Some((id, vote)) = asked.next() => {
-                    if vote.is_some_and(|vote| vote.is_for_same(&confirmed.vote)) {
+                Some((id, vote)) = pending.next() => {
+                    if vote.is_some_and(|vote| vote.same_term_and_candidate(&term_commit.vote)) {
                         votes.insert(id);
                         if is_quorum(&membership, &votes) {
-                            *self.seconders.lock().unwrap_or_else(PoisonError::into_inner) = votes;
+                            *self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner) = votes;
                             return Ok(index);
                         }
                     } else {
-                        asked.extend(rest.drain(..).map(ask));
+                        pending.extend(rest.drain(..).map(query));
                     }
                 }
-                () = &mut patience, if !rest.is_empty() => asked.extend(rest.drain(..).map(ask)),
-                else => return Err(ReadRefusalV1::NoQuorum),
+                () = &mut hedge_timer, if !rest.is_empty() => pending.extend(rest.drain(..).map(query)),
+                else => return Err(ReadRejectionV1::NoQuorum),
             }
         }
     }
 
-    /// The vote that voter `id` holds, if it says so in time.
-    async fn ask_one(&self, membership: &StoredMembership, id: u64) -> (u64, Option<VoteV1>) {
+    /// Returns the vote that voter `id` holds, or `None` if it does not respond in time.
+    async fn query_vote(&self, membership: &StoredMembership, id: u64) -> (u64, Option<VoteV1>) {
         let Some(member) = membership.membership().get_node(&id) else { return (id, None) };
-        let link = self.peers.link(Lane::Vital, id, &member.peer);
-        match link.call(&RequestV1::HeldVote, VOTES_TIMEOUT).await {
-            Ok(ResponseV1::HeldVote(vote)) => (id, Some(vote)),
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link.call(&RequestV1::CurrentVote, VOTES_TIMEOUT).await {
+            Ok(ResponseV1::CurrentVote(vote)) => (id, Some(vote)),
             other => {
-                tracing::debug!(%member, answer = ?other, "no vote for a read index");
+                tracing::debug!(%member, response = ?other, "failed to get a voter's vote for a read index");
                 (id, None)
             }
         }
     }
 
-    /// Waits for the first entry of this node's term to be committed: once for every time it becomes the leader.
-    async fn confirm(&self) -> Result<Confirmed, ReadRefusalV1> {
-        let vote = self.held.get();
+    /// Waits until the first entry of this node's term is committed. Needed once each time the node becomes the leader.
+    async fn await_term_commit(&self) -> Result<TermCommit, ReadRejectionV1> {
+        let vote = self.held_vote.get();
         let decided =
-            |metrics: &RaftMetrics<TypeConfig>| !leads(metrics, vote) || committed(metrics, vote).is_some();
-        let metrics = self.raft.wait(Some(VOTES_TIMEOUT)).metrics(decided, "an entry of the term").await;
-        let metrics = metrics.map_err(|_| ReadRefusalV1::NoQuorum)?;
-        match committed(&metrics, vote).filter(|_| leads(&metrics, vote)) {
+            |metrics: &RaftMetrics<TypeConfig>| !is_leader_with(metrics, vote) || commit_index_in_term(metrics, vote).is_some();
+        let metrics = self.raft.wait(Some(VOTES_TIMEOUT)).metrics(decided, "an entry of the current term is committed").await;
+        let metrics = metrics.map_err(|_| ReadRejectionV1::NoQuorum)?;
+        match commit_index_in_term(&metrics, vote).filter(|_| is_leader_with(&metrics, vote)) {
             Some(index) => {
-                let confirmed = Confirmed { vote, index };
-                *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner) = Some(confirmed);
-                Ok(confirmed)
+                let term_commit = TermCommit { vote, index };
+                *self.term_commit.lock().unwrap_or_else(PoisonError::into_inner) = Some(term_commit);
+                Ok(term_commit)
             }
-            None => Err(ReadRefusalV1::NotLeader(metrics.current_leader)),
+            None => Err(ReadRejectionV1::NotLeader(metrics.current_leader)),
         }
     }
 }
 
-/// Whether this node leads with `vote`.
-fn leads(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> bool {
+/// Returns whether this node is the leader with `vote`.
+fn is_leader_with(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> bool {
     metrics.state == ServerState::Leader && vote.committed && VoteV1::from(metrics.vote) == vote
 }
 
-/// The last log index that is committed, if its entry is of the term of `vote`.
-fn committed(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> Option<u64> {
+/// Returns the commit index, if that entry belongs to the term of `vote`.
+fn commit_index_in_term(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> Option<u64> {
     let last = metrics.cluster_committed.map(LogIdV1::from)?;
     (last.term == vote.term).then_some(last.index)
 }
 
-/// Whether `votes` are a majority of the voters; while these change, of both the old and the new ones.
+/// Returns whether `votes` form a majority of the voters. During joint consensus, they must do so in both voter sets.
 pub(crate) fn is_quorum(membership: &StoredMembership, votes: &BTreeSet<u64>) -> bool {
     let configs = membership.membership().get_joint_config();
     !configs.is_empty() && configs.iter().all(|voters| voters.intersection(votes).count() * 2 > voters.len())

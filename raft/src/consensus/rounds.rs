@@ -1,15 +1,8 @@
-//! Group commit end to end: commands that wait go to Raft together.
+//! End-to-end group commit: queued commands are proposed to Raft in batches.
 //!
-//! A *round* is what is proposed at once: one append to the log, one message to each follower, one
-//! fsync on each node, one applied batch. Its fixed costs, above all three fsyncs and the wake-ups of a
-//! dozen tasks, are shared by its commands. So only [`ROUNDS`] rounds are in flight, and the second
-//! begins only with as many commands as the first one carries: else the few whose answers came first would
-//! take a round for themselves again and again. A command that finds no round in flight waits only for
-//! those that are ready at the same moment, and no timer is involved: the slower the disks, the larger
-//! the rounds.
+//! A *batch* results in one log append, one message to each follower, one fsync on each node, and one apply. Its commands share these fixed costs, mainly three fsyncs and the wakeups of a dozen tasks. At most [`BATCHES_IN_FLIGHT_MAX`] batches are therefore in flight, and the second starts only once it has as many commands as the first. Otherwise the few clients that were served first would repeatedly get a batch to themselves. If no batch is in flight, a command waits only for others that are ready at the same moment. No timer is involved: the slower the disks, the larger the batches.
 //!
-//! What waits for a round is not proposed yet, and whoever asked for it is told so: when this node leads no more, when
-//! it has waited too long, and when whoever asked gives up ([`Claim`](crate::consensus::proposal::Claim)).
+//! A queued command has not been proposed yet. Its caller is told so if this node loses leadership, if the command waits too long, or if the caller withdraws it ([`Claim`](crate::consensus::proposal::Claim)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,124 +17,119 @@ use crate::consensus::proposal::Proposal;
 use crate::state::machine::Raft;
 use crate::time::clock::Clock;
 
-/// Rounds in flight. One would leave the disks idle while answers are on their way back; more make
-/// rounds smaller and cost more processor time per command.
-const ROUNDS: usize = 2;
-/// Commands of one round.
-const ROUND_COMMANDS_MAX: usize = 4096;
-/// How often those that wait behind other rounds are looked after.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of batches in flight. With one, the disks would idle while responses are in transit. With more, batches get smaller and cost more CPU time per command.
+const BATCHES_IN_FLIGHT_MAX: usize = 2;
+/// Maximum number of commands in a batch.
+const BATCH_COMMANDS_MAX: usize = 4096;
+/// Interval at which queued commands are checked for timeouts and loss of leadership.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Proposes commands in rounds.
-pub(crate) struct Rounds {
-    /// Not bounded itself: every proposal holds one of a bounded number of places.
-    waiting: mpsc::UnboundedSender<Proposal>,
+/// Proposes commands in batches.
+pub(crate) struct ProposalBatcher {
+    /// The channel is unbounded, but each proposal holds one of a limited number of permits.
+    sender: mpsc::UnboundedSender<Proposal>,
 }
 
-/// What is proposed and not yet answered.
+/// Counts of the batches and commands that are proposed but not yet completed.
 #[derive(Default)]
-struct InFlight {
-    rounds: AtomicUsize,
+struct InFlightBatches {
+    batches: AtomicUsize,
     commands: AtomicUsize,
-    /// Notified when a round ended.
-    ended: Notify,
+    /// Notified when a batch completes.
+    completed: Notify,
 }
 
-impl InFlight {
-    /// Whether a round of `commands` may begin.
-    fn lets_go(&self, commands: usize) -> bool {
-        match self.rounds.load(Ordering::Acquire) {
+impl InFlightBatches {
+    /// Returns whether a batch of `commands` commands may start.
+    fn can_start(&self, commands: usize) -> bool {
+        match self.batches.load(Ordering::Acquire) {
             0 => true,
-            rounds => {
-                rounds < ROUNDS && commands >= self.commands.load(Ordering::Acquire).min(ROUND_COMMANDS_MAX)
+            batches => {
+                batches < BATCHES_IN_FLIGHT_MAX && commands >= self.commands.load(Ordering::Acquire).min(BATCH_COMMANDS_MAX)
             }
         }
     }
 
-    fn begin(self: &Arc<Self>, commands: usize) -> Arc<Round> {
-        self.rounds.fetch_add(1, Ordering::AcqRel);
+    fn start(self: &Arc<Self>, commands: usize) -> Arc<BatchGuard> {
+        self.batches.fetch_add(1, Ordering::AcqRel);
         self.commands.fetch_add(commands, Ordering::AcqRel);
-        Arc::new(Round { of: Arc::clone(self), commands })
+        Arc::new(BatchGuard { in_flight: Arc::clone(self), commands })
     }
 }
 
-/// Held by every command of a round until it is answered; the last one ends it.
-struct Round {
-    of: Arc<InFlight>,
+/// Guard shared by all commands of a batch. The batch completes when the last command drops it.
+struct BatchGuard {
+    in_flight: Arc<InFlightBatches>,
     commands: usize,
 }
 
-impl Drop for Round {
+impl Drop for BatchGuard {
     fn drop(&mut self) {
-        self.of.commands.fetch_sub(self.commands, Ordering::AcqRel);
-        self.of.rounds.fetch_sub(1, Ordering::AcqRel);
-        self.of.ended.notify_one();
+        self.in_flight.commands.fetch_sub(self.commands, Ordering::AcqRel);
+        self.in_flight.batches.fetch_sub(1, Ordering::AcqRel);
+        self.in_flight.completed.notify_one();
     }
 }
 
-impl Rounds {
-    /// Starts the task that gathers rounds; it ends with this handle. No command waits for its round longer than
-    /// `waiting_max`.
+impl ProposalBatcher {
+    /// Starts the batching task, which stops when this handle is dropped. A command waits at most `waiting_max` for its batch.
     pub(crate) fn new(raft: Raft, clock: Arc<Clock>, waiting_max: Duration) -> Self {
-        let (waiting, mut queue) = mpsc::unbounded_channel::<Proposal>();
-        let in_flight = Arc::new(InFlight::default());
+        let (sender, mut queue) = mpsc::unbounded_channel::<Proposal>();
+        let in_flight = Arc::new(InFlightBatches::default());
         tokio::spawn(async move {
-            let mut gathered = Vec::new();
-            let mut look = tokio::time::interval(LOOK_INTERVAL);
-            look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut pending = Vec::new();
+            let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+            ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while let Some(first) = queue.recv().await {
-                gathered.push(first);
-                // A frame of another node holds many, and connections are read one after the other:
-                // whoever is ready by now goes along.
+                pending.push(first);
+                // A peer frame carries many commands, and connections are read one after another. Yield so that all commands that are ready join this batch.
                 tokio::task::yield_now().await;
                 loop {
-                    while gathered.len() < ROUND_COMMANDS_MAX {
+                    while pending.len() < BATCH_COMMANDS_MAX {
                         let Ok(next) = queue.try_recv() else { break };
-                        gathered.push(next);
+                        pending.push(next);
                     }
-                    if gathered.is_empty() || in_flight.lets_go(gathered.len()) {
+                    if pending.is_empty() || in_flight.can_start(pending.len()) {
                         break;
                     }
                     tokio::select! {
-                        () = in_flight.ended.notified() => {}
-                        Some(next) = queue.recv(), if gathered.len() < ROUND_COMMANDS_MAX => gathered.push(next),
-                        _ = look.tick() => {
-                            // The rounds in flight may have to wait for the next leader, who decides about them. Those
-                            // that wait behind them can go there at once: dropped, they answer that.
-                            let leads = raft.server_metrics().borrow_watched().state == ServerState::Leader;
-                            gathered.retain(|waiting: &Proposal| leads && waiting.age() < waiting_max);
+                        () = in_flight.completed.notified() => {}
+                        Some(next) = queue.recv(), if pending.len() < BATCH_COMMANDS_MAX => pending.push(next),
+                        _ = ticker.tick() => {
+                            // In-flight batches may have to wait for the next leader to resolve them, but queued commands can be retried there immediately. Dropping a proposal reports that it was not proposed.
+                            let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
+                            pending.retain(|proposal: &Proposal| is_leader && proposal.age() < waiting_max);
                         }
                     }
                 }
-                if gathered.is_empty() {
+                if pending.is_empty() {
                     continue;
                 }
                 let Some(clock_ms) = clock.now_ms() else {
-                    // A leader that has just started finds the time out first. Dropped, they answer that they were not
-                    // proposed.
-                    gathered.clear();
+                    // A leader that has just started must first determine the cluster clock. Dropping the proposals reports that they were not proposed.
+                    pending.clear();
                     continue;
                 };
-                let round = in_flight.begin(gathered.len());
-                for proposal in gathered.drain(..) {
-                    submit(&raft, clock_ms, proposal, Arc::clone(&round)).await;
+                let batch = in_flight.start(pending.len());
+                for proposal in pending.drain(..) {
+                    submit(&raft, clock_ms, proposal, Arc::clone(&batch)).await;
                 }
             }
         });
-        Self { waiting }
+        Self { sender }
     }
 
-    /// Proposes with the next round.
+    /// Queues `proposal` for the next batch.
     pub(crate) fn propose(&self, proposal: Proposal) {
-        // The task is gone only with the runtime; a proposal that is dropped answers.
-        drop(self.waiting.send(proposal));
+        // The task ends only with the runtime, and a dropped proposal still responds.
+        drop(self.sender.send(proposal));
     }
 }
 
-/// The round ends when the last of its commands is answered.
-async fn submit(raft: &Raft, clock_ms: u64, proposal: Proposal, round: Arc<Round>) {
-    if let Some((command, responder)) = proposal.propose(round) {
-        // When the Raft core is down it drops the responder, which answers.
-        drop(raft.client_write_ff(command.stamped(clock_ms), Some(responder)).await);
+/// Passes `proposal` to openraft. It holds `batch` until it completes.
+async fn submit(raft: &Raft, clock_ms: u64, proposal: Proposal, batch: Arc<BatchGuard>) {
+    if let Some((command, responder)) = proposal.propose(batch) {
+        // If the Raft core is down, it drops the responder, which reports the error.
+        drop(raft.client_write_ff(command.with_clock(clock_ms), Some(responder)).await);
     }
 }

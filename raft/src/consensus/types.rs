@@ -1,19 +1,18 @@
-//! The types that openraft is configured with, and the few that the whole crate shares.
+//! openraft's type configuration, and type aliases that the whole crate shares.
 
 use crate::command::Command;
-use crate::command::reply::Applied;
+use crate::command::reply::ApplyResult;
 use crate::consensus::member::Member;
 
-/// Hearth's choice of types for openraft.
+/// Hearth's type configuration for openraft.
 ///
-/// Standard Raft: at most one leader a term, so that a log id is (term, index).
-/// Written out because `declare_raft_types!` cannot set the responder.
+/// Uses standard Raft with at most one leader per term, so a log ID is (term, index). Implemented by hand because `declare_raft_types!` cannot set the responder.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Command;
-    type R = Applied;
+    type R = ApplyResult;
     type NodeId = u64;
     type Node = Member;
     type Term = u64;
@@ -45,17 +44,16 @@ pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// One log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// What a log entry carries: nothing, a command, or a membership.
+/// Payload of a log entry: blank, a command, or a membership.
 pub type Payload = openraft::alias::PayloadOf<TypeConfig>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;
-/// A membership and the log id that set it.
+/// A membership and the ID of the log entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot covers.
+/// Last log ID and membership of a snapshot.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// openraft's responder: a closure, so that an answer goes where it is wanted without a task that
-/// waits for it. It runs on the apply task and must not block.
+/// Responder for openraft that calls a closure, so that a result is delivered without a task waiting for it. It runs on the apply task and must not block.
 pub struct Responder<T>(pub(super) Box<dyn FnOnce(T) + Send>);
 
 impl<T: Send + 'static> openraft::raft::responder::Responder<TypeConfig, T> for Responder<T> {

@@ -1,4 +1,4 @@
-//! Who may use a directory: this process, and nobody else.
+//! Directory permission checks, and restriction of a directory to its owner.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -8,11 +8,11 @@ use std::path::Path;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-/// Whether this process may write to the directory `path`, or may create it. Changes nothing.
+/// Checks that this process can write to or create the directory `path`, without changing anything.
 ///
 /// # Errors
-/// What the file system would say.
-pub fn writable(path: &Path) -> io::Result<()> {
+/// Returns the error that the file system would report.
+pub fn check_writable(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
     if existing.exists() && !existing.is_dir() {
@@ -21,21 +21,20 @@ pub fn writable(path: &Path) -> io::Result<()> {
     Ok(access(existing, Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
-/// Takes the directory `path` away from everybody but its user, and says so. Where that is not allowed it says that
-/// too: a volume may belong to somebody else, and be for this node all the same.
+/// Removes group and other permissions from the directory `path`, and logs the change. If that is not permitted, only logs a warning, because a volume intended for this node may be owned by another user.
 ///
 /// # Errors
-/// When the directory cannot be looked at.
-pub fn keep_private(path: &Path) -> io::Result<()> {
+/// Fails if the directory's metadata cannot be read.
+pub fn restrict_to_owner(path: &Path) -> io::Result<()> {
     let mode = fs::metadata(path)?.permissions().mode() & 0o7777;
     if mode & 0o077 == 0 {
         return Ok(());
     }
-    let shown = path.display();
+    let dir = path.display();
     match fs::set_permissions(path, Permissions::from_mode(mode & !0o077)) {
-        Ok(()) => tracing::info!("{shown} had mode {mode:o}; now it is for its user alone"),
+        Ok(()) => tracing::info!("{dir} had mode {mode:o}; restricted access to its owner"),
         Err(error) => {
-            tracing::warn!(%error, "{shown} has mode {mode:o}: other users may be able to read what is in it")
+            tracing::warn!(%error, "{dir} has mode {mode:o}; other users may be able to read its contents")
         }
     }
     Ok(())

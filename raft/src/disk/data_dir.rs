@@ -1,22 +1,20 @@
-//! The data directory, and which node of which cluster it belongs to.
+//! The data directory and the identity of the node that owns it.
 //!
 //! ```text
-//! DIR/LOCK           held while a process uses the directory
-//! DIR/identity.json  cluster id, node id, name; written when the node is invited and when it joins, after log and state
-//! DIR/log/           the Raft log and the vote
-//! DIR/log-newest     which of its files is the newest
-//! DIR/state/         the state at rest: bases in sled, and journals of what changed since
-//! DIR/clock          what the wall clock showed at which time of the cluster's clock
-//! DIR/ballast        room for deletes, votes and a start on a full disk
+//! DIR/LOCK           locked while a process uses the directory
+//! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
+//! DIR/log/           Raft log and vote
+//! DIR/log-newest     marker that names the newest log segment
+//! DIR/state/         checkpoint: sled bases and journals of later changes
+//! DIR/clock          anchor between the wall clock and the cluster clock
+//! DIR/ballast        space reserved for deletes, votes and startup on a full disk
 //! ```
 //!
-//! Log and state are there, empty, before the identity is: a directory with an identity and without one of
-//! them has lost it, and its node must not start as if it had never voted.
+//! The empty log and state are created before the identity. A directory that has an identity but lacks either of them has therefore lost data, and its node must not start as if it had never voted.
 //!
-//! A directory that is not empty and not Hearth's is never touched, and neither is one of another
-//! node or in use by another process. What file systems and desktops put into every directory does not count.
+//! A directory is never modified if it contains unrelated files, belongs to another node or is in use by another process. Files that file systems and desktops create automatically are ignored.
 //!
-//! The directory is for its user alone: whoever may enter it reads all values.
+//! Only the owner may access the directory, because anyone with access can read all values.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -32,37 +30,35 @@ use serde::{Deserialize, Serialize};
 use crate::codec::MIGRATION_ADVICE;
 use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::consensus::member::Member;
-use crate::disk::access::{keep_private, writable};
-use crate::disk::lock::{FORKED_MAX, PAUSE, once_free_within};
+use crate::disk::access::{restrict_to_owner, check_writable};
+use crate::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
 use crate::disk::marker;
 use crate::disk::room::Ballast;
-use crate::peer::hello::Own;
+use crate::peer::hello::LocalIdentity;
 use crate::threads::blocking::blocking;
 
-/// Who this node is. Never changes once it is written, but for the list of members that still have
-/// to be founded.
+/// The identity of this node. Once written, it never changes, except for the list of initial members that have not joined yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Drawn at random when the cluster was formed; never 0.
+    /// Cluster ID, generated randomly at bootstrap. Never 0.
     pub cluster_id: u128,
-    /// This node's Raft id.
+    /// This node's Raft ID.
     pub node_id: u64,
     /// This node's name.
     pub name: String,
-    /// The members that the cluster was formed with, by id.
+    /// Members with which the cluster was bootstrapped, by ID.
     pub(crate) initial_members: Vec<(u64, Member)>,
-    /// On the founder: the members that have not joined yet. On another node: itself while it is only invited,
-    /// and takes no part; see [`crate::membership::bootstrap`].
-    pub(crate) to_found: Vec<u64>,
-    /// The level that the cluster begins with; see [`crate::membership`].
+    /// On the bootstrap node, the initial members that have not joined yet. On any other node, the node itself while it is invited but not yet participating. See [`crate::membership::bootstrap`].
+    pub(crate) pending_members: Vec<u64>,
+    /// Initial feature level of the cluster. See [`crate::membership`].
     pub(crate) level: u16,
 }
 
-/// `identity.json`. Text, so that a person can read it without a tool.
+/// The contents of `identity.json`, which is JSON so that it can be read without tools.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
-    /// The level that the cluster begins with: a release that does not know it says so, and does not start.
+    /// Initial feature level of the cluster. A release that does not support it reports that and refuses to start.
     format: u16,
     cluster_id: String,
     node_id: u64,
@@ -79,43 +75,43 @@ struct MemberFile {
     peer: String,
 }
 
-/// Why a data directory cannot be used. Every message is one line that says what to do.
+/// The reason why a data directory cannot be used. Every message is a single line that includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The file system refuses.
+    /// An I/O operation failed.
     #[error("data_dir {path}: {source}")]
     Io {
-        /// The file or directory.
+        /// Path of the file or directory.
         path: String,
-        /// What the file system says.
+        /// Underlying error.
         source: io::Error,
     },
     /// Another process holds the lock.
     #[error(
-        "data_dir {path} is in use by another process; stop it, or give this node a directory of its own"
+        "data_dir {path} is in use by another process. Stop that process, or give this node its own directory"
     )]
     InUse {
-        /// The directory.
+        /// Path of the directory.
         path: String,
     },
-    /// It belongs to a node with another name.
-    #[error("data_dir {path} belongs to node {found}, not to {configured}; check name and data_dir")]
+    /// The directory belongs to a node with a different name.
+    #[error("data_dir {path} belongs to node {found}, not to {configured}. Check the settings name and data_dir")]
     OtherNode {
-        /// The directory.
+        /// Path of the directory.
         path: String,
-        /// The name in the directory.
+        /// Node name stored in the directory.
         found: String,
-        /// The configured name.
+        /// Configured node name.
         configured: String,
     },
-    /// There are files in it, but not Hearth's.
+    /// The directory contains files that do not belong to Hearth.
     #[error(
-        "data_dir {path} is not empty and holds no Hearth data, but {found:?}; it is left untouched, give an empty or new directory"
+        "data_dir {path} is not a Hearth data directory and is not empty (found {found:?}); it was left untouched. Use an empty or new directory"
     )]
-    Foreign {
-        /// The directory.
+    NotEmpty {
+        /// Path of the directory.
         path: String,
-        /// One of the names in it.
+        /// Name of one of the unrelated entries.
         found: String,
     },
     /// The directory has a format that this build no longer reads.
@@ -123,7 +119,7 @@ pub enum DataDirError {
         "data_dir {path} has format {found}, but this version requires at least format {LEVEL_OLDEST}; it was left untouched. {MIGRATION_ADVICE}"
     )]
     Outdated {
-        /// The directory.
+        /// Path of the directory.
         path: String,
         /// The format in its identity file.
         found: u16,
@@ -133,42 +129,42 @@ pub enum DataDirError {
         "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without bootstrapping"
     )]
     Bootstrapped {
-        /// The directory.
+        /// Path of the directory.
         path: String,
         /// The cluster in its identity file.
         cluster_id: u128,
     },
-    /// A restore was cut short in an empty directory.
-    #[error("data_dir {path}: a restore into it was not completed: run it again, or empty the directory")]
-    Unfinished {
-        /// The directory.
+    /// A restore into an empty directory was interrupted.
+    #[error("data_dir {path}: a restore into this directory was not completed. Run the restore again, or delete the contents of the directory")]
+    IncompleteRestore {
+        /// Path of the directory.
         path: String,
     },
-    /// There is a log or a state, but no identity.
+    /// The directory has a log or a state, but no identity.
     #[error(
-        "{path}/identity.json is missing, but the log or the state beside it is not empty: the node cannot tell who it is; put the file back, or start it once with --rejoin: it keeps what there is aside, and joins as its own replacement"
+        "{path}/identity.json is missing but the log or state is not empty, so the node cannot determine its identity. Restore the file. Otherwise, to recover the node, start it once with --rejoin, which moves the existing data aside and joins the node as its own replacement"
     )]
     IdentityMissing {
-        /// The directory.
+        /// Path of the directory.
         path: String,
     },
-    /// The identity file is damaged.
+    /// The identity file is corrupt.
     #[error(
-        "{path}: {reason}; the node cannot tell who it is: start it once with --rejoin, and it keeps what there is aside and joins as its own replacement"
+        "{path}: {reason}. The node cannot determine its identity. To recover, start it once with --rejoin, which moves the existing data aside and joins the node as its own replacement"
     )]
     Damaged {
-        /// The file.
+        /// Path of the file.
         path: String,
-        /// What is wrong with it.
+        /// Description of the problem.
         reason: String,
     },
 }
 
-/// A data directory that this process owns.
+/// A data directory that is locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    /// Holds the lock as long as it is open.
+    /// The locked `LOCK` file.
     lock: File,
 }
 
@@ -182,11 +178,10 @@ impl Drop for DataDir {
 }
 
 impl DataDir {
-    /// Whose directory `path` is; `None` when it is new. Refuses one that is not for the node `name`, and changes
-    /// nothing.
-    pub(crate) fn look(path: &Path, name: &str) -> Result<Option<Identity>, DataDirError> {
+    /// Returns the identity stored in `path`, or `None` if the directory is new. Fails if the directory cannot be used by the node `name`. Modifies nothing.
+    pub(crate) fn inspect(path: &Path, name: &str) -> Result<Option<Identity>, DataDirError> {
         let io_error = |source| DataDirError::Io { path: path.display().to_string(), source };
-        writable(path).map_err(io_error)?;
+        check_writable(path).map_err(io_error)?;
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             entries => entries.map_err(io_error)?,
@@ -206,34 +201,33 @@ impl DataDir {
         }
         for entry in entries {
             let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
-            if !is_of_the_volume(&name) && name != BOOTSTRAP {
-                return Err(DataDirError::Foreign { path: path.display().to_string(), found: name });
+            if !is_system_entry(&name) && name != BOOTSTRAP {
+                return Err(DataDirError::NotEmpty { path: path.display().to_string(), found: name });
             }
         }
         Ok(None)
     }
 
-    /// Checks and locks `path` for the node `name`, creates it if need be, and reads its identity;
-    /// `None` when it is new.
+    /// Validates, creates if necessary and locks `path` for the node `name`. Also returns the stored identity, or `None` if the directory is new.
     pub(crate) fn open(path: &Path, name: &str) -> Result<(Self, Option<Identity>), DataDirError> {
         let io_error = |path: &Path| {
             let path = path.display().to_string();
             move |source| DataDirError::Io { path, source }
         };
-        // Look before touching anything.
-        let is_new = Self::look(path, name)?.is_none();
+        // Validate before modifying anything.
+        let is_new = Self::inspect(path, name)?.is_none();
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))?;
-        keep_private(path).map_err(io_error(path))?;
+        restrict_to_owner(path).map_err(io_error(path))?;
         if is_new {
-            sync_names_above(path).map_err(io_error(path))?;
+            sync_ancestors(path).map_err(io_error(path))?;
         }
         let dir = Self::lock(path)?;
-        // Again, now that nobody else writes it.
+        // Read the identity again now that the lock excludes other writers.
         let identity = read_identity(path)?;
         Ok((dir, identity))
     }
 
-    /// Locks `path`, which must exist, for this process, whatever is in it.
+    /// Locks the existing directory `path` for this process without validating its contents.
     pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
         let io_error = |path: &Path| {
             let path = path.display().to_string();
@@ -247,12 +241,12 @@ impl DataDir {
             .truncate(false)
             .open(&lock_path)
             .map_err(io_error(&lock_path))?;
-        once_free_within(FORKED_MAX, || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))
+        retry_while_locked_for(FORKED_CHILD_TIMEOUT, || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))
             .map_err(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.display().to_string() },
                 _ => io_error(&lock_path)(error),
             })?;
-        // Before anything else is in the directory: without this name it would be a foreign one.
+        // Make the lock file durable before anything else is created. Without it, the directory would not be recognized as Hearth's.
         File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error(path))?;
         Ok(Self { path: path.to_owned(), lock })
     }
@@ -261,13 +255,13 @@ impl DataDir {
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let path = self.path.join(IDENTITY);
         let json = identity.to_json();
-        Ballast::of(&self.path)
-            .or_without(|| marker::write_atomically(&path, json.as_bytes()))
+        Ballast::new(&self.path)
+            .retry_if_full(|| marker::write_atomically(&path, json.as_bytes()))
             .map_err(|source| DataDirError::Io { path: path.display().to_string(), source })
     }
 
-    /// [`DataDir::write_identity`] without holding up the caller's thread.
-    pub(crate) async fn write_identity_off_thread(
+    /// Runs [`DataDir::write_identity`] on a blocking thread.
+    pub(crate) async fn write_identity_async(
         self: &Arc<Self>,
         identity: &Identity,
     ) -> Result<(), DataDirError> {
@@ -278,12 +272,12 @@ impl DataDir {
         })?
     }
 
-    /// The path of the directory itself.
+    /// Returns the path of the directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A directory below it, created if need be.
+    /// Returns the path of a subdirectory, creating it if necessary.
     pub(crate) fn subdirectory(&self, name: &str) -> Result<PathBuf, DataDirError> {
         let path = self.path.join(name);
         fs::create_dir_all(&path)
@@ -299,65 +293,64 @@ impl DataDir {
 /// # Errors
 /// The directory already belongs to a cluster, holds other files, or cannot be written.
 pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
-    let shown = || path.display().to_string();
+    let path_text = || path.display().to_string();
     if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
-        return Err(DataDirError::Bootstrapped { path: shown(), cluster_id });
+        return Err(DataDirError::Bootstrapped { path: path_text(), cluster_id });
     }
-    DataDir::look(path, "")?;
+    DataDir::inspect(path, "")?;
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
         .and_then(|()| File::create(path.join(BOOTSTRAP)).map(drop))
-        .map_err(|source| DataDirError::Io { path: shown(), source })
+        .map_err(|source| DataDirError::Io { path: path_text(), source })
 }
 
-/// Waits until no other process has the data directory, at most `wait_max`, and says so. Changes nothing on disk.
+/// Waits up to `timeout` for other processes to release the data directory, and logs a warning if that takes a while. Modifies nothing on disk.
 ///
-/// A process that was killed gives its lock and its addresses back only after its memory: with much data that takes
-/// seconds. When this returns the directory may still be in use; then [`crate::store::Store::open`] refuses it.
-pub async fn data_dir_released(path: &Path, wait_max: Duration) {
-    // Without the file nobody has ever used it. An error is one of `DataDir::open`, too.
+/// A killed process releases its lock and addresses only after its memory has been freed, which takes seconds with a large data set. The directory may still be in use when this returns, in which case [`crate::store::Store::open`] fails.
+pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
+    // Without a lock file, the directory has never been used. `DataDir::open` reports any other error.
     let Ok(lock) = File::open(path.join(LOCK)) else { return };
-    let begun = Instant::now();
-    let mut is_told = false;
+    let started = Instant::now();
+    let mut has_warned = false;
     while flock(&lock, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK) {
-        if begun.elapsed() >= wait_max {
+        if started.elapsed() >= timeout {
             return;
         }
-        if !is_told && begun.elapsed() >= FORKED_MAX {
-            is_told = true;
+        if !has_warned && started.elapsed() >= FORKED_CHILD_TIMEOUT {
+            has_warned = true;
             tracing::warn!(
-                "data_dir {} is still in use by another process; waiting up to {wait_max:?} for it to end",
+                "data_dir {} is still in use by another process; waiting up to {timeout:?} for it to exit",
                 path.display()
             );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 pub(crate) const LOCK: &str = "LOCK";
-/// The log, in the data directory.
+/// Subdirectory that holds the Raft log.
 pub(crate) const LOG: &str = "log";
-/// The state at rest, beside it.
+/// Subdirectory that holds the checkpoint.
 pub(crate) const STATE: &str = "state";
-/// What is noted of the cluster's clock, below the data directory.
+/// File that anchors the cluster clock to the wall clock.
 pub(crate) const CLOCK: &str = "clock";
 
-/// Why this node is out of service, below the data directory; see [`crate::state::quarantine`].
+/// File that records why this node is out of service. See [`crate::state::quarantine`].
 pub(crate) const QUARANTINE: &str = "quarantine";
-/// The id of the member that found it out, below the data directory.
-pub(crate) const SHORTENED: &str = "shortened";
+/// File that records a log regression, with the ID of the member that detected it.
+pub(crate) const LOG_REGRESSION: &str = "shortened";
 /// Marks a cluster that was bootstrapped by mistake; see [`crate::store::superseded`].
 pub(crate) const SUPERSEDED: &str = "superseded";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
 pub(crate) const BOOTSTRAP: &str = "bootstrap";
 pub(crate) const IDENTITY: &str = "identity.json";
 
-/// Whether a file or directory of this name comes with the volume, and not from somebody who keeps data there.
-pub(crate) fn is_of_the_volume(name: &str) -> bool {
+/// Returns whether an entry with this name is created by the file system or desktop environment, as opposed to being user data.
+pub(crate) fn is_system_entry(name: &str) -> bool {
     const NAMES: [&str; 16] = [
-        // ext4, xfs, ZFS and btrfs with their quotas and snapshots, network storage
+        // Quotas and snapshots of ext4, XFS, ZFS, btrfs and network storage
         "lost+found",
         "aquota.user",
         "aquota.group",
@@ -368,44 +361,44 @@ pub(crate) fn is_of_the_volume(name: &str) -> bool {
         ".snapshots",
         "~snapshot",
         ".glusterfs",
-        // desktops
+        // Desktop environments
         ".DS_Store",
         ".Trashes",
         ".fseventsd",
         ".Spotlight-V100",
         ".directory",
-        // a folder that is kept in a repository
+        // Directories tracked in Git
         ".gitkeep",
     ];
-    // A file that was deleted while it was open, on NFS and on FUSE; the bin of a user.
+    // Files deleted while open on NFS or FUSE, and per-user trash directories.
     const PREFIXES: [&str; 3] = [".nfs", ".fuse_hidden", ".Trash-"];
     NAMES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 impl Identity {
-    /// How this node presents itself to a peer.
-    pub(crate) fn own(&self) -> Own<'_> {
-        Own { cluster_id: self.cluster_id, node_id: self.node_id, name: &self.name }
+    /// Returns the identity that this node presents in a peer handshake.
+    pub(crate) fn handshake_identity(&self) -> LocalIdentity<'_> {
+        LocalIdentity { cluster_id: self.cluster_id, node_id: self.node_id, name: &self.name }
     }
 
-    /// Whether this node may take part in Raft.
+    /// Returns whether this node may participate in Raft.
     pub(crate) fn has_joined(&self) -> bool {
-        !self.to_found.contains(&self.node_id)
+        !self.pending_members.contains(&self.node_id)
     }
 
-    /// Whether this node decides who joins for the first time.
-    pub(crate) fn is_founder(&self) -> bool {
-        self.initial_members.first().is_some_and(|(founder, _)| *founder == self.node_id)
+    /// Returns whether this is the bootstrap node, which admits the other initial members.
+    pub(crate) fn is_bootstrap_node(&self) -> bool {
+        self.initial_members.first().is_some_and(|(id, _)| *id == self.node_id)
     }
 
-    /// Whether it joined a cluster that was there, or has a place in one.
-    pub(crate) fn is_of_a_later_member(&self) -> bool {
+    /// Returns whether this node joined an existing cluster or is a reserved member of one.
+    pub(crate) fn joined_after_bootstrap(&self) -> bool {
         self.node_id >= ID_MIN
     }
 
-    /// Whether this node created its cluster by a restore or recovery. A node that joined knows other members.
+    /// Returns whether this node created its cluster by a restore or recovery. A node that joined knows other members.
     pub(crate) fn is_restored(&self) -> bool {
-        self.is_of_a_later_member() && self.initial_members.len() == 1
+        self.joined_after_bootstrap() && self.initial_members.len() == 1
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -423,7 +416,7 @@ impl Identity {
                     peer: member.peer.clone(),
                 })
                 .collect(),
-            to_found: self.to_found.clone(),
+            to_found: self.pending_members.clone(),
         };
         // Strings, numbers and lists always serialise.
         let mut json = serde_json::to_string_pretty(&file).unwrap_or_default();
@@ -434,7 +427,7 @@ impl Identity {
     fn from_json(json: &str) -> Result<Self, String> {
         let file: IdentityFile = serde_json::from_str(json).map_err(|error| error.to_string())?;
         if !(1..=LEVEL_LATEST).contains(&file.format) {
-            return Err(format!("format {} is not known here; a newer Hearth wrote it", file.format));
+            return Err(format!("format {} is not supported; a newer Hearth wrote it", file.format));
         }
         let cluster_id = u128::from_str_radix(&file.cluster_id, 16).map_err(|error| error.to_string())?;
         let member = |member: MemberFile| (member.id, Member::new(member.name, member.peer));
@@ -443,23 +436,23 @@ impl Identity {
             node_id: file.node_id,
             name: file.name,
             initial_members: file.initial_members.into_iter().map(member).collect(),
-            to_found: file.to_found,
+            pending_members: file.to_found,
             level: file.format,
         })
     }
 }
 
-/// Makes the names durable that lead to `dir`: some may have been made for it, now or by a start that was cut short.
-fn sync_names_above(dir: &Path) -> io::Result<()> {
+/// Syncs the ancestors of `dir`, some of which may have been created for it by this start or by an interrupted one.
+fn sync_ancestors(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let device = fs::metadata(&dir)?.dev();
-    for above in dir.ancestors().skip(1) {
-        // What is mounted has no name in the directory above.
-        if fs::metadata(above)?.dev() != device {
+    for ancestor in dir.ancestors().skip(1) {
+        // Stop at the mount point, because nothing on the outer file system was created for `dir`.
+        if fs::metadata(ancestor)?.dev() != device {
             break;
         }
-        match File::open(above) {
-            // It cannot be synced by this process, and was there before.
+        match File::open(ancestor) {
+            // This process cannot sync the directory, so it must have existed already.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             opened => opened?.sync_all()?,
         }
@@ -467,10 +460,10 @@ fn sync_names_above(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The name of the node that the data directory belongs to; `None` while it belongs to nobody. Changes nothing on disk.
+/// Returns the name of the node that owns the data directory, or `None` if it has no owner yet. Modifies nothing on disk.
 ///
 /// # Errors
-/// When the file that says so cannot be read or is damaged.
+/// Fails if the identity file is unreadable or corrupt.
 pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
     Ok(read_identity(dir)?.map(|identity| identity.name))
 }
@@ -487,13 +480,13 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError
             identity => Ok(Some(identity)),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // One bit is enough for a text to be none.
+        // A single flipped bit can make the file invalid UTF-8.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(damaged(error.to_string())),
         Err(source) => Err(DataDirError::Io { path: path.display().to_string(), source }),
     }
 }
 
-/// Ids below this are those of the members that a cluster was formed with: the ranks of their names.
+/// Lowest ID of a member added after bootstrap. The initial members are numbered by the sort order of their names.
 pub(crate) const ID_MIN: u64 = 101;
 
 #[cfg(test)]
@@ -510,13 +503,13 @@ mod tests {
             node_id: 1,
             name: "n1".into(),
             initial_members: vec![(1, Member::new("n1", "h:1"))],
-            to_found: vec![],
+            pending_members: vec![],
             level: LEVEL_OLDEST,
         }
     }
 
     #[test]
-    fn an_inherited_descriptor_does_not_keep_the_directory_locked() {
+    fn inherited_descriptor_does_not_keep_directory_locked() {
         let path = tempfile::tempdir().unwrap();
         let dir = DataDir::lock(path.path()).unwrap();
         let _inherited = dir.lock.try_clone().unwrap();
@@ -537,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_used_by_its_node_alone() {
+    fn directory_is_exclusive_to_one_node() {
         let parent = TempDir::new().unwrap();
         let path = parent.path().join("data");
         let (dir, found) = DataDir::open(&path, "n1").unwrap();
@@ -552,28 +545,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_that_is_given_up_is_waited_for() {
+    async fn waits_for_directory_to_be_released() {
         let parent = TempDir::new().unwrap();
         let path = parent.path().join("data");
-        data_dir_released(&path, Duration::MAX).await;
+        wait_for_data_dir(&path, Duration::MAX).await;
         assert!(!path.exists());
         let (dir, _) = DataDir::open(&path, "n1").unwrap();
-        data_dir_released(&path, Duration::from_millis(1)).await;
+        wait_for_data_dir(&path, Duration::from_millis(1)).await;
         assert!(DataDir::open(&path, "n1").is_err());
-        let ends = async {
+        let release = async {
             tokio::task::yield_now().await;
             drop(dir);
         };
-        tokio::join!(data_dir_released(&path, Duration::MAX), ends);
+        tokio::join!(wait_for_data_dir(&path, Duration::MAX), release);
         DataDir::open(&path, "n1").unwrap();
     }
 
     #[test]
-    fn what_is_not_ours_is_left_alone() {
+    fn leaves_unrelated_directory_untouched() {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("notes.txt"), "mine").unwrap();
         let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
-        assert!(error.contains("holds no Hearth data, but \"notes.txt\""), "{error}");
+        assert!(error.contains("is not empty (found \"notes.txt\")"), "{error}");
         let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names, ["notes.txt"]);
 
@@ -582,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_with_a_volume_is_no_reason_not_to_start() {
+    fn ignores_system_entries() {
         let dir = TempDir::new().unwrap();
         for name in ["lost+found", ".snapshot", ".Trash-1000"] {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -594,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_is_for_its_user_alone() {
+    fn directory_is_accessible_only_to_owner() {
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let parent = TempDir::new().unwrap();
         let (new, existing) = (parent.path().join("new"), parent.path().join("existing"));
@@ -607,13 +600,13 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_identity_is_not_replaced() {
+    fn corrupt_identity_is_not_replaced() {
         let cases: [&[u8]; 5] = [b"", b"{}", b"{\"format\":9}", b"null", b"{\"name\":\"\xee1\"}"];
         for content in cases {
             let dir = TempDir::new().unwrap();
             fs::write(dir.path().join(IDENTITY), content).unwrap();
             let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
-            assert!(error.contains("cannot tell who it is"), "{error}");
+            assert!(error.contains("cannot determine its identity"), "{error}");
             assert_eq!(fs::read(dir.path().join(IDENTITY)).unwrap(), content);
         }
     }

@@ -1,38 +1,35 @@
-//! Files that are locked, and a lock that is about to be given up.
+//! Waiting for a file lock that is about to be released.
 
 use std::io;
 use std::time::{Duration, Instant};
 
-/// How long a lock may still be held. Whoever asks holds the lock of the whole data directory, so
-/// the holder can only be a part of the process before that is still closing: a thread of sled or of
-/// the log, or a child that was forked and has not yet begun its own program.
-const WAIT_MAX: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// The same for the lock of the data directory, which another node may hold for good. Only such a child can
-/// be about to give it up.
-pub(crate) const FORKED_MAX: Duration = Duration::from_millis(500);
-pub(crate) const PAUSE: Duration = Duration::from_millis(5);
+/// Maximum time to wait for a lock on a file inside the data directory. The caller holds the data directory lock, so the holder can only be a remnant of the previous instance that is still shutting down: a sled or log thread, or a forked child that has not called exec yet.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+/// Maximum time to wait for the data directory lock. Another node may hold it indefinitely. Only a forked child that has not called exec yet releases it promptly.
+pub(crate) const FORKED_CHILD_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Calls `open` until it does not answer `WouldBlock` any more, bounded. Blocks.
+/// Calls `open` until it no longer fails with `WouldBlock` or the default timeout elapses. Blocks the thread.
 ///
 /// # Errors
-/// Those of `open`.
-pub(crate) fn once_free<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    once_free_within(WAIT_MAX, open)
+/// Returns the last error from `open`.
+pub(crate) fn retry_while_locked<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    retry_while_locked_for(LOCK_TIMEOUT, open)
 }
 
-/// [`once_free`] for at most `wait_max`.
+/// Like [`retry_while_locked`], with an explicit `timeout`.
 ///
 /// # Errors
-/// Those of `open`.
-pub(crate) fn once_free_within<T>(
-    wait_max: Duration,
+/// Returns the last error from `open`.
+pub(crate) fn retry_while_locked_for<T>(
+    timeout: Duration,
     mut open: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let deadline = Instant::now() + wait_max;
+    let deadline = Instant::now() + timeout;
     loop {
         match open() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline => {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             other => return other,
         }

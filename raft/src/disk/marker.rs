@@ -1,24 +1,22 @@
-//! Small files that are replaced as a whole: a crash leaves the old or the new one.
+//! Small files that are replaced atomically, so that a crash leaves either the old or the new version.
 //!
-//! A *marker* is a file of a few numbers that says what else must be on disk: without it a directory
-//! that lacks a file would look like one that never had it. Layout: 7 bytes that name its kind, a format
-//! byte, the numbers, and a checksum over all of it; numbers are little-endian.
+//! A *marker* is a file with a few numbers that records which other files must exist. Without it, a directory that has lost a file would look like one that never had it. Layout: a 7-byte magic, a format byte, the little-endian numbers, and a checksum of all preceding bytes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-/// Replaces the file at `path`, durably. Blocks for the disk.
+/// Atomically and durably replaces the file at `path`. Blocks on disk I/O.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(&new, path)?;
+    fs::rename(&temp_path, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
-/// Writes the marker at `path`, durably. Blocks for the disk.
+/// Durably writes the marker at `path`. Blocks on disk I/O.
 pub(crate) fn write<const N: usize>(path: &Path, magic: &[u8; 8], numbers: [u64; N]) -> io::Result<()> {
     let mut bytes = magic.to_vec();
     for number in numbers {
@@ -28,10 +26,10 @@ pub(crate) fn write<const N: usize>(path: &Path, magic: &[u8; 8], numbers: [u64;
     write_atomically(path, &bytes)
 }
 
-/// Reads the marker at `path`; `None` when there is none.
+/// Reads the marker at `path`, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// `InvalidData` when it is not such a marker, or damaged; else what the file system says. Each names the path.
+/// Returns `InvalidData` if the file is corrupt or has a different magic, and otherwise the I/O error. Both include the path.
 pub(crate) fn read<const N: usize>(path: &Path, magic: &[u8; 8]) -> io::Result<Option<[u64; N]>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -39,7 +37,7 @@ pub(crate) fn read<const N: usize>(path: &Path, magic: &[u8; 8]) -> io::Result<O
         Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
     };
     parse(&bytes, magic).map(Some).ok_or_else(|| {
-        let reason = format!("{}: it is damaged, or another version of Hearth wrote it", path.display());
+        let reason = format!("{}: the file is corrupt, or another version of Hearth wrote it", path.display());
         io::Error::new(io::ErrorKind::InvalidData, reason)
     })
 }
@@ -66,7 +64,7 @@ mod tests {
     const MAGIC: &[u8; 8] = b"HEARTH?\x01";
 
     #[test]
-    fn golden_bytes_and_every_flipped_bit_and_every_cut() {
+    fn matches_golden_bytes_and_detects_corruption() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("marker");
         assert_eq!(read::<2>(&path, MAGIC).unwrap(), None);
@@ -79,14 +77,14 @@ mod tests {
         let error = read::<2>(dir.path(), MAGIC).unwrap_err().to_string();
         assert!(error.starts_with(&dir.path().display().to_string()), "{error}");
         assert!(read::<1>(&path, MAGIC).is_err());
-        for at in 0..good.len() {
+        for offset in 0..good.len() {
             let mut flipped = good.clone();
-            flipped[at] ^= 1 << (at % 8);
-            for bytes in [&good[..at], &flipped] {
+            flipped[offset] ^= 1 << (offset % 8);
+            for bytes in [&good[..offset], &flipped] {
                 fs::write(&path, bytes).unwrap();
                 let error = read::<2>(&path, MAGIC).unwrap_err();
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-                assert!(error.to_string().contains("marker: it is damaged"), "{error}");
+                assert!(error.to_string().contains("marker: the file is corrupt"), "{error}");
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Figures about the disk of the data directory.
+//! Metrics for the disk that holds the data directory.
 
 use prometheus::{IntGauge, Registry};
 
 use crate::metrics::gauge;
 
-/// Room on the disk.
+/// Gauges for free disk space.
 #[derive(Clone)]
 pub(crate) struct DiskGauges {
     free_bytes: IntGauge,
@@ -13,7 +13,7 @@ pub(crate) struct DiskGauges {
 impl DiskGauges {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let free_bytes =
-            gauge(registry, "hearth_store_disk_free_bytes", "Free bytes on the disk of the data directory.")?;
+            gauge(registry, "hearth_store_disk_free_bytes", "Free space on the disk that holds the data directory, in bytes.")?;
         Ok(Self { free_bytes })
     }
 

@@ -1,4 +1,4 @@
-//! The data directory: whose it is, who uses it, and how much room it has.
+//! The data directory: ownership, locking and free space.
 
 pub(crate) mod access;
 pub(crate) mod data_dir;

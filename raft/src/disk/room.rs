@@ -1,13 +1,8 @@
-//! Room on the disk of the data directory.
+//! Free space on the disk that holds the data directory.
 //!
-//! Below `storage.disk_free_min` the leader refuses what would grow the data; reads and deletes go on, and
-//! the refusal ends by itself when there is room again. The reserve is what deletes, votes and
-//! checkpoints are written to meanwhile. An overwrite takes room in the log and in checkpoints as well, before it gives
-//! any back: below half of the bound every put is refused.
+//! Below `storage.disk_free_min`, the leader rejects writes that would grow the data set. Reads and deletes continue, and writes resume automatically once space is available. Meanwhile, deletes, votes and checkpoints use the remaining space. An overwrite also consumes log and checkpoint space before it frees any, so below half of the limit every put is rejected.
 //!
-//! Another program may fill the disk to the last byte. A *ballast* file is kept while there is room, and given up
-//! when there is none: to what is written then, and to a node that starts, since opening the log and the state
-//! writes a little. When that is used up too, whoever writes waits for room, and goes on by itself.
+//! Another process may fill the disk completely. A *ballast* file is kept while space is available and deleted when there is none. That frees space for pending writes and for startup, because opening the log and the state writes a little. Once that space is used up too, writers block and resume automatically when space becomes available.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -18,32 +13,32 @@ use std::time::Duration;
 
 use crate::threads::blocking::blocking;
 
-/// What a start needs at most: the marker of the log, the first votes in it, and two segments of sled.
+/// Size of the ballast, which covers the most that a startup writes: the log marker, the first votes and two sled segments.
 const BALLAST_BYTES: u64 = 16 << 20;
 
-/// Whether an error says that there is no room.
+/// Returns whether an error indicates that the disk or quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Room for what must be written when the disk is full.
+/// A file that reserves space for essential writes on a full disk.
 #[derive(Debug, Clone)]
 pub(crate) struct Ballast(PathBuf);
 
 impl Ballast {
-    /// That of a data directory.
-    pub(crate) fn of(data_dir: &Path) -> Self {
+    /// Returns the ballast of `data_dir`.
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("ballast"))
     }
 
-    /// Gives it up. Answers whether there was any.
+    /// Deletes the ballast to free its space. Returns whether it existed.
     ///
     /// # Errors
-    /// What the file system says.
-    pub(crate) fn give_up(&self) -> io::Result<bool> {
+    /// Fails if the file cannot be deleted.
+    pub(crate) fn release(&self) -> io::Result<bool> {
         match fs::remove_file(&self.0) {
             Ok(()) => {
-                tracing::warn!("the disk is full: the ballast is given up");
+                tracing::warn!("the disk is full; released the ballast file");
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -51,18 +46,18 @@ impl Ballast {
         }
     }
 
-    /// Calls `write`, and once more without the ballast if there was no room. `write` has to begin anew.
+    /// Calls `write`. If the disk is full, releases the ballast and calls it once more, so `write` must be restartable.
     ///
     /// # Errors
-    /// Those of `write`, and what the file system says.
-    pub(crate) fn or_without<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    /// Returns the error from `write` or from deleting the ballast.
+    pub(crate) fn retry_if_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match write() {
-            Err(error) if is_full(&error) && self.give_up()? => write(),
+            Err(error) if is_full(&error) && self.release()? => write(),
             result => result,
         }
     }
 
-    /// Allocates its blocks, which are never written. A power loss may have left less of it.
+    /// Allocates the ballast's blocks without writing them. Also extends a ballast that a power loss left incomplete.
     fn reserve(&self) -> io::Result<()> {
         if fs::metadata(&self.0).is_ok_and(|found| found.len() == BALLAST_BYTES) {
             return Ok(());
@@ -72,85 +67,85 @@ impl Ballast {
         Ok(())
     }
 }
-/// How often the disk is looked at.
-const TICK: Duration = Duration::from_millis(250);
+/// Interval between checks of the free space.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Watches the disk; see the module.
-pub(crate) struct Disk {
+/// Monitors the free space and maintains the ballast. See the module documentation.
+pub(crate) struct DiskMonitor {
     dir: PathBuf,
     ballast: Ballast,
     free_min: u64,
     free_bytes: AtomicU64,
 }
 
-impl Disk {
-    /// Looks at the disk of `dir`, and gives the ballast up if there is less room than a start needs.
+impl DiskMonitor {
+    /// Checks the free space for `dir`, and releases the ballast if there is too little to start.
     ///
     /// # Errors
-    /// What the file system says.
+    /// Fails if the free space cannot be read or the ballast cannot be deleted.
     pub(crate) fn new(dir: &Path, free_min: u64) -> io::Result<Arc<Self>> {
-        let ballast = Ballast::of(dir);
+        let ballast = Ballast::new(dir);
         let disk = Self { dir: dir.to_owned(), ballast, free_min, free_bytes: AtomicU64::new(0) };
-        disk.look()?;
-        if disk.free_bytes() < BALLAST_BYTES && disk.ballast.give_up()? {
-            disk.look()?;
+        disk.refresh()?;
+        if disk.free_bytes() < BALLAST_BYTES && disk.ballast.release()? {
+            disk.refresh()?;
         }
         Ok(Arc::new(disk))
     }
 
-    /// Bytes that an unprivileged process may still write, as of the last look.
+    /// Returns the number of bytes available to an unprivileged process, as of the last check.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The bound, in bytes.
+    /// Returns the configured minimum free space, in bytes.
     pub(crate) fn free_min(&self) -> u64 {
         self.free_min
     }
 
-    /// Whether the data must not grow.
+    /// Returns whether free space is so low that the data set must not grow.
     pub(crate) fn is_low(&self) -> bool {
         self.free_bytes() < self.free_min
     }
 
-    /// Whether nothing may be put, not even in place of something larger.
-    pub(crate) fn is_half_used(&self) -> bool {
+    /// Returns whether free space is so low that all puts must be rejected, even those that shrink a value.
+    pub(crate) fn is_critical(&self) -> bool {
         self.free_bytes() < self.free_min / 2
     }
 
-    /// Looks again and again, until it is dropped. A disk that hangs holds up only this.
+    /// Checks the free space periodically until the future is dropped. A hung disk blocks only this task.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
             let was_low = self.is_low();
             let disk = Arc::clone(&self);
-            match blocking(move || disk.look()).await {
+            match blocking(move || disk.refresh()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "cannot look at the disk"),
+                Ok(Err(error)) => tracing::warn!(%error, "failed to check free disk space"),
                 Err(_) => return,
             }
             let (free_bytes, free_min) = (self.free_bytes(), self.free_min);
             match (was_low, self.is_low()) {
                 (false, true) => {
-                    tracing::error!(free_bytes, free_min, "the disk is nearly full: the data may not grow")
+                    tracing::error!(free_bytes, free_min, "the disk is nearly full; rejecting writes that grow the data set")
                 }
-                (true, false) => tracing::info!(free_bytes, free_min, "the disk has room again"),
+                (true, false) => tracing::info!(free_bytes, free_min, "free disk space is above the minimum again"),
                 _ => {}
             }
         }
     }
 
-    fn look(&self) -> io::Result<()> {
+    fn refresh(&self) -> io::Result<()> {
         let stat = rustix::fs::statvfs(&self.dir)?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         self.free_bytes.store(free, Ordering::Relaxed);
-        // Never in the way: without it the next start is only less sure.
+        // Best effort: without the ballast, only the next start on a full disk is at risk.
         if free >= self.free_min.saturating_add(2 * BALLAST_BYTES)
             && let Err(error) = self.ballast.reserve()
         {
-            tracing::debug!(%error, "no ballast");
+            tracing::debug!(%error, "failed to allocate the ballast file");
         }
         Ok(())
     }
@@ -163,35 +158,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ballast_is_there_while_there_is_room() {
+    fn keeps_ballast_while_space_is_available() {
         let dir = TempDir::new().unwrap();
         let ballast = dir.path().join("ballast");
-        let roomy = Disk::new(dir.path(), 0).unwrap();
-        assert!(!roomy.is_low() && roomy.free_bytes() > 0);
+        let healthy = DiskMonitor::new(dir.path(), 0).unwrap();
+        assert!(!healthy.is_low() && healthy.free_bytes() > 0);
         assert_eq!(fs::metadata(&ballast).unwrap().len(), BALLAST_BYTES);
-        let low = Disk::new(dir.path(), u64::MAX).unwrap();
-        assert!(low.is_low() && low.is_half_used());
-        let half = Disk::new(dir.path(), low.free_bytes() / 2 * 3).unwrap();
-        assert!(half.is_low() && !half.is_half_used());
-        assert!(ballast.exists(), "given up only when a start would fail without it");
+        let low = DiskMonitor::new(dir.path(), u64::MAX).unwrap();
+        assert!(low.is_low() && low.is_critical());
+        let half = DiskMonitor::new(dir.path(), low.free_bytes() / 2 * 3).unwrap();
+        assert!(half.is_low() && !half.is_critical());
+        assert!(ballast.exists(), "the ballast is released only if startup would fail otherwise");
     }
 
     #[test]
-    fn a_full_disk_takes_the_ballast_once() {
+    fn full_disk_releases_ballast_and_retries_once() {
         let dir = TempDir::new().unwrap();
-        let ballast = Ballast::of(dir.path());
+        let ballast = Ballast::new(dir.path());
         let mut calls = 0;
         let mut full = || {
             calls += 1;
             Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull))
         };
-        assert!(ballast.or_without(&mut full).is_err());
+        assert!(ballast.retry_if_full(&mut full).is_err());
         ballast.reserve().unwrap();
-        // What a power loss may leave of it.
+        // Simulate a ballast that a power loss left incomplete.
         OpenOptions::new().write(true).open(&ballast.0).unwrap().set_len(7).unwrap();
         ballast.reserve().unwrap();
         assert_eq!(fs::metadata(&ballast.0).unwrap().len(), BALLAST_BYTES);
-        assert!(ballast.or_without(&mut full).is_err());
+        assert!(ballast.retry_if_full(&mut full).is_err());
         assert_eq!(calls, 3);
         assert!(!ballast.0.exists());
     }

@@ -1,70 +1,62 @@
-//! How records lie in a file: frames, in sectors that show whether they were written.
+//! The on-disk layout of log records: frames whose sectors are tagged to show that they were written.
 //!
-//! A *frame* is what one write carries, and one fdatasync makes durable. At most one is on its way to the
-//! disk, so a crash can leave at most one frame in part, the last; a disk writes whole sectors of 512
-//! bytes, in any order. Everything behind the last frame is zeros, as far as the file was filled with them.
+//! A *frame* is the unit of one write and one fdatasync. At most one frame is in flight to the disk, so a crash can leave only the last frame incomplete. A disk writes 512-byte sectors atomically, but in any order. The preallocated space after the last frame contains only zeros.
 //!
 //! ```text
 //! byte 0        format byte, 1
-//! byte 1..8     number of the frame, counted from the log's first
-//! byte 8..12    bytes from the frame's begin to the end of its last record
-//! byte 12..16   CRC-32 of the bytes before, begun with the salt of the file
-//! byte 16..     records; where a sector begins, one byte that is always 0xa7 stands between their bytes
+//! byte 1..8     frame number, counted from the first frame of the log
+//! byte 8..12    length from the start of the frame to the end of its last record
+//! byte 12..16   CRC-32 of the preceding bytes, seeded with the file's salt
+//! byte 16..     records, with the tag byte 0xa7 inserted at the start of each sector
 //! ```
 //!
-//! Numbers are little-endian. A frame begins at a multiple of 16 bytes, so that its header lies in one
-//! sector; the bytes before it are zeros. The byte 0xa7, or the format byte, makes the first byte of a
-//! frame in each of its sectors another one than zero. That is how a *torn* frame, one that a crash cut
-//! short, is told from a *damaged* one, whatever the values in it are: a part of a torn one is missing
-//! as a whole, and reads as zeros. The idea of looking for such sectors is etcd's (`server/storage/wal`,
-//! `isTornEntry`), which cannot tell them from values of zeros.
+//! Numbers are little-endian. A frame starts at a multiple of 16 bytes, so that its header fits in one sector, and the padding before it is zeros. The tag or the format byte ensures that the frame's first byte in each sector is nonzero. This distinguishes a *torn* frame, which a crash interrupted, from a *corrupt* one, regardless of the values that it contains: in a torn frame, entire sectors are missing and read as zeros. The idea of checking for such sectors comes from etcd (`server/storage/wal`, `isTornEntry`), which cannot distinguish them from values that consist of zeros.
 //!
-//! The salt is drawn for each file: blocks of another file, or a value made to look like a frame, are
-//! not taken for one.
+//! Each file has a random salt, so that neither blocks from another file nor a value crafted to look like a frame are mistaken for one.
 
 use std::io;
 
 use crate::codec::FORMAT_V1;
 
-/// What a disk writes as a whole, in bytes; disks of 4 KiB sectors do so all the more.
+/// Size of an atomic disk write, in bytes. Disks with 4 KiB sectors also provide this guarantee.
 pub(super) const SECTOR_BYTES: u64 = SECTOR_LEN as u64;
 pub(super) const SECTOR_LEN: usize = 512;
 pub(super) const HEADER_BYTES: usize = 16;
-/// What each sector of a frame begins with.
+/// Tag byte at the start of each sector within a frame.
 pub(super) const TAG: u8 = 0xa7;
 const ALIGN_BYTES: u64 = 16;
 
-/// Where the next frame may begin, at `offset` or behind it.
+/// Returns the first offset at or after `offset` at which a frame may start.
 pub(super) fn aligned(offset: u64) -> u64 {
     offset.next_multiple_of(ALIGN_BYTES)
 }
 
-/// Bytes from `offset` to the end of its sector.
-fn room(offset: u64) -> u64 {
+/// Returns the number of bytes from `offset` to the end of its sector.
+fn sector_remaining(offset: u64) -> u64 {
     SECTOR_BYTES - offset % SECTOR_BYTES
 }
 
-/// Where `len` bytes of records end that begin at `offset`.
+/// Returns the end offset of `len` bytes of record data that start at `offset`, accounting for sector tags.
 pub(super) fn end_of(offset: u64, len: u64) -> u64 {
-    let untagged = |offset: u64| if offset.is_multiple_of(SECTOR_BYTES) { offset + 1 } else { offset };
+    let skip_tag = |offset: u64| if offset.is_multiple_of(SECTOR_BYTES) { offset + 1 } else { offset };
     if len == 0 {
         return offset;
     }
-    let begin = untagged(offset);
-    let first = room(begin);
+    let start = skip_tag(offset);
+    let first = sector_remaining(start);
     if len <= first {
-        return begin + len;
+        return start + len;
     }
     let rest = len - first;
-    let whole = (rest - 1) / (SECTOR_BYTES - 1);
-    begin + first + whole * SECTOR_BYTES + 1 + (rest - whole * (SECTOR_BYTES - 1))
+    let full_sectors = (rest - 1) / (SECTOR_BYTES - 1);
+    start + first + full_sectors * SECTOR_BYTES + 1 + (rest - full_sectors * (SECTOR_BYTES - 1))
 }
 
-/// Appends the bytes of records in `bytes`, which lie at `offset` of their file, to `out`.
+/// Appends the record data in `bytes`, which were read at the file offset `offset`, to `out` without the sector tags.
 ///
 /// # Errors
-/// The offset of a sector that does not begin as it should.
-pub(super) fn untagged(offset: u64, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), u64> {
+/// Returns the offset of the first sector with an invalid tag.
+pub(super) fn strip_tags(offset: u64, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), u64> {
     let mut offset = offset;
     while !bytes.is_empty() {
         if offset.is_multiple_of(SECTOR_BYTES) {
@@ -74,20 +66,20 @@ pub(super) fn untagged(offset: u64, mut bytes: &[u8], out: &mut Vec<u8>) -> Resu
             }
             (offset, bytes) = (offset + 1, rest);
         }
-        let len = bytes.len().min(usize::try_from(room(offset)).unwrap_or(usize::MAX));
-        let (piece, rest) = bytes.split_at(len);
-        out.extend_from_slice(piece);
+        let len = bytes.len().min(usize::try_from(sector_remaining(offset)).unwrap_or(usize::MAX));
+        let (chunk, rest) = bytes.split_at(len);
+        out.extend_from_slice(chunk);
         (offset, bytes) = (offset + len as u64, rest);
     }
     Ok(())
 }
 
-/// What a frame begins with.
+/// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// The frame's number in the log, below 2^56.
+    /// Sequence number of the frame in the log, less than 2^56.
     pub(super) number: u64,
-    /// Bytes from the frame's begin to the end of its last record.
+    /// Length from the start of the frame to the end of its last record, in bytes.
     pub(super) extent_bytes: u32,
 }
 
@@ -101,12 +93,12 @@ impl Header {
         bytes
     }
 
-    /// `None` when this is no header of a frame in the file with that salt.
+    /// Decodes a header, or returns `None` if `bytes` is not a valid header for a file with this salt.
     pub(super) fn decode(bytes: &[u8; HEADER_BYTES], salt: u32) -> Option<Self> {
         let [format, n0, n1, n2, n3, n4, n5, n6, e0, e1, e2, e3, c0, c1, c2, c3] = *bytes;
-        let known =
+        let is_valid =
             format == FORMAT_V1 && u32::from_le_bytes([c0, c1, c2, c3]) == checksum(salt, &bytes[..12]);
-        known.then(|| Self {
+        is_valid.then(|| Self {
             number: u64::from_le_bytes([n0, n1, n2, n3, n4, n5, n6, 0]),
             extent_bytes: u32::from_le_bytes([e0, e1, e2, e3]),
         })
@@ -122,51 +114,51 @@ fn checksum(salt: u32, bytes: &[u8]) -> u32 {
 /// A frame that is being filled with records.
 #[derive(Debug)]
 pub(super) struct Frame {
-    /// Where `bytes` are to be written in the file.
+    /// File offset at which `bytes` will be written.
     pub(super) offset: u64,
     pub(super) bytes: Vec<u8>,
-    /// Where the header stands in `bytes`.
-    header_at: usize,
+    /// Offset of the header within `bytes`.
+    header_offset: usize,
 }
 
 impl Frame {
-    /// A frame at `offset`, behind `preamble` if the file begins with something else.
-    pub(super) fn begin(offset: u64, preamble: &[u8], mut memory: Vec<u8>) -> Self {
-        memory.clear();
-        memory.extend_from_slice(preamble);
-        memory.resize(preamble.len() + HEADER_BYTES, 0);
-        Self { offset, bytes: memory, header_at: preamble.len() }
+    /// Starts a frame at `offset`, reusing `buffer`. A non-empty `preamble`, such as the file header, is written before the frame.
+    pub(super) fn new(offset: u64, preamble: &[u8], mut buffer: Vec<u8>) -> Self {
+        buffer.clear();
+        buffer.extend_from_slice(preamble);
+        buffer.resize(preamble.len() + HEADER_BYTES, 0);
+        Self { offset, bytes: buffer, header_offset: preamble.len() }
     }
 
-    /// The offset in the file at which the next record will begin.
+    /// Returns the file offset at which the next record will start.
     pub(super) fn end(&self) -> u64 {
         self.offset + self.bytes.len() as u64
     }
 
-    /// Appends a piece of a record.
-    pub(super) fn put(&mut self, mut piece: &[u8]) {
-        while !piece.is_empty() {
+    /// Appends part of a record, inserting sector tags as needed.
+    pub(super) fn put(&mut self, mut data: &[u8]) {
+        while !data.is_empty() {
             let end = self.end();
             if end.is_multiple_of(SECTOR_BYTES) {
                 self.bytes.push(TAG);
                 continue;
             }
-            let len = piece.len().min(usize::try_from(room(end)).unwrap_or(usize::MAX));
-            let (now, later) = piece.split_at(len);
+            let len = data.len().min(usize::try_from(sector_remaining(end)).unwrap_or(usize::MAX));
+            let (now, later) = data.split_at(len);
             self.bytes.extend_from_slice(now);
-            piece = later;
+            data = later;
         }
     }
 
-    /// Writes the header: nothing can be appended any more.
+    /// Writes the header. Nothing may be appended afterwards.
     ///
     /// # Errors
-    /// When the frame is longer than 4 GiB.
+    /// Fails if the frame is longer than 4 GiB.
     pub(super) fn seal(&mut self, number: u64, salt: u32) -> io::Result<()> {
-        let extent_bytes = u32::try_from(self.bytes.len() - self.header_at)
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "log: a frame of more than 4 GiB"))?;
+        let extent_bytes = u32::try_from(self.bytes.len() - self.header_offset)
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "log: frame exceeds 4 GiB"))?;
         let header = Header { number, extent_bytes }.encode(salt);
-        self.bytes[self.header_at..self.header_at + HEADER_BYTES].copy_from_slice(&header);
+        self.bytes[self.header_offset..self.header_offset + HEADER_BYTES].copy_from_slice(&header);
         Ok(())
     }
 }
@@ -186,12 +178,12 @@ mod tests {
         assert_eq!(
             crc32fast::hash(b"ab"),
             checksum(crc32fast::hash(b"a"), b"b"),
-            "a salt is what was before"
+            "the salt acts as the checksum of preceding data"
         );
     }
 
     #[test]
-    fn every_flipped_bit_of_a_header_is_found() {
+    fn detects_every_bit_flip_in_header() {
         let good = Header { number: 77, extent_bytes: 4096 }.encode(1);
         for at in 0..HEADER_BYTES * 8 {
             let mut bytes = good;
@@ -200,27 +192,27 @@ mod tests {
         }
     }
 
-    /// Pieces of every length around a sector's, from every place in one.
+    /// Covers lengths around the sector size, starting at every aligned offset within a sector.
     #[test]
-    fn what_is_put_comes_back_and_each_sector_is_tagged() {
+    fn round_trips_data_and_tags_each_sector() {
         let data: Vec<u8> = (0..3000u32).map(|at| u8::try_from(at % 251).unwrap()).collect();
-        for begin in (0..SECTOR_BYTES).step_by(16) {
+        for start in (0..SECTOR_BYTES).step_by(16) {
             for len in [0, 1, 15, 16, 480, 495, 496, 497, 511, 512, 513, 1022, 1023, 1024, 3000] {
-                let mut frame = Frame::begin(begin, &[], Vec::new());
+                let mut frame = Frame::new(start, &[], Vec::new());
                 let at = frame.end();
-                for piece in data[..len].chunks(97) {
-                    frame.put(piece);
+                for chunk in data[..len].chunks(97) {
+                    frame.put(chunk);
                 }
                 let end = frame.end();
                 assert_eq!(end, end_of(at, len as u64), "{len} bytes at {at}");
                 let mut out = Vec::new();
-                untagged(at, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
+                strip_tags(at, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
                 assert_eq!(out, data[..len]);
                 for sector in (at.next_multiple_of(SECTOR_BYTES)..end).step_by(512) {
-                    assert_eq!(frame.bytes[usize::try_from(sector - begin).unwrap()], TAG);
+                    assert_eq!(frame.bytes[usize::try_from(sector - start).unwrap()], TAG);
                 }
             }
         }
-        assert_eq!(untagged(510, &[1, 2, 3], &mut Vec::new()), Err(512));
+        assert_eq!(strip_tags(510, &[1, 2, 3], &mut Vec::new()), Err(512));
     }
 }

@@ -1,16 +1,15 @@
-//! The vote that this node holds, for who must not wait for the log.
+//! This node's current vote, for readers that must not wait for the log.
 
 use std::sync::{Mutex, PoisonError};
 
 use crate::consensus::ids::VoteV1;
 
-/// The last vote that the log was given. Changes before the vote is durable, hence before it has any
-/// effect: a vote is granted, and a term begun, only when it is on disk.
+/// The last vote passed to the log. It is updated before the vote is durable, and therefore before the vote takes effect: a node grants a vote or starts a term only once the vote is on disk.
 #[derive(Debug)]
-pub(crate) struct HeldVote(Mutex<VoteV1>);
+pub(crate) struct CurrentVote(Mutex<VoteV1>);
 
-impl HeldVote {
-    /// Nobody's vote in term 0 when there is none.
+impl CurrentVote {
+    /// Wraps `vote`. `None` is represented as a vote for node 0 in term 0.
     pub(crate) fn new(vote: Option<VoteV1>) -> Self {
         Self(Mutex::new(vote.unwrap_or(VoteV1 { term: 0, node_id: 0, committed: false })))
     }

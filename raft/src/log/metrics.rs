@@ -1,13 +1,13 @@
-//! Figures about the log's files.
+//! Metrics for the log files.
 
 use prometheus::{IntGauge, Registry};
 
 use crate::metrics::gauge;
 
-/// What the log takes, and whether its disk answers.
+/// Gauges for the size of the log and for disk stalls.
 #[derive(Clone)]
 pub(crate) struct LogGauges {
-    /// Set while a stall lasts.
+    /// Set to 1 during a stall.
     pub(crate) fsync_stalled: IntGauge,
     bytes: IntGauge,
 }
@@ -18,9 +18,9 @@ impl LogGauges {
             fsync_stalled: gauge(
                 registry,
                 "hearth_raft_fsync_stalled",
-                "1 while an fsync of the log takes longer than storage.stall_timeout.",
+                "1 while a log fsync has been running for longer than storage.stall_timeout, otherwise 0.",
             )?,
-            bytes: gauge(registry, "hearth_raft_log_bytes", "Bytes that the log takes on disk.")?,
+            bytes: gauge(registry, "hearth_raft_log_bytes", "Size of the Raft log on disk, in bytes.")?,
         })
     }
 

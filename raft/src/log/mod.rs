@@ -1,47 +1,29 @@
-//! The Raft log and the vote, on disk.
+//! On-disk storage for the Raft log and the vote.
 //!
-//! **Idea.** One log of typed records, appended to files of `segment_bytes`, with group commit: at most one
-//! fdatasync is under way, and everything that comes meanwhile waits for the next one, together, as one
-//! *frame*. The slower the disk, the larger the groups; no timer is involved. Files are filled with zeros
-//! ahead, so that an fdatasync writes data and nothing else. Where each entry lies is kept in memory, and
-//! so are the recent entries themselves.
+//! **Design.** Typed records are appended to segment files of `segment_bytes` each, using group commit. At most one fdatasync is in flight. All records that arrive in the meantime are written together as one *frame* and share the next fdatasync. A slower disk yields larger groups, and no timer is involved. Segments are preallocated with zeros, so an fdatasync only has to write data, not metadata. The position of every entry is kept in memory, along with a cache of recent entries.
 //!
-//! | file | |
+//! | Module | Purpose |
 //! |---|---|
-//! | `frame` | how records lie in a file, so that a torn write can be told from damage |
-//! | `records` | the records and their bytes |
-//! | `segment`, `newest` | the files, and the marker that names the newest |
-//! | `entries` | where each entry lies, and the recent ones |
-//! | `wal` | the log in memory, and the groups that wait for the disk |
-//! | `writer` | the thread that writes them |
-//! | `recovery` | what the files say at a start |
+//! | `frame` | record framing that distinguishes a torn write from corruption |
+//! | `records` | record types and their encoding |
+//! | `segment`, `newest` | segment files, and the marker that identifies the newest one |
+//! | `entries` | entry positions and the cache of recent entries |
+//! | `wal` | in-memory log state and the groups waiting to be written |
+//! | `writer` | the thread that writes the groups |
+//! | `recovery` | validation and replay of the segments at startup |
 //!
 //! **Invariants.**
-//! - Nothing is reported durable before the fdatasync that covers it returned (invariant 1 of the
-//!   design). Entries are readable before that: replication does not wait for the local disk.
-//! - Vote and log records go through one queue in the order in which openraft asked for them, so
-//!   they never reorder. See openraft's `docs::protocol::io_ordering`.
-//! - A failed or short write or fsync of records is never retried: the failure sticks, every waiter and every
-//!   later call gets it, openraft stops, and so does the node (invariant 6). A start writes the last frame anew, for
-//!   the process before may have ended by such a failure: what it could not sync can be read on, and counts as
-//!   clean.
-//! - A full disk is no failure. Room is taken with zeros, before the records that need it; the log waits for it, and
-//!   so does who waits for the log.
-//! - Only what a crash left of the last frame is cut off at a start. Anything else that is not as it was
-//!   written is an error that names file and offset (invariant 7). A disk that loses the whole of the last
-//!   frame cannot be told from one that never got it, but for the marker.
-//! - A file that is gone is noticed. Frames are numbered through all files; and since a log without its newest
-//!   file only looks shorter than it was, the marker `log-newest` beside the directory names a file and
-//!   how far it reached, and is written before anything in the next file is reported durable.
-//! - The log is purged only as far as openraft asks, and openraft only asks for what a checkpoint
-//!   durably holds (invariant 4, see [`crate::state`]). A file is removed behind a durable record of that.
+//! - A record is reported durable only after the fdatasync that covers it has returned (design invariant 1). Entries are readable earlier, so replication does not wait for the local disk.
+//! - Votes and log records pass through a single queue in the order openraft submitted them, so they are never reordered. See openraft's `docs::protocol::io_ordering`.
+//! - A failed or short write, or a failed fsync, of records is never retried. The failure is permanent: every waiter and every later call receives it, openraft stops, and the node shuts down (invariant 6). Startup rewrites the last frame, because the previous process may have exited after such a failure. Pages that it failed to sync remain readable and are marked clean.
+//! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full, appends block until space is available.
+//! - Startup only discards a last frame that was torn by a crash. Any other corruption is an error that reports the file and offset (invariant 7). Except through the marker, a disk that loses the entire last frame is indistinguishable from one that never received it.
+//! - A missing segment is detected. Frames are numbered consecutively across segments. A log without its newest segment would merely look shorter, so the `log-newest` marker next to the directory records a segment and its durable length. The marker is written before anything in the next segment is reported durable.
+//! - The log is purged only as far as openraft requests, and openraft only purges entries covered by a durable checkpoint (invariant 4, see [`crate::state`]). A segment is deleted only after the purge record is durable.
 //!
-//! **Absent on purpose.** `save_committed` writes nothing by itself: the record rides along with the next
-//! group. Losing it costs a restart nothing but a later apply. Files are not recycled: their old content would
-//! have to be told from the new.
+//! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in the next group, and losing it only delays applying entries after a restart. Segments are not recycled, because recovery would have to distinguish old contents from new.
 //!
-//! **Why not `raft-log`**: it appends, so each fdatasync writes the file's new
-//! length too; and it takes a length that points past the end of a file for a torn write.
+//! **Why not `raft-log`.** That crate extends the file on every append, so each fdatasync also writes the new file length. It also treats a length that points past the end of a file as a torn write.
 
 mod entries;
 mod frame;
@@ -73,25 +55,25 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::types::{Entry, LogId, TypeConfig, Vote};
-use crate::disk::lock::once_free;
+use crate::disk::lock::retry_while_locked;
 use crate::disk::room::Ballast;
-use crate::log::held::HeldVote;
-use crate::log::newest::Newest;
-use crate::log::segment::{Segment, write_whole};
-use crate::log::shared::Shared;
-use crate::log::underway::Underway;
+use crate::log::held::CurrentVote;
+use crate::log::newest::SegmentMarker;
+use crate::log::segment::{Segment, write_exact};
+use crate::log::shared::SharedLog;
+use crate::log::underway::InFlightSync;
 use crate::log::wal::{Waiter, Wal};
 use crate::log::writer::Writer;
-use crate::stages::Stages;
+use crate::stages::StageTracker;
 
-/// Bounds of the log, all in bytes.
+/// Size limits of the log, in bytes.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// Size at which a file is closed and the next one begun. Space is given back a file at a time.
+    /// Size at which a segment is closed and a new one started. Disk space is reclaimed one segment at a time.
     pub segment_bytes: u64,
-    /// Memory for recent entries, besides those that are not written yet.
+    /// Maximum size of the cache of recent entries, not counting entries that have not been written yet.
     pub memory_bytes: u64,
-    /// Most bytes that one read hands to replication; a single larger entry still passes.
+    /// Maximum size of one read for replication. A single larger entry is still returned.
     pub read_bytes_max: u64,
 }
 
@@ -101,70 +83,68 @@ impl Default for LogOptions {
     }
 }
 
-/// The log store: openraft's storage and, as a clone, its log reader. The files are closed and
-/// their lock is given up when the last clone is dropped.
+/// The log storage for openraft. Clones serve as log readers. Dropping the last clone closes the files and releases the directory lock.
 #[derive(Clone)]
 pub struct LogStore {
-    shared: Arc<Owner>,
+    shared: Arc<LogStoreInner>,
 }
 
-/// What the clones of [`LogStore`] share; the writer has a share of what is in it only.
-struct Owner {
-    shared: Arc<Shared>,
+/// State owned jointly by all clones of [`LogStore`]. The writer thread only holds the inner `shared`.
+struct LogStoreInner {
+    shared: Arc<SharedLog>,
     writer: Option<JoinHandle<()>>,
-    /// No other process, nor an earlier life of this one, writes the files.
+    /// Directory lock that keeps other processes, and earlier instances in this process, from writing the files.
     _lock: File,
 }
 
-impl Deref for Owner {
-    type Target = Shared;
+impl Deref for LogStoreInner {
+    type Target = SharedLog;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &SharedLog {
         &self.shared
     }
 }
 
-impl Drop for Owner {
+impl Drop for LogStoreInner {
     fn drop(&mut self) {
         self.shared.lock().closing = true;
         self.shared.work.notify_one();
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
-            tracing::error!("the log's writer panicked");
+            tracing::error!("the log writer thread panicked");
         }
     }
 }
 
 impl LogStore {
-    /// Creates an empty log in `dir`, which must exist, unless there is one already.
+    /// Creates an empty log in `dir` unless one already exists. The directory must exist.
     ///
     /// # Errors
-    /// What the file system says.
+    /// Returns any file system error.
     pub fn create(dir: &Path) -> io::Result<()> {
         let newest_path = newest::path(dir);
-        if Newest::read(&newest_path)?.is_some() {
+        if SegmentMarker::read(&newest_path)?.is_some() {
             return Ok(());
         }
         let _lock = lock(dir)?;
-        // Of a log without a marker, or of a try that a crash ended before the marker: in the first file only,
-        // and with nothing in it. Which of them it is, opening tells.
+        // Existing segments belong either to a log that lost its marker, or to an attempt that crashed before writing the marker. The latter leaves only an empty first segment. `open` distinguishes the two cases.
         let files = segment::files(dir)?;
         let newest = files.keys().next_back().copied().unwrap_or(1);
         let unfinished =
-            files.values().try_fold(true, |all, path| Ok::<_, io::Error>(all && is_blank(path)?))?;
+            files.values().try_fold(true, |all, path| Ok::<_, io::Error>(all && is_all_zeros(path)?))?;
         if unfinished {
             let segment = Segment::create(dir, 1)?;
-            write_whole(&segment.file, &wal::empty()?.bytes, 0)?;
+            write_exact(&segment.file, &wal::initial_frame()?.bytes, 0)?;
         }
         segment::sync(dir)?;
-        Newest { segment: newest, durable_end: 0 }.write(&newest_path)
+        SegmentMarker { segment: newest, durable_end: 0 }.write(&newest_path)
     }
 
-    /// Opens the log in `dir`. A torn last write is cut off.
+    /// Opens the log in `dir`, discarding a torn last write.
     ///
     /// # Errors
-    /// What the file system says, or `InvalidData` when a record is damaged or a file is missing.
+    /// Returns `InvalidData` if a record is corrupt or a file is missing, or any file system error.
     pub fn open(dir: &Path, options: &LogOptions, registry: &Registry) -> io::Result<Self> {
         let lock = match lock(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -174,66 +154,64 @@ impl LogStore {
         };
         let newest_path = newest::path(dir);
         let recovered = recovery::recover(dir, &newest_path, options.memory_bytes)?;
-        // A process that was killed may have written what it had no time to sync. openraft takes what
-        // it reads now for durable. And what was cut off must be gone before anything is written there.
+        // A killed process may have left unsynced writes, and openraft treats everything it reads now as durable. The removal of a torn frame must also be durable before its space is reused.
         segment::sync(dir)?;
         let segment = recovered.newest.clone();
-        // The marker may be of the file before, and is of an earlier time.
-        Newest { segment: segment.number, durable_end: segment.end }.write(&newest_path)?;
+        // The marker may still point to the previous segment, and its offset is stale.
+        SegmentMarker { segment: segment.number, durable_end: segment.end }.write(&newest_path)?;
 
         let fsync_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "hearth_raft_fsync_duration_seconds",
-                "Time from handing a group of log records to the disk until fdatasync returned.",
+                "Time from submitting a group of log records to the disk until fdatasync returns.",
             )
             .buckets(prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?),
         )
         .map_err(io::Error::other)?;
         registry.register(Box::new(fsync_seconds.clone())).map_err(io::Error::other)?;
 
-        let held = Arc::new(HeldVote::new(recovered.hard.vote));
-        let shared = Arc::new(Shared {
+        let current_vote = Arc::new(CurrentVote::new(recovered.hard_state.vote));
+        let shared = Arc::new(SharedLog {
             wal: Mutex::new(Wal::new(recovered, options.segment_bytes)?),
             work: Condvar::new(),
             read_bytes_max: options.read_bytes_max,
             fsync_seconds,
-            underway: Arc::default(),
-            held,
+            in_flight_sync: Arc::default(),
+            current_vote,
             stages: OnceLock::new(),
         });
-        let ballast = Ballast::of(dir.parent().unwrap_or(dir));
+        let ballast = Ballast::new(dir.parent().unwrap_or(dir));
         let writer = Writer { dir: dir.to_owned(), newest_path, segment, ballast };
         #[cfg(test)]
         if turmoil::in_simulation() {
             tokio::spawn(writer.run_simulated(Arc::clone(&shared)));
-            return Ok(Self { shared: Arc::new(Owner { shared, writer: None, _lock: lock }) });
+            return Ok(Self { shared: Arc::new(LogStoreInner { shared, writer: None, _lock: lock }) });
         }
         let writer = std::thread::Builder::new().name("raft-log".to_owned()).spawn({
             let shared = Arc::clone(&shared);
             move || writer.run(&shared)
         })?;
-        Ok(Self { shared: Arc::new(Owner { shared, writer: Some(writer), _lock: lock }) })
+        Ok(Self { shared: Arc::new(LogStoreInner { shared, writer: Some(writer), _lock: lock }) })
     }
 
-    /// Whether nothing was ever written to it.
+    /// Returns whether nothing has ever been written to the log.
     pub fn is_blank(&self) -> bool {
         let wal = self.shared.lock();
-        wal.hard.vote.is_none() && wal.last().is_none()
+        wal.hard_state.vote.is_none() && wal.last().is_none()
     }
 
-    /// Up to where the log is purged.
+    /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
-        self.shared.lock().hard.purged.map(LogId::from)
+        self.shared.lock().hard_state.purged.map(LogId::from)
     }
 
-    /// Bytes that the log takes on disk.
+    /// Returns the size of the log on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.shared.lock().segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// The last entry of the oldest files that have to go so that the others take `bytes_max` at most; 0 when none has
-    /// to.
-    pub(crate) fn last_beyond(&self, bytes_max: u64) -> u64 {
+    /// Returns the index up to which the log must be purged for the remaining segments to fit in `bytes_max`, or 0 if they already fit.
+    pub(crate) fn purge_index_for_size(&self, bytes_max: u64) -> u64 {
         let wal = self.shared.lock();
         let mut bytes: u64 = wal.segments.iter().map(|segment| segment.bytes).sum();
         let mut last = 0;
@@ -247,39 +225,39 @@ impl LogStore {
         last
     }
 
-    /// Has `stages` know of each fdatasync.
-    pub(crate) fn trace(&self, stages: Arc<Stages>) {
-        // A second call would bring the same.
+    /// Enables reporting of each fdatasync to `stages`.
+    pub(crate) fn enable_tracing(&self, stages: Arc<StageTracker>) {
+        // A second call would pass the same value, so it can be ignored.
         drop(self.shared.stages.set(stages));
     }
 
-    /// Why nothing can be written any more, if that is so.
+    /// Returns the error that permanently stopped writes, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         self.shared.lock().check().err().map(|error| error.to_string())
     }
 
-    /// The fdatasyncs that are under way.
-    pub(crate) fn underway(&self) -> Arc<Underway> {
-        Arc::clone(&self.shared.underway)
+    /// Returns the tracker of in-flight fdatasync calls.
+    pub(crate) fn in_flight_sync(&self) -> Arc<InFlightSync> {
+        Arc::clone(&self.shared.in_flight_sync)
     }
 
-    /// The vote that this node holds.
-    pub(crate) fn held_vote(&self) -> Arc<HeldVote> {
-        Arc::clone(&self.shared.held)
+    /// Returns a handle to this node's current vote.
+    pub(crate) fn current_vote(&self) -> Arc<CurrentVote> {
+        Arc::clone(&self.shared.current_vote)
     }
 
-    /// Makes a change to the log and waits until it is durable, with everything before it.
-    async fn durably(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
+    /// Applies `change` to the log and waits until it and all earlier changes are durable.
+    async fn update_and_sync(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
         let (done, durable) = tokio::sync::oneshot::channel();
-        self.shared.change(|wal| {
+        self.shared.update(|wal| {
             change(wal)?;
-            wal.wait(Waiter::Signal(done));
+            wal.add_waiter(Waiter::Signal(done));
             Ok(())
         })?;
-        durable.await.map_err(|_| io::Error::other("the log's writer stopped")).flatten()
+        durable.await.map_err(|_| io::Error::other("the log writer stopped")).flatten()
     }
 
-    /// The entries with `from <= index < to`, until `bytes_max` is reached; at least one.
+    /// Reads the entries with `from <= index < to`, up to `bytes_max` bytes but at least one entry.
     fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let found = {
             let wal = self.shared.lock();
@@ -289,15 +267,15 @@ impl LogStore {
     }
 }
 
-/// Locks the directory for this process, once another that closes it has.
+/// Locks the directory, waiting for a previous owner that is still shutting down.
 fn lock(dir: &Path) -> io::Result<File> {
     let lock = File::open(dir)?;
-    once_free(|| Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))?;
+    retry_while_locked(|| Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))?;
     Ok(lock)
 }
 
-/// Whether there are only zeros in the file.
-fn is_blank(path: &Path) -> io::Result<bool> {
+/// Returns whether the file contains only zeros.
+fn is_all_zeros(path: &Path) -> io::Result<bool> {
     Ok(std::fs::read(path)?.iter().all(|byte| *byte == 0))
 }
 
@@ -315,11 +293,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared.lock().hard.vote.map(Vote::from))
+        Ok(self.shared.lock().hard_state.vote.map(Vote::from))
     }
 }
 
-/// The half-open form of `range`.
+/// Converts `range` to half-open bounds.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -340,7 +318,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let wal = self.shared.lock();
         Ok(LogState {
-            last_purged_log_id: wal.hard.purged.map(LogId::from),
+            last_purged_log_id: wal.hard_state.purged.map(LogId::from),
             last_log_id: wal.last().map(LogId::from),
         })
     }
@@ -351,9 +329,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = VoteV1::from(*vote);
-        self.durably(|wal| {
-            // Before it can have any effect.
-            self.shared.held.set(vote);
+        self.update_and_sync(|wal| {
+            // Publish the vote before it can take effect.
+            self.shared.current_vote.set(vote);
             wal.save_vote(vote)
         })
         .await
@@ -362,8 +340,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut wal = self.shared.lock();
         wal.check()?;
-        // After a snapshot was installed openraft may commit past the local log; the state itself
-        // then says how far it got.
+        // After installing a snapshot, openraft may commit past the end of the local log. In that case the state machine itself records the progress.
         if let Some(committed) = committed.map(LogIdV1::from)
             && wal.last() >= Some(committed)
         {
@@ -373,7 +350,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.shared.lock().hard.committed.map(LogId::from))
+        Ok(self.shared.lock().hard_state.committed.map(LogId::from))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -381,27 +358,25 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.shared.change(|wal| {
+        self.shared.update(|wal| {
             entries.into_iter().try_for_each(|entry| wal.append(entry))?;
-            wal.wait(Waiter::Raft(callback));
+            wal.add_waiter(Waiter::Raft(callback));
             Ok(())
         })
     }
 
-    /// Durable when it returns. Entries that follow would make it so, but what follows may be a snapshot,
-    /// which is installed elsewhere: with that on disk and the entries that contradict it still in the log
-    /// no node would start.
+    /// Waits until the truncation is durable. A later append would also sync it, but the next operation may be a snapshot install, which bypasses the log. A node cannot start if it has the snapshot on disk while the log still holds conflicting entries.
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let next = last_log_id.map_or(0, |id| id.index + 1);
-        let nothing_follows = self.shared.lock().entries.next() <= next;
-        if nothing_follows {
+        let nothing_to_truncate = self.shared.lock().entries.next() <= next;
+        if nothing_to_truncate {
             return Ok(());
         }
-        self.durably(|wal| wal.truncate(next)).await
+        self.update_and_sync(|wal| wal.truncate(next)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.shared.change(|wal| wal.purge(log_id.into()))
+        self.shared.update(|wal| wal.purge(log_id.into()))
     }
 }
 

@@ -1,23 +1,22 @@
-//! Which of the log's files is the newest: a marker beside its directory. Without its newest file a log only
-//! looks shorter than it was.
+//! The marker file, stored next to the log directory, that identifies the newest segment. Without it, a log that lost its newest segment would merely look shorter.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::disk::marker;
 
-/// Format 1 was of logs of another layout.
+/// Magic bytes and format version. Version 1 belonged to a different log layout.
 const MAGIC: &[u8; 8] = b"HEARTHN\x02";
 
-/// What is known of the newest file.
+/// The contents of the marker file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Newest {
+pub(super) struct SegmentMarker {
     pub(super) segment: u32,
-    /// An offset in it up to which it is durable.
+    /// Offset up to which the segment is known to be durable.
     pub(super) durable_end: u64,
 }
 
-impl Newest {
+impl SegmentMarker {
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         let Some([segment, durable_end]) = marker::read(path, MAGIC)? else { return Ok(None) };
         let segment = u32::try_from(segment).map_err(|error| {
@@ -26,7 +25,7 @@ impl Newest {
         Ok(Some(Self { segment, durable_end }))
     }
 
-    /// Durably. Blocks for the disk.
+    /// Writes the marker durably. Blocks on disk I/O.
     pub(super) fn write(self, path: &Path) -> io::Result<()> {
         marker::write(path, MAGIC, [u64::from(self.segment), self.durable_end])
     }

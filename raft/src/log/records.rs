@@ -1,10 +1,10 @@
-//! The records of the log, and their bytes.
+//! Log record types and their encoding.
 //!
 //! ```text
 //! byte 0        kind
-//! byte 1..5     length of the body, little-endian
+//! byte 1..5     body length, little-endian
 //! byte 5..9     CRC-32 of kind, length and body
-//! byte 9..      body; it begins with its own format byte
+//! byte 9..      body, starting with its own format byte
 //! ```
 
 use std::io;
@@ -18,7 +18,7 @@ use crate::consensus::payload::{payload_from_parts, payload_parts};
 use crate::consensus::types::Entry;
 use crate::log::frame::Frame;
 
-/// What the log holds besides entries.
+/// The persistent log state other than the entries.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HardState {
     pub(crate) vote: Option<VoteV1>,
@@ -26,29 +26,29 @@ pub(crate) struct HardState {
     pub(crate) purged: Option<LogIdV1>,
 }
 
-/// The first record of each file: what the files before it came to. They may be gone.
+/// The first record of each segment: the log state at the end of the preceding segments, which may have been deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BeforeV1 {
+pub(crate) struct PriorStateV1 {
     pub(crate) vote: Option<VoteV1>,
     pub(crate) committed: Option<LogIdV1>,
     pub(crate) purged: Option<LogIdV1>,
-    /// The last entry, purged or not.
+    /// ID of the last entry, even if it was purged.
     pub(crate) last: Option<LogIdV1>,
 }
 
-/// One record, read back.
+/// A decoded log record.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Record {
-    Before(BeforeV1),
+    PriorState(PriorStateV1),
     Entry(Entry),
     Vote(VoteV1),
     Committed(LogIdV1),
-    /// No entry from this index on.
+    /// Removal of all entries from this index onward.
     Truncated(u64),
     Purged(LogIdV1),
 }
 
-const BEFORE: u8 = 1;
+const PRIOR_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const VOTE: u8 = 3;
 const COMMITTED: u8 = 4;
@@ -57,9 +57,9 @@ const PURGED: u8 = 6;
 
 const HEADER_BYTES: usize = 9;
 const HEADER_BYTES_U32: u32 = 9;
-/// Format byte, kind of the payload, term and index.
+/// Size of an entry header: format byte, payload kind, term and index.
 const ENTRY_HEADER_BYTES: usize = 1 + 1 + 8 + 8;
-/// A transaction may fill a command up to its bound.
+/// Maximum size of a record body. It allows for the entry header because a transaction can use the full command size limit.
 const BODY_BYTES_MAX: u64 = RECORD_BYTES_MAX + ENTRY_HEADER_BYTES as u64;
 
 fn put(frame: &mut Frame, kind: u8, body: [&[u8]; 2]) -> io::Result<u32> {
@@ -74,23 +74,23 @@ fn put(frame: &mut Frame, kind: u8, body: [&[u8]; 2]) -> io::Result<u32> {
     let checksum = checksum(&header[..5], body);
     header[5..].copy_from_slice(&checksum.to_le_bytes());
     frame.put(&header);
-    body.iter().for_each(|piece| frame.put(piece));
+    body.iter().for_each(|chunk| frame.put(chunk));
     Ok(HEADER_BYTES_U32 + len)
 }
 
 fn checksum(header: &[u8], body: [&[u8]; 2]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(header);
-    body.iter().for_each(|piece| hasher.update(piece));
+    body.iter().for_each(|chunk| hasher.update(chunk));
     hasher.finalize()
 }
 
-fn put_small<T: Serialize>(frame: &mut Frame, kind: u8, what: &'static str, record: &T) -> io::Result<()> {
-    put(frame, kind, [&codec::encode(what, record)?, &[]]).map(drop)
+fn put_small<T: Serialize>(frame: &mut Frame, kind: u8, record_name: &'static str, record: &T) -> io::Result<()> {
+    put(frame, kind, [&codec::encode(record_name, record)?, &[]]).map(drop)
 }
 
-pub(super) fn put_before(frame: &mut Frame, before: &BeforeV1) -> io::Result<()> {
-    put_small(frame, BEFORE, "log so far", before)
+pub(super) fn put_prior_state(frame: &mut Frame, prior_state: &PriorStateV1) -> io::Result<()> {
+    put_small(frame, PRIOR_STATE, "prior log state", prior_state)
 }
 
 pub(super) fn put_vote(frame: &mut Frame, vote: &VoteV1) -> io::Result<()> {
@@ -98,7 +98,7 @@ pub(super) fn put_vote(frame: &mut Frame, vote: &VoteV1) -> io::Result<()> {
 }
 
 pub(super) fn put_committed(frame: &mut Frame, committed: &LogIdV1) -> io::Result<()> {
-    put_small(frame, COMMITTED, "committed log id", committed)
+    put_small(frame, COMMITTED, "committed log ID", committed)
 }
 
 pub(super) fn put_truncated(frame: &mut Frame, from: u64) -> io::Result<()> {
@@ -106,10 +106,10 @@ pub(super) fn put_truncated(frame: &mut Frame, from: u64) -> io::Result<()> {
 }
 
 pub(super) fn put_purged(frame: &mut Frame, purged: &LogIdV1) -> io::Result<()> {
-    put_small(frame, PURGED, "purged log id", purged)
+    put_small(frame, PURGED, "purged log ID", purged)
 }
 
-/// Answers the length of the record, in bytes of records.
+/// Appends `entry` to `frame` and returns the record length in bytes, excluding sector tags.
 pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
     let (kind, payload) = payload_parts(&entry.payload)?;
     let id = LogIdV1::from(entry.log_id);
@@ -121,41 +121,41 @@ pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
     put(frame, ENTRY, [&header, &payload])
 }
 
-/// The first record in `bytes`, its length there, and nothing behind it.
+/// Decodes the first record in `bytes` and returns it with its encoded length. Ignores any bytes after it.
 ///
 /// # Errors
-/// `InvalidData` when the record is damaged or cut short.
+/// Returns `InvalidData` if the record is corrupt or truncated.
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     let (header, rest) =
-        bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(|| invalid("a record is cut short"))?;
+        bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(|| invalid("truncated record header"))?;
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     let len = u32::from_le_bytes([l0, l1, l2, l3]);
     if u64::from(len) > BODY_BYTES_MAX {
         return Err(too_long(len as usize));
     }
-    let body = rest.get(..len as usize).ok_or_else(|| invalid("a record is cut short"))?;
+    let body = rest.get(..len as usize).ok_or_else(|| invalid("truncated record body"))?;
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
-        return Err(invalid("the checksum of a record does not match"));
+        return Err(invalid("record checksum mismatch"));
     }
     let record = match kind {
-        BEFORE => Record::Before(codec::decode("log so far", body)?),
-        ENTRY => Record::Entry(entry(body)?),
+        PRIOR_STATE => Record::PriorState(codec::decode("prior log state", body)?),
+        ENTRY => Record::Entry(decode_entry(body)?),
         VOTE => Record::Vote(codec::decode("vote", body)?),
-        COMMITTED => Record::Committed(codec::decode("committed log id", body)?),
+        COMMITTED => Record::Committed(codec::decode("committed log ID", body)?),
         TRUNCATED => Record::Truncated(codec::decode("truncation", body)?),
-        PURGED => Record::Purged(codec::decode("purged log id", body)?),
+        PURGED => Record::Purged(codec::decode("purged log ID", body)?),
         other => {
             return Err(invalid(format!(
-                "a record of kind {other} is not known here; a newer Hearth wrote it"
+                "record kind {other} is not supported; a newer Hearth wrote it"
             )));
         }
     };
     Ok((record, HEADER_BYTES + body.len()))
 }
 
-fn entry(body: &[u8]) -> io::Result<Entry> {
+fn decode_entry(body: &[u8]) -> io::Result<Entry> {
     let (header, payload) =
-        body.split_first_chunk::<ENTRY_HEADER_BYTES>().ok_or_else(|| invalid("an entry is cut short"))?;
+        body.split_first_chunk::<ENTRY_HEADER_BYTES>().ok_or_else(|| invalid("truncated entry header"))?;
     let [format, kind, numbers @ ..] = header;
     if *format != FORMAT_V1 {
         return Err(
@@ -172,7 +172,7 @@ fn entry(body: &[u8]) -> io::Result<Entry> {
 }
 
 fn too_long(bytes: usize) -> io::Error {
-    invalid(format!("a record of {bytes} bytes, more than {BODY_BYTES_MAX}"))
+    invalid(format!("record size of {bytes} bytes exceeds the maximum of {BODY_BYTES_MAX} bytes"))
 }
 
 fn invalid(message: impl Into<String>) -> io::Error {
@@ -189,9 +189,9 @@ mod tests {
     use crate::consensus::types::{LogId, Membership};
     use crate::golden;
 
-    /// The bytes that `put` puts.
+    /// Returns the bytes that `put` appends to a frame.
     fn bytes(put: impl FnOnce(&mut Frame) -> io::Result<()>) -> Vec<u8> {
-        let mut frame = Frame::begin(0, &[], Vec::new());
+        let mut frame = Frame::new(0, &[], Vec::new());
         put(&mut frame).unwrap();
         frame.bytes.split_off(crate::log::frame::HEADER_BYTES)
     }
@@ -208,14 +208,14 @@ mod tests {
         Entry { log_id: LogId::new_term_index(2, 257), payload: EntryPayload::Membership(membership) }
     }
 
-    fn all() -> Vec<(&'static str, Record, Vec<u8>)> {
+    fn sample_records() -> Vec<(&'static str, Record, Vec<u8>)> {
         let id = LogIdV1 { term: 2, index: 256 };
         let vote = VoteV1 { term: 2, node_id: 3, committed: true };
-        let before = BeforeV1 { vote: Some(vote), committed: Some(id), purged: None, last: Some(id) };
+        let prior_state = PriorStateV1 { vote: Some(vote), committed: Some(id), purged: None, last: Some(id) };
         let blank = Entry { log_id: LogId::new_term_index(2, 255), payload: EntryPayload::Blank };
         let entry = |entry: &Entry| bytes(|frame| put_entry(frame, entry).map(drop));
         vec![
-            ("log record before", Record::Before(before.clone()), bytes(|frame| put_before(frame, &before))),
+            ("log record before", Record::PriorState(prior_state.clone()), bytes(|frame| put_prior_state(frame, &prior_state))),
             ("log record entry blank", Record::Entry(blank.clone()), entry(&blank)),
             ("log record entry command", Record::Entry(command()), entry(&command())),
             ("log record entry membership", Record::Entry(membership()), entry(&membership())),
@@ -227,20 +227,20 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_and_back() {
-        let written: Vec<_> = all().into_iter().map(|(name, _, bytes)| (name.to_owned(), bytes)).collect();
+    fn records_match_golden_bytes_and_round_trip() {
+        let written: Vec<_> = sample_records().into_iter().map(|(name, _, bytes)| (name.to_owned(), bytes)).collect();
         golden::check(golden::LOG, "", &written);
-        for (name, record, bytes) in all() {
+        for (name, record, bytes) in sample_records() {
             let (read, len) = read(&bytes).unwrap();
             assert_eq!((read, len), (record, bytes.len()), "{name}");
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
-        for (name, _, good) in all() {
+    fn detects_every_bit_flip_and_truncation() {
+        for (name, _, good) in sample_records() {
             for at in 0..good.len() {
-                assert!(read(&good[..at]).is_err(), "{name} cut at {at}");
+                assert!(read(&good[..at]).is_err(), "{name} truncated at {at}");
                 for bit in 0..8 {
                     let mut damaged = good.clone();
                     damaged[at] ^= 1 << bit;
@@ -251,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_hearth_wrote_is_said_to_be_so() {
-        let mut unknown = Frame::begin(0, &[], Vec::new());
+    fn reports_records_written_by_newer_version() {
+        let mut unknown = Frame::new(0, &[], Vec::new());
         put(&mut unknown, 99, [&[1], &[]]).unwrap();
-        let mut format = Frame::begin(0, &[], Vec::new());
+        let mut format = Frame::new(0, &[], Vec::new());
         put(&mut format, VOTE, [&[9], &[]]).unwrap();
-        let mut entry = Frame::begin(0, &[], Vec::new());
+        let mut entry = Frame::new(0, &[], Vec::new());
         put(&mut entry, ENTRY, [&[9; ENTRY_HEADER_BYTES], &[]]).unwrap();
         for (frame, message) in [(unknown, "kind 99"), (format, "vote: format 9"), (entry, "entry: format 9")]
         {

@@ -1,6 +1,6 @@
-//! What the files of the log say, read at the start; and whether they are all there and whole.
+//! Log recovery at startup: replays the segments and verifies that they are all present and intact.
 //!
-//! Nothing is changed before everything was read: a log that is refused is left as it is.
+//! Nothing is modified until every segment has been read, so a log that fails validation is left untouched.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -9,34 +9,34 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log::entries::{Entries, Position};
+use crate::log::entries::{EntryIndex, Position};
 use crate::log::frame::{self, HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};
-use crate::log::newest::Newest;
-use crate::log::records::{self, BeforeV1, HardState, Record};
-use crate::log::segment::{self, PREAMBLE_BYTES, Preamble, Segment, write_whole};
+use crate::log::newest::SegmentMarker;
+use crate::log::records::{self, PriorStateV1, HardState, Record};
+use crate::log::segment::{self, PREAMBLE_BYTES, Preamble, Segment, write_exact};
 
-/// Memory for reading a file, beside that for its largest frame.
+/// Size of the read buffer. Recovery also needs memory for the largest frame.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A log as it was found.
-pub(super) struct Recovered {
-    pub(super) hard: HardState,
-    pub(super) entries: Entries,
-    /// Oldest first, without a gap.
+/// The log state reconstructed by recovery.
+pub(super) struct RecoveredLog {
+    pub(super) hard_state: HardState,
+    pub(super) entries: EntryIndex,
+    /// Consecutive segments, oldest first.
     pub(super) segments: VecDeque<Segment>,
-    /// The last of them.
+    /// The last of `segments`.
     pub(super) newest: Segment,
     pub(super) salt: u32,
-    /// The last frame's number.
-    pub(super) number: u64,
+    /// Sequence number of the last frame.
+    pub(super) last_frame_number: u64,
 }
 
-/// Reads the log in `dir` and cuts off what a crash left of the last write. The caller makes that durable.
+/// Reads the log in `dir` and discards a torn last write. The caller must sync the files afterwards.
 ///
 /// # Errors
-/// `InvalidData` when a file is missing or damaged; else what the file system says.
-pub(super) fn recover(dir: &Path, newest_path: &Path, memory_bytes: u64) -> io::Result<Recovered> {
-    let Some(newest) = Newest::read(newest_path)? else {
+/// Returns `InvalidData` if a file is missing or corrupt, or any file system error.
+pub(super) fn recover(dir: &Path, newest_path: &Path, memory_bytes: u64) -> io::Result<RecoveredLog> {
+    let Some(newest) = SegmentMarker::read(newest_path)? else {
         return Err(invalid(format!("{} is missing", newest_path.display())));
     };
     let files = match segment::files(dir) {
@@ -46,17 +46,17 @@ pub(super) fn recover(dir: &Path, newest_path: &Path, memory_bytes: u64) -> io::
         files => files?,
     };
     let Some(last) = files.keys().next_back().copied() else {
-        return Err(invalid("there is no file in it".to_owned()));
+        return Err(invalid("the directory contains no segment files".to_owned()));
     };
     if last < newest.segment {
         return Err(invalid(format!("{} is missing", segment::path(dir, newest.segment).display())));
     }
-    // Files before a gap were purged, and a crash undid the removal of some: else an entry is missing below.
+    // Segments before a gap were purged, but a crash undid their deletion. If they were not purged, the check for missing entries below fails.
     let first = files.keys().rev().zip((0..=last).rev()).take_while(|(file, number)| *file == number);
     let first = first.last().map_or(last, |(file, _)| *file);
 
-    let mut replay = Replay { hard: HardState::default(), entries: Entries::new(memory_bytes), number: None };
-    replay.entries.written(Position { segment: u32::MAX, offset: u64::MAX });
+    let mut replay = Replay { hard_state: HardState::default(), entries: EntryIndex::new(memory_bytes), last_frame_number: None };
+    replay.entries.set_written(Position { segment: u32::MAX, offset: u64::MAX });
     let mut segments = VecDeque::new();
     let mut unused = Vec::new();
     let (mut salt, mut torn, mut last_frame) = (0, None, 0);
@@ -68,62 +68,62 @@ pub(super) fn recover(dir: &Path, newest_path: &Path, memory_bytes: u64) -> io::
         let mut segment = Segment::open(*number, path.clone())?;
         let durable_end = if *number == newest.segment { newest.durable_end } else { 0 };
         if segment.bytes < durable_end {
-            let found = segment.bytes;
-            return Err(segment.damaged(
+            let file_bytes = segment.bytes;
+            return Err(segment.corruption_error(
                 0,
-                &format!("it ends at offset {found}, it was at least {durable_end} bytes long"),
+                &format!("the segment ends at offset {file_bytes}, expected at least {durable_end} bytes"),
             ));
         }
-        let scanned = replay.scan(&mut segment, *number == last)?;
-        if scanned.end < durable_end {
-            let reason = format!("the log ends here, it was at least {durable_end} bytes long");
-            return Err(segment.damaged(scanned.end, &reason));
+        let scan = replay.scan(&mut segment, *number == last)?;
+        if scan.end < durable_end {
+            let reason = format!("the log ends here, expected at least {durable_end} bytes");
+            return Err(segment.corruption_error(scan.end, &reason));
         }
-        // A crash may come before anything in a new file is durable, and only then is the marker behind.
-        if scanned.is_empty && *number > newest.segment {
+        // The process may have crashed before anything in a new segment was durable. In that case the marker still points to the previous segment.
+        if scan.is_empty && *number > newest.segment {
             unused.push(path.clone());
             continue;
         }
-        if scanned.is_empty {
-            return Err(segment.damaged(PREAMBLE_BYTES as u64, "nothing is in it"));
+        if scan.is_empty {
+            return Err(segment.corruption_error(PREAMBLE_BYTES as u64, "the segment contains no frames"));
         }
-        salt = scanned.salt;
-        segment.end = scanned.end;
-        last_frame = scanned.last_frame;
-        torn = scanned.torn_end.map(|torn_end| (segment.clone(), scanned.end, torn_end));
+        salt = scan.salt;
+        segment.end = scan.end;
+        last_frame = scan.last_frame;
+        torn = scan.torn_end.map(|torn_end| (segment.clone(), scan.end, torn_end));
         segments.push_back(segment);
     }
     let first = replay.entries.first();
-    if replay.hard.purged.map_or(0, |purged| purged.index + 1) < first {
-        let purged = replay.hard.purged.map(|purged| purged.index);
+    if replay.hard_state.purged.map_or(0, |purged| purged.index + 1) < first {
+        let purged = replay.hard_state.purged.map(|purged| purged.index);
         return Err(invalid(format!(
-            "entries up to {} to follow purged {purged:?} are missing: a file is gone",
+            "a segment is missing: entries up to index {} were not found, but the last purged index is {purged:?}",
             first - 1
         )));
     }
-    let (Some(number), Some(newest)) = (replay.number, segments.back().cloned()) else {
-        return Err(invalid("there is nothing in its files".to_owned()));
+    let (Some(number), Some(newest)) = (replay.last_frame_number, segments.back().cloned()) else {
+        return Err(invalid("the log segments contain no frames".to_owned()));
     };
 
     if let Some((segment, from, to)) = torn {
         tracing::warn!(
-            file = %segment.path.display(), offset = from, "the last write was cut short by a crash: it is cut off"
+            file = %segment.path.display(), offset = from, "discarding a torn write left by a crash"
         );
-        zero(&segment.file, from, to)?;
+        write_zeros(&segment.file, from, to)?;
     }
-    write_again(&newest, last_frame)?;
+    rewrite_tail(&newest, last_frame)?;
     for path in unused {
         fs::remove_file(path)?;
     }
     let mut entries = replay.entries;
-    entries.written(Position { segment: newest.number, offset: newest.end });
-    Ok(Recovered { hard: replay.hard, entries, segments, newest, salt, number })
+    entries.set_written(Position { segment: newest.number, offset: newest.end });
+    Ok(RecoveredLog { hard_state: replay.hard_state, entries, segments, newest, salt, last_frame_number: number })
 }
 
-/// Writes what is in the file from `from` on once more. When an fsync fails, Linux keeps the pages and calls them
-/// clean: they are read now, no later fsync writes them, and a power loss takes them. Only the last frame can be of
-/// that kind, and the zeros behind it. Not durable yet.
-fn write_again(segment: &Segment, from: u64) -> io::Result<()> {
+/// Rewrites the segment from offset `from` onward, without syncing.
+///
+/// After a failed fsync, Linux keeps the pages in the cache and marks them clean. They are readable, but no later fsync writes them, so a power loss would lose them. Only the last frame and the zeros after it can be affected.
+fn rewrite_tail(segment: &Segment, from: u64) -> io::Result<()> {
     let mut bytes = vec![0; BUFFER_BYTES];
     let mut at = from;
     while at < segment.bytes {
@@ -131,14 +131,14 @@ fn write_again(segment: &Segment, from: u64) -> io::Result<()> {
         if read == 0 {
             break;
         }
-        write_whole(&segment.file, &bytes[..read], at)?;
+        write_exact(&segment.file, &bytes[..read], at)?;
         at += read as u64;
     }
     Ok(())
 }
 
-/// Overwrites what is left of a torn frame: the next one must find zeros. Not durable yet.
-fn zero(file: &File, from: u64, to: u64) -> io::Result<()> {
+/// Overwrites a torn frame with zeros, because the next frame must be written over zeros. Does not sync.
+fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut at = from;
     while at < to {
@@ -149,46 +149,46 @@ fn zero(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// What was read so far.
+/// The log state accumulated while replaying segments.
 struct Replay {
-    hard: HardState,
-    entries: Entries,
-    /// The last frame's number.
-    number: Option<u64>,
+    hard_state: HardState,
+    entries: EntryIndex,
+    /// Sequence number of the last replayed frame.
+    last_frame_number: Option<u64>,
 }
 
-/// What a file held.
-struct Scanned {
+/// The result of scanning one segment.
+struct SegmentScan {
     salt: u32,
-    /// Where its last frame begins.
+    /// Start offset of the last frame.
     last_frame: u64,
-    /// Where that ends.
+    /// End offset of the last frame.
     end: u64,
-    /// Whether there is no frame in it.
+    /// Whether the segment contains no frames.
     is_empty: bool,
-    /// Where the rest of a torn frame ends.
+    /// End offset of the remains of a torn frame, if any.
     torn_end: Option<u64>,
 }
 
 impl Replay {
-    /// Reads the file. Only in the newest one may the end be torn.
-    fn scan(&mut self, segment: &mut Segment, newest: bool) -> io::Result<Scanned> {
+    /// Replays `segment`. Only the newest segment may end in a torn frame.
+    fn scan(&mut self, segment: &mut Segment, newest: bool) -> io::Result<SegmentScan> {
         let file = Arc::clone(&segment.file);
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &*file);
         let mut preamble = [0; PREAMBLE_BYTES];
-        fill(&mut reader, &mut preamble)?;
+        read_or_zero_fill(&mut reader, &mut preamble)?;
         let Some(Preamble { number, salt }) = Preamble::decode(&preamble) else {
-            // Its first write was torn.
+            // The first write to this segment was torn.
             if newest && (preamble == [0; PREAMBLE_BYTES] || segment.bytes < PREAMBLE_BYTES as u64) {
-                return Ok(Scanned { salt: 0, last_frame: 0, end: 0, is_empty: true, torn_end: None });
+                return Ok(SegmentScan { salt: 0, last_frame: 0, end: 0, is_empty: true, torn_end: None });
             }
-            let reason = "it does not begin as a file of the log, or another version of Hearth wrote it";
-            return Err(segment.damaged(0, reason));
+            let reason = "invalid segment header: the file is corrupt or was written by a different version of Hearth";
+            return Err(segment.corruption_error(0, reason));
         };
         if number != segment.number {
-            return Err(segment.damaged(0, &format!("this is file {number} of the log, renamed")));
+            return Err(segment.corruption_error(0, &format!("the file name does not match its header, which identifies it as segment {number}")));
         }
-        // The first one is written with what is before it.
+        // The first frame is written together with the preamble, so it counts as starting at offset 0.
         let mut last_frame = 0;
         let mut end = PREAMBLE_BYTES as u64;
         let mut is_empty = true;
@@ -197,77 +197,77 @@ impl Replay {
             let at = frame::aligned(end);
             let mut padding = [0; SECTOR_LEN];
             let padding = &mut padding[..usize::try_from(at - end).unwrap_or(0)];
-            fill(&mut reader, padding)?;
+            read_or_zero_fill(&mut reader, padding)?;
             if padding.iter().any(|byte| *byte != 0) {
-                return Err(segment.damaged(end, "there is something behind a frame"));
+                return Err(segment.corruption_error(end, "nonzero padding after a frame"));
             }
             let mut header = [0; HEADER_BYTES];
-            fill(&mut reader, &mut header)?;
-            let next = Next { number: self.number.map_or(0, |number| number + 1), salt };
-            let Some(found) = Header::decode(&header, salt) else {
+            read_or_zero_fill(&mut reader, &mut header)?;
+            let next = ExpectedFrame { number: self.last_frame_number.map_or(0, |number| number + 1), salt };
+            let Some(frame_header) = Header::decode(&header, salt) else {
                 let torn = if header == [0; HEADER_BYTES] || segment.bytes < at + HEADER_BYTES as u64 {
-                    without_header(segment, at, next)?
+                    check_headerless_tail(segment, at, next)?
                 } else {
-                    // It lies in one sector: a crash leaves all of it or nothing.
-                    return Err(segment.damaged(at, "the checksum of a frame's header does not match"));
+                    // A header never spans sectors, so a crash cannot leave it partially written.
+                    return Err(segment.corruption_error(at, "frame header checksum mismatch"));
                 };
                 if !newest && torn.is_some() {
-                    return Err(segment.damaged(at, "a frame has no header"));
+                    return Err(segment.corruption_error(at, "missing frame header"));
                 }
                 break torn;
             };
-            if let Some(before) = self.number
-                && found.number != next.number
+            if let Some(previous) = self.last_frame_number
+                && frame_header.number != next.number
             {
                 let reason =
-                    format!("frame {} follows frame {before}: what was between them is gone", found.number);
-                return Err(segment.damaged(at, &reason));
+                    format!("missing frames: frame {} follows frame {previous}", frame_header.number);
+                return Err(segment.corruption_error(at, &reason));
             }
-            let body = usize::try_from(found.extent_bytes).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
+            let body = usize::try_from(frame_header.extent_bytes).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
             bytes.clear();
             bytes.resize(body, 0);
-            fill(&mut reader, &mut bytes)?;
-            let place = Position { segment: segment.number, offset: at + HEADER_BYTES as u64 };
-            let frame_end = place.offset + body as u64;
-            match read(segment, place, &bytes) {
+            read_or_zero_fill(&mut reader, &mut bytes)?;
+            let position = Position { segment: segment.number, offset: at + HEADER_BYTES as u64 };
+            let frame_end = position.offset + body as u64;
+            match decode_frame(segment, position, &bytes) {
                 Ok(records) => self.apply(segment, is_empty, records)?,
-                Err(damage) if newest => break Some(cut_short(segment, at, frame_end, damage)?),
-                Err(damage) => return Err(damage),
+                Err(corruption) if newest => break Some(check_torn_frame(segment, at, frame_end, corruption)?),
+                Err(corruption) => return Err(corruption),
             }
-            self.number = Some(found.number);
+            self.last_frame_number = Some(frame_header.number);
             if !is_empty {
                 last_frame = at;
             }
             (end, is_empty) = (frame_end, false);
         };
-        Ok(Scanned { salt, last_frame, end, is_empty, torn_end })
+        Ok(SegmentScan { salt, last_frame, end, is_empty, torn_end })
     }
 
-    /// Takes the records of a frame over; `first` says whether it is the first in its file.
-    fn apply(&mut self, segment: &mut Segment, first: bool, records: Vec<Found>) -> io::Result<()> {
-        let mut begins = first;
-        for Found { record, place, len } in records {
-            if begins != matches!(record, Record::Before(_)) {
+    /// Applies the records of one frame. `first` is true for the first frame of a segment.
+    fn apply(&mut self, segment: &mut Segment, first: bool, records: Vec<LocatedRecord>) -> io::Result<()> {
+        let mut at_segment_start = first;
+        for LocatedRecord { record, position, len } in records {
+            if at_segment_start != matches!(record, Record::PriorState(_)) {
                 return Err(
-                    segment.damaged(place.offset, "what was before the file stands at the wrong place")
+                    segment.corruption_error(position.offset, "the prior-state record is missing or misplaced")
                 );
             }
-            begins = false;
+            at_segment_start = false;
             match record {
-                Record::Before(before) => {
-                    self.begin(before).map_err(|reason| segment.damaged(place.offset, &reason))?;
+                Record::PriorState(prior_state) => {
+                    self.begin_segment(prior_state).map_err(|reason| segment.corruption_error(position.offset, &reason))?;
                 }
                 Record::Entry(entry) => {
                     segment.last_index = segment.last_index.max(Some(entry.log_id.index));
                     self.entries
-                        .push(entry, place, len)
-                        .map_err(|error| segment.damaged(place.offset, &error.to_string()))?;
+                        .push(entry, position, len)
+                        .map_err(|error| segment.corruption_error(position.offset, &error.to_string()))?;
                 }
-                Record::Vote(vote) => self.hard.vote = Some(vote),
-                Record::Committed(committed) => self.hard.committed = Some(committed),
+                Record::Vote(vote) => self.hard_state.vote = Some(vote),
+                Record::Committed(committed) => self.hard_state.committed = Some(committed),
                 Record::Truncated(from) => self.entries.truncate(from),
                 Record::Purged(purged) => {
-                    self.hard.purged = Some(purged);
+                    self.hard_state.purged = Some(purged);
                     self.entries.purge(purged.index);
                 }
             }
@@ -275,58 +275,58 @@ impl Replay {
         Ok(())
     }
 
-    /// Where a file begins: it says the same as those before it came to, or it is the first.
-    fn begin(&mut self, before: BeforeV1) -> Result<(), String> {
-        let BeforeV1 { vote, committed, purged, last } = before;
+    /// Handles the first record of a segment. Initializes the state from it if this is the oldest segment, and otherwise checks it against the state replayed so far.
+    fn begin_segment(&mut self, prior_state: PriorStateV1) -> Result<(), String> {
+        let PriorStateV1 { vote, committed, purged, last } = prior_state;
         let next = last.map_or(0, |last| last.index + 1);
-        if self.number.is_none() {
+        if self.last_frame_number.is_none() {
             self.entries.reset(next);
-        } else if (self.hard.vote, self.hard.purged, self.entries.next()) != (vote, purged, next) {
+        } else if (self.hard_state.vote, self.hard_state.purged, self.entries.next()) != (vote, purged, next) {
             return Err(format!(
-                "the files before it came to {:?} and entry {}, it says to {before:?}",
-                self.hard,
+                "segment state mismatch: the preceding segments end with {:?} and next index {}, but this segment starts with {prior_state:?}",
+                self.hard_state,
                 self.entries.next()
             ));
         }
-        self.hard = HardState { vote, committed, purged };
+        self.hard_state = HardState { vote, committed, purged };
         Ok(())
     }
 }
 
-/// A record and where it lies.
-struct Found {
+/// A record and its position in the log.
+struct LocatedRecord {
     record: Record,
-    place: Position,
-    /// Bytes of records.
+    position: Position,
+    /// Record length in bytes, excluding sector tags.
     len: u32,
 }
 
-/// The records of a frame whose `bytes` lie at `place`.
-fn read(segment: &Segment, place: Position, bytes: &[u8]) -> io::Result<Vec<Found>> {
+/// Decodes the records in the frame body `bytes`, which starts at `position`.
+fn decode_frame(segment: &Segment, position: Position, bytes: &[u8]) -> io::Result<Vec<LocatedRecord>> {
     let mut flat = Vec::with_capacity(bytes.len());
-    frame::untagged(place.offset, bytes, &mut flat)
-        .map_err(|at| segment.damaged(at, "a sector does not begin as it should"))?;
-    let mut found = Vec::new();
+    frame::strip_tags(position.offset, bytes, &mut flat)
+        .map_err(|at| segment.corruption_error(at, "invalid sector tag"))?;
+    let mut located = Vec::new();
     let mut at = 0;
     while at < flat.len() {
-        let place = Position { offset: frame::end_of(place.offset, at as u64), ..place };
+        let position = Position { offset: frame::end_of(position.offset, at as u64), ..position };
         let (record, len) =
-            records::read(&flat[at..]).map_err(|error| segment.named(place.offset, &error))?;
-        found.push(Found { record, place, len: u32::try_from(len).map_err(io::Error::other)? });
+            records::read(&flat[at..]).map_err(|error| segment.annotate_error(position.offset, &error))?;
+        located.push(LocatedRecord { record, position, len: u32::try_from(len).map_err(io::Error::other)? });
         at += len;
     }
-    Ok(found)
+    Ok(located)
 }
 
-/// The frame that would come next.
+/// The expected sequence number and salt of the next frame.
 #[derive(Clone, Copy)]
-struct Next {
+struct ExpectedFrame {
     number: u64,
     salt: u32,
 }
 
-/// What is in the file from `at` on, up to the last byte that is not zero.
-fn rest(segment: &Segment, at: u64) -> io::Result<Vec<u8>> {
+/// Reads the segment from offset `at` up to its last nonzero byte.
+fn read_tail(segment: &Segment, at: u64) -> io::Result<Vec<u8>> {
     let mut file = &*segment.file;
     file.seek(SeekFrom::Start(at))?;
     let mut rest = Vec::new();
@@ -343,61 +343,59 @@ pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Judges what follows the last frame when there is no header at `at`: nothing, or what is left of a frame of
-/// which the first sector is missing. Answers where that ends.
-fn without_header(segment: &Segment, at: u64, next: Next) -> io::Result<Option<u64>> {
-    let rest = rest(segment, at)?;
+/// Checks the data after the last frame when there is no header at `at`. It must be either all zeros or a torn frame whose first sector is missing. Returns the end offset of the torn frame, if any.
+fn check_headerless_tail(segment: &Segment, at: u64, next: ExpectedFrame) -> io::Result<Option<u64>> {
+    let rest = read_tail(segment, at)?;
     if rest.is_empty() {
         return Ok(None);
     }
     let written_end = at + rest.len() as u64;
-    // Else the file ends within the header.
+    // Anything shorter ends inside the header.
     if rest.len() >= HEADER_BYTES {
         let first = usize::try_from(SECTOR_BYTES - at % SECTOR_BYTES).unwrap_or(0).min(rest.len());
-        let (begin, sectors) = rest.split_at(first);
-        let torn = begin.iter().all(|byte| *byte == 0)
+        let (first_sector, sectors) = rest.split_at(first);
+        let torn = first_sector.iter().all(|byte| *byte == 0)
             && sectors
                 .chunks(SECTOR_LEN)
                 .all(|sector| sector[0] == TAG || sector.iter().all(|byte| *byte == 0));
         if !torn {
-            return Err(segment.damaged(at, "there is something behind the end of the log"));
+            return Err(segment.corruption_error(at, "unexpected data after the end of the log"));
         }
     }
-    // It was the last one, else this is no crash: one that was durable is gone.
-    let follows = rest.windows(HEADER_BYTES).step_by(16).any(|bytes| {
+    // A crash can only tear the last frame. If another frame follows, a durable frame was lost.
+    let has_later_frame = rest.windows(HEADER_BYTES).step_by(16).any(|bytes| {
         let header = bytes.try_into().ok().and_then(|bytes| Header::decode(bytes, next.salt));
         header.is_some_and(|header| header.number >= next.number)
     });
-    if follows {
-        return Err(segment.damaged(at, "a frame is gone"));
+    if has_later_frame {
+        return Err(segment.corruption_error(at, "a frame is missing"));
     }
     Ok(Some(written_end))
 }
 
-/// Judges a frame from `at` to `end` that has a header and is not whole: torn, or `damage`. Answers where
-/// what is left of a torn one ends.
-fn cut_short(segment: &Segment, at: u64, end: u64, damage: io::Error) -> io::Result<u64> {
-    let rest = rest(segment, at)?;
+/// Checks an undecodable frame that has a valid header and spans `at..end`. Returns the end offset of its remains if it is torn, and the error `corruption` otherwise.
+fn check_torn_frame(segment: &Segment, at: u64, end: u64, corruption: io::Error) -> io::Result<u64> {
+    let rest = read_tail(segment, at)?;
     let written_end = at + rest.len() as u64;
     let mut missing = false;
-    let mut begin = at;
-    while begin < end {
-        let next = ((begin / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
+    let mut start = at;
+    while start < end {
+        let next = ((start / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
         let within = |offset: u64| usize::try_from(offset - at).unwrap_or(usize::MAX).min(rest.len());
-        let piece = &rest[within(begin)..within(next)];
-        if piece.iter().all(|byte| *byte == 0) || segment.bytes < next {
+        let sector = &rest[within(start)..within(next)];
+        if sector.iter().all(|byte| *byte == 0) || segment.bytes < next {
             missing = true;
-        } else if begin != at && piece[0] != TAG {
-            return Err(damage);
+        } else if start != at && sector[0] != TAG {
+            return Err(corruption);
         }
-        begin = next;
+        start = next;
     }
-    // All of it is there, or something follows: it was durable.
-    if missing && written_end <= end { Ok(written_end) } else { Err(damage) }
+    // If no sector is missing, or if data follows the frame, it was durable and is now corrupt.
+    if missing && written_end <= end { Ok(written_end) } else { Err(corruption) }
 }
 
-/// Reads until `bytes` are full; zeros behind the file's end.
-fn fill(reader: &mut impl Read, bytes: &mut [u8]) -> io::Result<()> {
+/// Fills `bytes` from `reader`, padding with zeros past the end of the file.
+fn read_or_zero_fill(reader: &mut impl Read, bytes: &mut [u8]) -> io::Result<()> {
     let mut at = 0;
     while at < bytes.len() {
         match reader.read(&mut bytes[at..]) {

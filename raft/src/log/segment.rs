@@ -1,15 +1,15 @@
-//! The files of the log.
+//! Log segment files.
 //!
 //! ```text
-//! byte 0..8     what this is: "HEARTHW", and the format byte 1
-//! byte 8..12    number of the file, counted from 1; also its name
-//! byte 12..16   salt, drawn at random
-//! byte 16..20   CRC-32 of the bytes before
+//! byte 0..8     magic "HEARTHW" and format byte 1
+//! byte 8..12    segment number, starting at 1; also the file name
+//! byte 12..16   random salt
+//! byte 16..20   CRC-32 of the preceding bytes
 //! byte 20..32   zeros
-//! byte 32..     frames, of which the first begins with the record of what was before
+//! byte 32..     frames; the first one starts with the prior-state record
 //! ```
 //!
-//! Numbers are little-endian.
+//! Integers are little-endian.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -24,7 +24,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 const MAGIC: &[u8; 8] = b"HEARTHW\x01";
 pub(super) const PREAMBLE_BYTES: usize = 32;
 
-/// What a file begins with.
+/// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Preamble {
     pub(super) number: u32,
@@ -49,24 +49,24 @@ impl Preamble {
     }
 }
 
-/// A file of the log. Cheap to clone; what a clone reads stays readable when the file is removed.
+/// A segment file. Cheap to clone. A clone remains readable after the file is deleted.
 #[derive(Debug, Clone)]
 pub(super) struct Segment {
     pub(super) number: u32,
     pub(super) path: Arc<PathBuf>,
     pub(super) file: Arc<File>,
-    /// Bytes of the file, with those it was filled with ahead.
+    /// File size, including preallocated zeros.
     pub(super) bytes: u64,
-    /// Where its last frame ends.
+    /// End offset of the last frame.
     pub(super) end: u64,
-    /// The highest index of an entry in it.
+    /// Highest index of any entry in the segment.
     pub(super) last_index: Option<u64>,
 }
 
 impl Segment {
     pub(super) fn create(dir: &Path, number: u32) -> io::Result<Self> {
         let path = path(dir, number);
-        // What an earlier try has left is not in use: the marker does not name it.
+        // A file left by an earlier attempt is safe to truncate, because the marker does not reference it.
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(true).open(&path);
         let file =
@@ -80,33 +80,32 @@ impl Segment {
         Ok(Self { number, path: path.into(), file: file.into(), bytes, end: 0, last_index: None })
     }
 
-    /// Fills the file with zeros up to `wanted`, as far as there is room, but at least up to `needed`.
+    /// Extends the file with zeros to `target` bytes if space allows, and to at least `required` bytes.
     ///
     /// # Errors
-    /// That there is no room for what is needed: it is as long as there was, and can be filled on. Else what the
-    /// file system says.
-    pub(super) fn fill(&mut self, needed: u64, wanted: u64) -> io::Result<()> {
-        let wanted = wanted.next_multiple_of(ZEROS.len() as u64);
-        while self.bytes < wanted {
-            let len = (wanted - self.bytes).min(ZEROS.len() as u64);
+    /// Returns a disk-full error if the file cannot reach `required` bytes. The file keeps the space it obtained, and the call can be retried. Also returns any other file system error.
+    pub(super) fn preallocate(&mut self, required: u64, target: u64) -> io::Result<()> {
+        let target = target.next_multiple_of(ZEROS.len() as u64);
+        while self.bytes < target {
+            let len = (target - self.bytes).min(ZEROS.len() as u64);
             let zeros = &ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())];
             match self.file.write_at(zeros, self.bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => self.bytes += written as u64,
-                Err(error) if is_full(&error) && self.bytes >= needed => break,
+                Err(error) if is_full(&error) && self.bytes >= required => break,
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// `error` with its place.
-    pub(super) fn named(&self, offset: u64, error: &io::Error) -> io::Error {
+    /// Adds the segment path and `offset` to `error`.
+    pub(super) fn annotate_error(&self, offset: u64, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("{} at offset {offset}: {error}", self.path.display()))
     }
 
-    pub(super) fn damaged(&self, offset: u64, reason: &str) -> io::Error {
-        self.named(offset, &io::Error::new(io::ErrorKind::InvalidData, reason))
+    pub(super) fn corruption_error(&self, offset: u64, reason: &str) -> io::Error {
+        self.annotate_error(offset, &io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 }
 
@@ -114,22 +113,22 @@ pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{number:08}.wal"))
 }
 
-/// The files in `dir`, by number.
+/// Lists the segment files in `dir`, keyed by number.
 pub(super) fn files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
-        let found = entry?.path();
-        let number = found.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+        let entry_path = entry?.path();
+        let number = entry_path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         if let Some(number) = number
-            && found == path(dir, number)
+            && entry_path == path(dir, number)
         {
-            files.insert(number, found);
+            files.insert(number, entry_path);
         }
     }
     Ok(files)
 }
 
-/// Makes everything in the log's files durable. Blocks for the disk.
+/// Syncs all segment files and their directory. Blocks on disk I/O.
 pub(super) fn sync(dir: &Path) -> io::Result<()> {
     for path in files(dir)?.values() {
         File::open(path)?.sync_all()?;
@@ -137,14 +136,14 @@ pub(super) fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// A short write has failed (invariant 6): the rest is only tried to learn why.
-pub(crate) fn write_whole(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+/// Writes `bytes` at `offset`, treating a short write as a failure (invariant 6). The remainder is attempted only to obtain the underlying error.
+pub(crate) fn write_exact(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     let written = file.write_at(bytes, offset)?;
     if written == bytes.len() {
         return Ok(());
     }
     file.write_at(&bytes[written..], offset + written as u64)?;
-    let reason = format!("a write of {} bytes at offset {offset} wrote only {written}", bytes.len());
+    let reason = format!("short write of {} bytes at offset {offset}: wrote only {written}", bytes.len());
     Err(io::Error::new(io::ErrorKind::WriteZero, reason))
 }
 
@@ -153,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_bytes_and_every_flipped_bit() {
+    fn preamble_matches_golden_bytes_and_detects_bit_flips() {
         let preamble = Preamble { number: 258, salt: 7 };
         let good = preamble.encode();
         assert_eq!(good[..16], *b"HEARTHW\x01\x02\x01\0\0\x07\0\0\0");
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_of_the_log_count() {
+    fn lists_only_segment_files() {
         let dir = tempfile::TempDir::new().unwrap();
         for name in ["00000002.wal", "00000010.wal", "2.wal", "00000003.new", "x.wal", "100000000.wal"] {
             fs::write(dir.path().join(name), "").unwrap();

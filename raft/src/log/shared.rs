@@ -1,40 +1,39 @@
-//! What the log's callers and its writer share.
+//! State shared between the log's callers and its writer thread.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use prometheus::Histogram;
 
-use crate::log::held::HeldVote;
-use crate::log::underway::Underway;
+use crate::log::held::CurrentVote;
+use crate::log::underway::InFlightSync;
 use crate::log::wal::Wal;
-use crate::stages::Stages;
+use crate::stages::StageTracker;
 
-pub(crate) struct Shared {
+pub(crate) struct SharedLog {
     pub(super) wal: Mutex<Wal>,
-    /// Notified when there is work for the writer and it sleeps.
+    /// Wakes the idle writer when there is work.
     pub(super) work: Condvar,
     pub(super) read_bytes_max: u64,
     pub(super) fsync_seconds: Histogram,
-    pub(super) underway: Arc<Underway>,
-    pub(super) held: Arc<HeldVote>,
-    /// Set where writes are traced.
-    pub(super) stages: OnceLock<Arc<Stages>>,
+    pub(super) in_flight_sync: Arc<InFlightSync>,
+    pub(super) current_vote: Arc<CurrentVote>,
+    /// Set only if write tracing is enabled.
+    pub(super) stages: OnceLock<Arc<StageTracker>>,
 }
 
-impl Shared {
-    /// A poisoned lock means that a holder panicked between two memory operations; the
-    /// node is going down anyway, and the failure mark below keeps it from acknowledging.
+impl SharedLog {
+    /// Locks the log. A poisoned lock means that a thread panicked in the middle of an in-memory update. The node is shutting down anyway, and marking the log as failed prevents further acknowledgements.
     pub(super) fn lock(&self) -> MutexGuard<'_, Wal> {
         self.wal.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
             let mut wal = poisoned.into_inner();
-            wal.fail("a thread panicked while it held the log");
+            wal.fail("a thread panicked while holding the log lock");
             wal
         })
     }
 
-    /// Makes a change to the log, and wakes the writer if it sleeps. A change that fails half-way sticks.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
+    /// Applies `change` to the log and wakes the writer if it is idle. If `change` fails, the log fails permanently.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
         let mut wal = self.lock();
         wal.check()?;
         if let Err(error) = change(&mut wal) {

@@ -1,4 +1,4 @@
-//! The log's writer in a simulation: a task instead of a thread, on a disk that takes its time and loses what was not synced.
+//! The log writer for simulations. It runs as a task instead of a thread, on a simulated disk that adds latency and loses unsynced writes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -7,71 +7,71 @@ use std::time::Duration;
 
 use crate::log::LogStore;
 use crate::log::frame::SECTOR_LEN;
-use crate::log::shared::Shared;
+use crate::log::shared::SharedLog;
 use crate::log::wal::Group;
-use crate::log::writer::{Stopped, Writer};
+use crate::log::writer::{WriterExitGuard, Writer};
 use crate::simulation::chance;
 
-/// How often the writer looks for work.
+/// Interval at which the writer polls for work.
 const TICK: Duration = Duration::from_millis(1);
 
 impl LogStore {
-    /// How many groups of records were synced.
-    pub(crate) fn groups(&self) -> u64 {
+    /// Returns the number of record groups synced so far.
+    pub(crate) fn synced_group_count(&self) -> u64 {
         self.shared.fsync_seconds.get_sample_count()
     }
 }
 
 impl Writer {
-    pub(super) async fn run_simulated(mut self, shared: Arc<Shared>) {
-        let _stopped = Stopped(&shared);
+    pub(super) async fn run_simulated(mut self, shared: Arc<SharedLog>) {
+        let _stopped = WriterExitGuard(&shared);
         loop {
-            let taken = {
+            let next_group = {
                 let mut wal = shared.lock();
-                match wal.take() {
+                match wal.take_group() {
                     Ok(None) if wal.closing => return,
-                    Ok(taken) => taken,
+                    Ok(next_group) => next_group,
                     Err(error) => return wal.fail(error),
                 }
             };
-            let Some(group) = taken else {
+            let Some(group) = next_group else {
                 tokio::time::sleep(TICK).await;
                 continue;
             };
-            let unsynced = Unsynced::of(&self, &group);
+            let unsynced = UnsyncedFrame::new(&self, &group);
             tokio::time::sleep(fsync_time()).await;
             if let Some(mut unsynced) = unsynced {
                 unsynced.is_synced = true;
             }
-            if !self.put(group, &shared) {
+            if !self.commit_group(group, &shared) {
                 return;
             }
         }
     }
 }
 
-/// A millisecond or three, and now and then a disk that thinks about it.
+/// Returns a random fsync latency: up to 3 ms, with an occasional long stall.
 fn fsync_time() -> Duration {
-    Duration::from_millis(match chance::below(100) {
-        0 => 100 + chance::below(400),
-        _ => chance::below(4),
+    Duration::from_millis(match chance::random_below(100) {
+        0 => 100 + chance::random_below(400),
+        _ => chance::random_below(4),
     })
 }
 
-/// A frame on its way to the disk. When the power goes meanwhile, any of its sectors may be there.
-struct Unsynced {
+/// A frame that is being written. After a power loss, any subset of its sectors may be on disk.
+struct UnsyncedFrame {
     file: Arc<File>,
     offset: u64,
     bytes: Vec<u8>,
     is_synced: bool,
 }
 
-impl Unsynced {
-    /// `None` where nothing of it can be there yet: its file is only made, or made longer, with it.
-    fn of(writer: &Writer, group: &Group) -> Option<Self> {
+impl UnsyncedFrame {
+    /// Returns `None` if no part of the frame can be on disk yet, because its segment must first be created or extended.
+    fn new(writer: &Writer, group: &Group) -> Option<Self> {
         let segment = &writer.segment;
-        let has_room = group.segment == segment.number && group.frame.end() <= segment.bytes;
-        has_room.then(|| Self {
+        let fits = group.segment == segment.number && group.frame.end() <= segment.bytes;
+        fits.then(|| Self {
             file: Arc::clone(&segment.file),
             offset: group.frame.offset,
             bytes: group.frame.bytes.clone(),
@@ -80,21 +80,21 @@ impl Unsynced {
     }
 }
 
-impl Drop for Unsynced {
+impl Drop for UnsyncedFrame {
     fn drop(&mut self) {
         if self.is_synced {
             return;
         }
-        // All, nothing, or one sector and not the other.
-        let kept = chance::below(3);
+        // Persist no sectors, all of them, or a random subset.
+        let kept = chance::random_below(3);
         let (mut offset, mut rest) = (self.offset, self.bytes.as_slice());
         while !rest.is_empty() {
-            let room = SECTOR_LEN - usize::try_from(offset).unwrap() % SECTOR_LEN;
-            let (sector, behind) = rest.split_at(room.min(rest.len()));
-            if kept == 1 || kept == 2 && chance::below(2) == 0 {
+            let sector_remaining = SECTOR_LEN - usize::try_from(offset).unwrap() % SECTOR_LEN;
+            let (sector, remainder) = rest.split_at(sector_remaining.min(rest.len()));
+            if kept == 1 || kept == 2 && chance::random_below(2) == 0 {
                 self.file.write_all_at(sector, offset).unwrap();
             }
-            (offset, rest) = (offset + sector.len() as u64, behind);
+            (offset, rest) = (offset + sector.len() as u64, remainder);
         }
     }
 }

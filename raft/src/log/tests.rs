@@ -1,5 +1,4 @@
-//! openraft's conformance suite over the real storage, and what it does not cover: group commit and
-//! restarts.
+//! Runs openraft's conformance suite against the real storage, and tests what the suite omits: group commit and restarts.
 
 mod damage;
 #[cfg(target_os = "linux")]
@@ -20,7 +19,7 @@ use crate::command::Command;
 use crate::command::op::Op;
 use crate::seed::seed;
 use crate::state::history::HistoryLimits;
-use crate::state::machine::{Published, StateMachine};
+use crate::state::machine::{StateHandle, StateMachine};
 use crate::state::metrics::StateMetrics;
 use crate::state::watch::Watches;
 
@@ -34,17 +33,16 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     }
 }
 
-/// The log in `dir/log`, created if need be.
-fn opened(dir: &Path, options: &LogOptions) -> io::Result<LogStore> {
+/// Opens the log in `dir/log`, creating it if necessary.
+fn open_log(dir: &Path, options: &LogOptions) -> io::Result<LogStore> {
     let dir = dir.join("log");
     std::fs::create_dir_all(&dir)?;
     LogStore::create(&dir)?;
     LogStore::open(&dir, options, &Registry::new())
 }
 
-/// Waits until the writer has counted, and removed, what belongs to everything before. It does so after it has
-/// told who waits for a group, and before it writes the next one: a single vote may be in the same group.
-async fn settled(log: &mut LogStore) {
+/// Waits until the writer has finished the accounting and segment deletion for all earlier operations. The writer does this after notifying a group's waiters and before writing the next group. Two votes are needed because the first may join the same group.
+async fn wait_for_writer(log: &mut LogStore) {
     for term in [2, 3] {
         log.save_vote(&Vote::new(term, 2)).await.unwrap();
     }
@@ -52,7 +50,7 @@ async fn settled(log: &mut LogStore) {
 
 fn open(dir: &Path) -> (LogStore, StateMachine) {
     let registry = Registry::new();
-    let log = opened(dir, &LogOptions::default()).unwrap();
+    let log = open_log(dir, &LogOptions::default()).unwrap();
     let metrics = StateMetrics::register(&registry).unwrap();
     Checkpoints::create(&dir.join("state")).unwrap();
     let (checkpoints, view) = Checkpoints::open(
@@ -61,7 +59,7 @@ fn open(dir: &Path) -> (LogStore, StateMachine) {
         metrics.checkpoint_written_unix_seconds.clone(),
     )
     .unwrap();
-    let published = Published::new(Arc::clone(&view));
+    let published = StateHandle::new(Arc::clone(&view));
     let history = HistoryLimits { events_max: 1000, bytes_max: 1 << 20, backlog_bytes_max: 0 };
     let watches = Watches::new(history, view.revision());
     let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None);
@@ -97,27 +95,27 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
 }
 
 #[tokio::test]
-async fn entries_vote_and_committed_survive_a_restart() {
+async fn entries_vote_and_committed_survive_restart() {
     let dir = TempDir::new().unwrap();
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
     append(&mut log, (0..10).map(|i| entry(i, 100)).collect()).await.unwrap();
     log.save_committed(Some(LogId::new_term_index(1, 7))).await.unwrap();
     log.save_vote(&Vote::new_committed(3, 2)).await.unwrap();
     drop(log);
 
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
     let entries = log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (0..10).map(|i| entry(i, 100)).collect::<Vec<_>>());
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 2)));
-    assert_eq!(Vote::from(log.held_vote().get()), Vote::new_committed(3, 2));
+    assert_eq!(Vote::from(log.current_vote().get()), Vote::new_committed(3, 2));
     assert_eq!(log.read_committed().await.unwrap(), Some(LogId::new_term_index(1, 7)));
 }
 
-/// Appends that arrive while an fdatasync is under way share the next one.
+/// Appends that arrive while an fdatasync is in flight share the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_appends_share_one_fsync() {
     let dir = TempDir::new().unwrap();
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
     let appends = 500;
     let durable = Arc::new(AtomicU64::new(0));
     let mut waiters = Vec::new();
@@ -139,10 +137,10 @@ async fn waiting_appends_share_one_fsync() {
 }
 
 #[tokio::test]
-async fn one_read_is_bounded_but_never_empty() {
+async fn read_is_size_limited_but_never_empty() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions { read_bytes_max: 2500, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
+    let mut log = open_log(dir.path(), &options).unwrap();
     append(&mut log, vec![entry(0, 5000), entry(1, 1000), entry(2, 1000), entry(3, 1000)]).await.unwrap();
     let lens = [(0, 1), (1, 2), (3, 1)];
     for (start, expected) in lens {
@@ -150,34 +148,34 @@ async fn one_read_is_bounded_but_never_empty() {
     }
 }
 
-/// Space comes back when the log is purged, and what is behind the purge stays.
+/// Purging reclaims disk space and keeps the entries after the purge index.
 #[tokio::test]
 async fn purged_files_are_removed() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions { segment_bytes: 64 << 10, memory_bytes: 0, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
+    let mut log = open_log(dir.path(), &options).unwrap();
     for index in (0..5000).step_by(50) {
         append(&mut log, (index..index + 50).map(|index| entry(index, 1000)).collect()).await.unwrap();
     }
-    settled(&mut log).await;
+    wait_for_writer(&mut log).await;
     let before = log.disk_bytes();
-    assert_eq!(log.last_beyond(before), 0);
-    assert_eq!(log.last_beyond(0), 4999);
-    // The newest file is filled ahead, and stays.
-    let beyond = log.last_beyond(before / 2);
-    assert!((1000..4000).contains(&beyond), "{beyond}");
-    log.purge(LogId::new_term_index(1, beyond)).await.unwrap();
-    settled(&mut log).await;
+    assert_eq!(log.purge_index_for_size(before), 0);
+    assert_eq!(log.purge_index_for_size(0), 4999);
+    // The newest segment is preallocated and is never deleted.
+    let purge_index = log.purge_index_for_size(before / 2);
+    assert!((1000..4000).contains(&purge_index), "{purge_index}");
+    log.purge(LogId::new_term_index(1, purge_index)).await.unwrap();
+    wait_for_writer(&mut log).await;
     assert!((before / 4..before / 3 * 2).contains(&log.disk_bytes()), "{} of {before}", log.disk_bytes());
     log.purge(LogId::new_term_index(1, 4900)).await.unwrap();
     append(&mut log, vec![entry(5000, 10)]).await.unwrap();
-    settled(&mut log).await;
+    wait_for_writer(&mut log).await;
     assert!(log.disk_bytes() < before / 2, "{} of {before} bytes left", log.disk_bytes());
-    let old = wal_files(dir.path()).len();
-    assert!(old <= 4, "{old} files");
+    let file_count = wal_files(dir.path()).len();
+    assert!(file_count <= 4, "{file_count} files");
     drop(log);
 
-    let mut log = opened(dir.path(), &options).unwrap();
+    let mut log = open_log(dir.path(), &options).unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(LogId::new_term_index(1, 4900)));
     let expected: Vec<Entry> =
@@ -185,53 +183,52 @@ async fn purged_files_are_removed() {
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected);
 }
 
-/// A crash may undo the removal of some of the files that were purged, not of others.
+/// A crash may undo the deletion of any subset of the purged segments.
 #[tokio::test]
-async fn a_purged_file_that_comes_back_is_removed_again() {
+async fn reappearing_purged_segment_is_removed_again() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions { segment_bytes: 8 << 10, memory_bytes: 0, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
+    let mut log = open_log(dir.path(), &options).unwrap();
     for index in 0..60 {
         append(&mut log, vec![entry(index, 1000)]).await.unwrap();
     }
-    let before = copied(&dir);
+    let before = copy_log(&dir);
     log.purge(LogId::new_term_index(1, 50)).await.unwrap();
     append(&mut log, vec![entry(60, 1000)]).await.unwrap();
     drop(log);
-    let left = wal_files(dir.path());
+    let remaining = wal_files(dir.path());
     let removed: Vec<PathBuf> = wal_files(before.path())
         .into_iter()
         .filter(|path| !dir.path().join("log").join(path.file_name().unwrap()).exists())
         .collect();
     assert!(removed.len() >= 3, "{removed:?}");
-    // With a gap behind it, and without.
-    for (back, stays) in [(&removed[..1], false), (&removed[removed.len() - 1..], true), (&removed[..], true)]
+    // Restore segments with and without a gap after them.
+    for (restored, is_kept) in [(&removed[..1], false), (&removed[removed.len() - 1..], true), (&removed[..], true)]
     {
-        let copy = copied(&dir);
-        for path in back {
+        let copy = copy_log(&dir);
+        for path in restored {
             std::fs::copy(path, copy.path().join("log").join(path.file_name().unwrap())).unwrap();
         }
-        let mut log = opened(copy.path(), &options).unwrap();
+        let mut log = open_log(copy.path(), &options).unwrap();
         let entries = log.try_get_log_entries(..).await.unwrap();
         assert_eq!(entries, (51..61).map(|index| entry(index, 1000)).collect::<Vec<_>>());
-        assert_eq!(wal_files(copy.path()).len(), left.len() + if stays { back.len() } else { 0 });
-        // Those that stay go with the next purge.
+        assert_eq!(wal_files(copy.path()).len(), remaining.len() + if is_kept { restored.len() } else { 0 });
+        // Segments that recovery kept are deleted by the next purge.
         log.purge(LogId::new_term_index(1, 51)).await.unwrap();
-        settled(&mut log).await;
-        assert!(wal_files(copy.path()).len() <= left.len() + 1);
+        wait_for_writer(&mut log).await;
+        assert!(wal_files(copy.path()).len() <= remaining.len() + 1);
     }
 }
 
-/// Whatever is done to it, the log holds what it should, now and after it was opened again, as it was closed or
-/// as a kill leaves it; in small files, and with little memory, so that most entries are read from them.
+/// Applies random operations and compares the log with a model, including after a clean restart and after a kill. Segments and the cache are small, so most entries are read from disk.
 #[tokio::test]
-async fn a_log_is_what_was_done_to_it() {
+async fn log_matches_model_under_random_operations() {
     let mut random = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(seed());
     let mut random = |below: u64| rand::RngExt::random_range(&mut random, 0..below);
     let dir = TempDir::new().unwrap();
     let options = LogOptions { segment_bytes: 6 << 10, memory_bytes: 3000, read_bytes_max: 4000 };
-    let mut log = opened(dir.path(), &options).unwrap();
-    // Expected.
+    let mut log = open_log(dir.path(), &options).unwrap();
+    // The model.
     let (mut entries, mut purged, mut vote): (Vec<Entry>, Option<u64>, Option<Vote>) =
         (Vec::new(), None, None);
     for step in 0..600 {
@@ -245,11 +242,11 @@ async fn a_log_is_what_was_done_to_it() {
                 entries.truncate(usize::try_from(keep).unwrap());
             }
             1 => {
-                // Sometimes past the end, as a snapshot does.
+                // Sometimes purge past the end, as installing a snapshot does.
                 let upto = first + random(entries.len() as u64 + 3);
                 log.purge(LogId::new_term_index(1, upto)).await.unwrap();
-                let gone = usize::try_from(upto + 1 - first).unwrap().min(entries.len());
-                entries.drain(..gone);
+                let purged_count = usize::try_from(upto + 1 - first).unwrap().min(entries.len());
+                entries.drain(..purged_count);
                 purged = Some(upto);
             }
             2 => {
@@ -258,18 +255,18 @@ async fn a_log_is_what_was_done_to_it() {
                 vote = Some(new);
             }
             3 => {
-                // A kill: what is durable is there, and nothing else is promised.
+                // Simulate a kill. Only durable data is guaranteed to survive.
                 let killed = Vote::new(step, 9);
-                // Twice: behind the second, files that were purged before the first are gone.
+                // Save twice: once the second save returns, segments purged before the first have been deleted.
                 log.save_vote(&killed).await.unwrap();
                 log.save_vote(&killed).await.unwrap();
                 vote = Some(killed);
-                let copy = copied(&dir);
-                let mut copied = opened(copy.path(), &options).unwrap();
+                let copy = copy_log(&dir);
+                let mut copied = open_log(copy.path(), &options).unwrap();
                 assert!(copied.try_get_log_entries(..).await.unwrap() == entries, "step {step}");
                 assert_eq!(copied.read_vote().await.unwrap(), vote, "step {step}");
                 drop(log);
-                log = opened(dir.path(), &options).unwrap();
+                log = open_log(dir.path(), &options).unwrap();
             }
             _ => {
                 let more: Vec<Entry> = (0..1 + random(4))
@@ -305,14 +302,14 @@ async fn a_log_is_what_was_done_to_it() {
     }
 }
 
-/// Where the last byte that was written ends, in the oldest file.
-fn written(dir: &Path) -> usize {
-    let bytes = std::fs::read(wal_file(dir)).unwrap();
+/// Returns the offset just past the last written byte of the oldest segment.
+fn written_len(dir: &Path) -> usize {
+    let bytes = std::fs::read(oldest_wal_file(dir)).unwrap();
     recovery::len_without_trailing_zeros(&bytes)
 }
 
-/// What a kill of the process leaves while `dir` is in use.
-fn copied(dir: &TempDir) -> TempDir {
+/// Copies the log in `dir` while it is open, which yields the state that a killed process would leave.
+fn copy_log(dir: &TempDir) -> TempDir {
     let copy = TempDir::new().unwrap();
     std::fs::create_dir(copy.path().join("log")).unwrap();
     for path in wal_files(dir.path()).into_iter().chain([dir.path().join("log-newest")]) {
@@ -325,52 +322,52 @@ fn wal_files(dir: &Path) -> Vec<PathBuf> {
     segment::files(&dir.join("log")).unwrap().into_values().collect()
 }
 
-/// The oldest.
-fn wal_file(dir: &Path) -> PathBuf {
+/// Returns the path of the oldest segment.
+fn oldest_wal_file(dir: &Path) -> PathBuf {
     wal_files(dir).swap_remove(0)
 }
 
-/// A snapshot may follow, and is installed elsewhere: see [`LogStore::truncate_after`].
+/// A snapshot install, which bypasses the log, may follow. See [`LogStore::truncate_after`].
 #[tokio::test]
-async fn a_truncated_log_is_so_on_disk() {
+async fn truncation_is_durable() {
     let dir = TempDir::new().unwrap();
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
     append(&mut log, (0..6).map(|index| entry(index, 20)).collect()).await.unwrap();
     log.truncate_after(Some(LogId::new_term_index(1, 2))).await.unwrap();
-    let copy = copied(&dir);
-    let mut log = opened(copy.path(), &LogOptions::default()).unwrap();
+    let copy = copy_log(&dir);
+    let mut log = open_log(copy.path(), &LogOptions::default()).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(LogId::new_term_index(1, 2)));
 }
 
-/// The marker may only run behind by what was not reported durable.
+/// The marker may only lag by data that has not been reported durable.
 #[tokio::test]
-async fn the_marker_names_a_file_before_anything_in_it_is_durable() {
+async fn marker_is_updated_before_new_segment_is_reported_durable() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions { segment_bytes: 8 << 10, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
-    let mut early = copied(&dir);
+    let mut log = open_log(dir.path(), &options).unwrap();
+    let mut early = copy_log(&dir);
     let mut files = 1;
     for index in 0..40 {
         append(&mut log, vec![entry(index, 1000)]).await.unwrap();
-        let newest = Newest::read(&dir.path().join("log-newest")).unwrap().unwrap().segment;
+        let newest = SegmentMarker::read(&dir.path().join("log-newest")).unwrap().unwrap().segment;
         assert_eq!(Some(&newest), segment::files(&dir.path().join("log")).unwrap().keys().next_back());
         if newest > files {
-            // As far as a crash lets the new file get before the marker: what is whole stays, what is not goes.
+            // Simulate crashes at several points before the marker is updated. A complete frame is kept and an incomplete one is discarded.
             let new = segment::path(&dir.path().join("log"), newest);
             let bytes = std::fs::read(&new).unwrap();
             let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-            for (len, whole) in [(0, false), (20, false), (600, false), (written, true)] {
-                let copy = copied(&dir);
+            for (len, complete) in [(0, false), (20, false), (600, false), (written, true)] {
+                let copy = copy_log(&dir);
                 std::fs::copy(early.path().join("log-newest"), copy.path().join("log-newest")).unwrap();
                 std::fs::write(segment::path(&copy.path().join("log"), newest), &bytes[..len]).unwrap();
-                let mut log = opened(copy.path(), &options).unwrap();
+                let mut log = open_log(copy.path(), &options).unwrap();
                 let found = log.try_get_log_entries(..).await.unwrap().len() as u64;
-                assert_eq!(found, index + u64::from(whole), "{len} bytes of file {newest}");
+                assert_eq!(found, index + u64::from(complete), "{len} bytes of file {newest}");
                 append(&mut log, vec![entry(found, 1000)]).await.unwrap();
             }
             files = newest;
         }
-        early = copied(&dir);
+        early = copy_log(&dir);
     }
     assert!(files > 3);
 }

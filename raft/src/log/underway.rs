@@ -1,5 +1,4 @@
-//! The fdatasync that is under way, for a look from outside: the thread that waits for the disk
-//! cannot tell that it waits.
+//! Tracks the in-flight fdatasync so that other threads can observe it. The writer thread cannot report a stall while it is blocked on the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,72 +6,72 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// When the fdatasync that has not returned was begun, with the write before it. There is one at most.
+/// The start time of the in-flight write and fdatasync. At most one is in flight at a time.
 #[derive(Debug)]
-pub(crate) struct Underway {
+pub(crate) struct InFlightSync {
     created: Instant,
-    /// Nanoseconds from then to its beginning; 0 while there is none. Every write looks.
-    begun_ns: AtomicU64,
+    /// Start time in nanoseconds since `created`, or 0 if no sync is in flight. Read on every write.
+    started_ns: AtomicU64,
 }
 
-impl Default for Underway {
+impl Default for InFlightSync {
     fn default() -> Self {
-        Self { created: Instant::now(), begun_ns: AtomicU64::new(0) }
+        Self { created: Instant::now(), started_ns: AtomicU64::new(0) }
     }
 }
 
-impl Underway {
-    /// Notes the beginning; it ends when the guard is dropped.
-    pub(crate) fn begin(self: &Arc<Self>) -> Begun {
-        let begun = Instant::now();
-        let ns = u64::try_from(begun.duration_since(self.created).as_nanos()).unwrap_or(u64::MAX);
-        self.begun_ns.store(ns.max(1), Ordering::Relaxed);
-        Begun { underway: Arc::clone(self), begun }
+impl InFlightSync {
+    /// Records the start of a sync. The sync ends when the returned guard is dropped.
+    pub(crate) fn begin(self: &Arc<Self>) -> SyncGuard {
+        let started = Instant::now();
+        let ns = u64::try_from(started.duration_since(self.created).as_nanos()).unwrap_or(u64::MAX);
+        self.started_ns.store(ns.max(1), Ordering::Relaxed);
+        SyncGuard { in_flight_sync: Arc::clone(self), started }
     }
 
-    /// For how long it has been under way.
-    pub(crate) fn lasting(&self) -> Option<Duration> {
-        match self.begun_ns.load(Ordering::Relaxed) {
+    /// Returns how long the current sync has been in flight, if there is one.
+    pub(crate) fn elapsed(&self) -> Option<Duration> {
+        match self.started_ns.load(Ordering::Relaxed) {
             0 => None,
             ns => Some(self.created.elapsed().saturating_sub(Duration::from_nanos(ns))),
         }
     }
 }
 
-/// An fdatasync that is under way.
+/// Guard that marks an fdatasync as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Begun {
-    underway: Arc<Underway>,
-    begun: Instant,
+pub(crate) struct SyncGuard {
+    in_flight_sync: Arc<InFlightSync>,
+    started: Instant,
 }
 
-impl Begun {
+impl SyncGuard {
     pub(crate) fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+        self.started.elapsed()
     }
 }
 
-impl Drop for Begun {
+impl Drop for SyncGuard {
     fn drop(&mut self) {
-        self.underway.begun_ns.store(0, Ordering::Relaxed);
+        self.in_flight_sync.started_ns.store(0, Ordering::Relaxed);
     }
 }
 
-/// Tells whether the log waits for its disk longer than it should.
+/// Detects when the log has been blocked on the disk for longer than a timeout.
 #[derive(Clone)]
-pub(crate) struct Stall {
-    underway: Arc<Underway>,
+pub(crate) struct StallDetector {
+    in_flight_sync: Arc<InFlightSync>,
     pub(crate) timeout: Duration,
 }
 
-impl Stall {
-    pub(crate) fn new(underway: Arc<Underway>, timeout: Duration) -> Self {
-        Self { underway, timeout }
+impl StallDetector {
+    pub(crate) fn new(in_flight_sync: Arc<InFlightSync>, timeout: Duration) -> Self {
+        Self { in_flight_sync, timeout }
     }
 
-    /// For how long the log has waited, when that is a stall.
-    pub(crate) fn lasting(&self) -> Option<Duration> {
-        self.underway.lasting().filter(|lasting| *lasting > self.timeout)
+    /// Returns how long the log has been blocked, if that exceeds the timeout.
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
+        self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > self.timeout)
     }
 }
 
@@ -81,14 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_lasts_until_it_ends() {
-        let underway = Arc::new(Underway::default());
-        assert_eq!(underway.lasting(), None);
-        let begun = underway.begin();
+    fn reports_elapsed_time_until_guard_is_dropped() {
+        let in_flight_sync = Arc::new(InFlightSync::default());
+        assert_eq!(in_flight_sync.elapsed(), None);
+        let guard = in_flight_sync.begin();
         std::thread::sleep(Duration::from_millis(5));
-        assert!(underway.lasting().unwrap() >= Duration::from_millis(5));
-        assert!(underway.lasting().unwrap() <= begun.elapsed());
-        drop(begun);
-        assert_eq!(underway.lasting(), None);
+        assert!(in_flight_sync.elapsed().unwrap() >= Duration::from_millis(5));
+        assert!(in_flight_sync.elapsed().unwrap() <= guard.elapsed());
+        drop(guard);
+        assert_eq!(in_flight_sync.elapsed(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! What the log holds, and the groups of records that wait for the disk.
+//! The in-memory log state and the record groups waiting to be written.
 
 use std::collections::VecDeque;
 use std::io;
@@ -7,103 +7,102 @@ use openraft::storage::IOFlushed;
 
 use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::types::{Entry, TypeConfig};
-use crate::log::entries::{Entries, Position};
+use crate::log::entries::{EntryIndex, Position};
 use crate::log::frame::{self, Frame};
-use crate::log::records::{self, BeforeV1, HardState};
-use crate::log::recovery::Recovered;
+use crate::log::records::{self, PriorStateV1, HardState};
+use crate::log::recovery::RecoveredLog;
 use crate::log::segment::{Preamble, Segment};
 
-/// A frame takes no more records from here on: reading one takes as much memory.
+/// Size at which a frame stops accepting records. Reading a frame requires as much memory as its size.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// Memory for frames that is kept for the next one.
+/// Maximum capacity of a frame buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
-/// Who is told when a group is durable.
+/// A callback or channel that is notified when a group is durable.
 pub(super) enum Waiter {
     Raft(IOFlushed<TypeConfig>),
     Signal(tokio::sync::oneshot::Sender<io::Result<()>>),
 }
 
 impl Waiter {
-    pub(super) fn tell(self, result: &io::Result<()>) {
+    pub(super) fn notify(self, result: &io::Result<()>) {
         let result = match result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
         match self {
             Waiter::Raft(flushed) => flushed.io_completed(result),
-            // The waiter may have gone away; then nobody relies on the answer.
+            // If the receiver was dropped, nothing depends on the result.
             Waiter::Signal(done) => drop(done.send(result)),
         }
     }
 }
 
-/// What one fdatasync makes durable: a frame, and what follows from it.
+/// The unit of group commit: one frame, plus the actions to take once it is durable.
 pub(super) struct Group {
     pub(super) segment: u32,
     salt: u32,
     pub(super) frame: Frame,
     pub(super) waiters: Vec<Waiter>,
-    /// The highest index of an entry in it.
+    /// Highest index of any entry in the group.
     pub(super) last_index: Option<u64>,
-    /// Up to which index it purges the log.
-    pub(super) purges: Option<u64>,
+    /// Index up to which this group purges the log.
+    pub(super) purge_index: Option<u64>,
 }
 
 impl Group {
     fn new(segment: u32, salt: u32, frame: Frame) -> Self {
-        Self { segment, salt, frame, waiters: Vec::new(), last_index: None, purges: None }
+        Self { segment, salt, frame, waiters: Vec::new(), last_index: None, purge_index: None }
     }
 
-    /// Where it ends, or will end.
+    /// Returns the current end position of the group's frame.
     pub(super) fn end(&self) -> Position {
         Position { segment: self.segment, offset: self.frame.end() }
     }
 }
 
-/// The log in memory. Guarded by one std mutex, of which every holder only touches memory.
+/// The in-memory log state. Guarded by a single std mutex that is never held during I/O.
 pub(super) struct Wal {
-    pub(super) hard: HardState,
-    pub(super) entries: Entries,
-    /// Oldest first; the last is the one that is written to.
+    pub(super) hard_state: HardState,
+    pub(super) entries: EntryIndex,
+    /// Segments, oldest first. The last one receives writes.
     pub(super) segments: VecDeque<Segment>,
-    /// Whether the log id that is committed was not written yet. It rides along with the next group.
+    /// Whether the committed log ID has yet to be written. It is included in the next group.
     committed_unwritten: bool,
-    /// Takes the records that come now. What waits is bounded by the proposals that a node lets in, and by what
-    /// a leader sends before it is answered; a leader whose disk hangs takes no more (`store::stall`).
+    /// The group that accepts new records. The backlog is bounded by the proposals that a node admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk rejects new proposals (`store::stall`).
     open: Group,
-    /// Waits for the disk before it.
-    full: VecDeque<Group>,
-    /// The number of the last frame that was handed to the disk.
-    number: u64,
+    /// Closed groups, which are written before `open`.
+    closed: VecDeque<Group>,
+    /// Sequence number of the last frame handed to the writer.
+    last_frame_number: u64,
     segment_bytes: u64,
-    spare: Vec<u8>,
-    /// Whether the writer sleeps: to wake who does not costs a system call, too.
+    spare_buffer: Vec<u8>,
+    /// Whether the writer is asleep. This avoids a wakeup system call while it is running.
     pub(super) idle: bool,
     pub(super) closing: bool,
-    /// The first failure of a write or fsync. It never goes away.
+    /// The first write or fsync error. It is never cleared.
     failed: Option<String>,
 }
 
 impl Wal {
     /// # Errors
-    /// `InvalidInput` when a record is too long, which those that a file begins with are not.
-    pub(super) fn new(recovered: Recovered, segment_bytes: u64) -> io::Result<Self> {
-        let Recovered { hard, entries, segments, newest, salt, number } = recovered;
+    /// Returns `InvalidInput` if a record is too long, which cannot happen for the first record of a segment.
+    pub(super) fn new(recovered: RecoveredLog, segment_bytes: u64) -> io::Result<Self> {
+        let RecoveredLog { hard_state, entries, segments, newest, salt, last_frame_number } = recovered;
         let end = Position { segment: newest.number, offset: newest.end };
-        let before = before(&hard, &entries);
-        let open = next(end, salt, segment_bytes, &before, Vec::new())?;
+        let prior = prior_state(&hard_state, &entries);
+        let open = next_group(end, salt, segment_bytes, &prior, Vec::new())?;
         Ok(Self {
-            hard,
+            hard_state,
             entries,
             segments,
             committed_unwritten: false,
             open,
-            full: VecDeque::new(),
-            number,
+            closed: VecDeque::new(),
+            last_frame_number,
             segment_bytes,
-            spare: Vec::new(),
+            spare_buffer: Vec::new(),
             idle: false,
             closing: false,
             failed: None,
@@ -111,7 +110,7 @@ impl Wal {
     }
 
     /// # Errors
-    /// What failed before.
+    /// Returns the earlier failure, if the log has failed.
     pub(super) fn check(&self) -> io::Result<()> {
         match &self.failed {
             None => Ok(()),
@@ -123,13 +122,13 @@ impl Wal {
         self.failed.get_or_insert_with(|| reason.to_string());
     }
 
-    /// The last entry, purged or not.
+    /// Returns the ID of the last entry, even if it was purged.
     pub(super) fn last(&self) -> Option<LogIdV1> {
-        self.entries.last().or(self.hard.purged)
+        self.entries.last().or(self.hard_state.purged)
     }
 
     /// # Errors
-    /// `InvalidInput` when the entry does not follow the last one, or is too long.
+    /// Returns `InvalidInput` if the entry does not directly follow the last one, or is too long.
     pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
         if self.open.frame.bytes.len() >= FRAME_BYTES_MAX {
             self.close_group()?;
@@ -144,12 +143,12 @@ impl Wal {
 
     pub(super) fn save_vote(&mut self, vote: VoteV1) -> io::Result<()> {
         records::put_vote(&mut self.open.frame, &vote)?;
-        self.hard.vote = Some(vote);
+        self.hard_state.vote = Some(vote);
         Ok(())
     }
 
     pub(super) fn save_committed(&mut self, committed: LogIdV1) {
-        self.hard.committed = Some(committed);
+        self.hard_state.committed = Some(committed);
         self.committed_unwritten = true;
     }
 
@@ -162,91 +161,91 @@ impl Wal {
     pub(super) fn purge(&mut self, purged: LogIdV1) -> io::Result<()> {
         records::put_purged(&mut self.open.frame, &purged)?;
         self.entries.purge(purged.index);
-        self.hard.purged = Some(purged);
-        self.open.purges = Some(purged.index);
+        self.hard_state.purged = Some(purged);
+        self.open.purge_index = Some(purged.index);
         Ok(())
     }
 
-    /// Tells `waiter` when everything up to here is durable.
-    pub(super) fn wait(&mut self, waiter: Waiter) {
+    /// Registers `waiter` to be notified when all records so far are durable.
+    pub(super) fn add_waiter(&mut self, waiter: Waiter) {
         self.open.waiters.push(waiter);
     }
 
-    /// The next group for the disk, if one waits.
-    pub(super) fn take(&mut self) -> io::Result<Option<Group>> {
-        if self.full.is_empty() {
-            let asked_for = !self.open.waiters.is_empty() || self.open.purges.is_some();
-            let last_call = self.closing && self.committed_unwritten;
-            if !asked_for && !last_call {
+    /// Removes and returns the next group to write, if any.
+    pub(super) fn take_group(&mut self) -> io::Result<Option<Group>> {
+        if self.closed.is_empty() {
+            let is_flush_requested = !self.open.waiters.is_empty() || self.open.purge_index.is_some();
+            let is_final_flush = self.closing && self.committed_unwritten;
+            if !is_flush_requested && !is_final_flush {
                 return Ok(None);
             }
-            if let Some(committed) = self.hard.committed.filter(|_| self.committed_unwritten) {
+            if let Some(committed) = self.hard_state.committed.filter(|_| self.committed_unwritten) {
                 records::put_committed(&mut self.open.frame, &committed)?;
                 self.committed_unwritten = false;
             }
             self.close_group()?;
         }
-        let Some(mut group) = self.full.pop_front() else { return Ok(None) };
-        self.number += 1;
-        group.frame.seal(self.number, group.salt)?;
+        let Some(mut group) = self.closed.pop_front() else { return Ok(None) };
+        self.last_frame_number += 1;
+        group.frame.seal(self.last_frame_number, group.salt)?;
         Ok(Some(group))
     }
 
-    /// Everybody who waits for a group that the disk was not given.
-    pub(super) fn waiters(&mut self) -> Vec<Waiter> {
-        let groups = self.full.iter_mut().chain([&mut self.open]);
+    /// Removes and returns the waiters of all groups that have not been handed to the writer.
+    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
+        let groups = self.closed.iter_mut().chain([&mut self.open]);
         groups.flat_map(|group| std::mem::take(&mut group.waiters)).collect()
     }
 
-    /// Takes the memory of a frame back.
-    pub(super) fn give_back(&mut self, memory: Vec<u8>) {
-        if memory.capacity() <= SPARE_BYTES_MAX {
-            self.spare = memory;
+    /// Keeps a frame's buffer for reuse.
+    pub(super) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
+        if buffer.capacity() <= SPARE_BYTES_MAX {
+            self.spare_buffer = buffer;
         }
     }
 
-    /// What comes from now on is in another group.
+    /// Closes the open group and starts a new one.
     fn close_group(&mut self) -> io::Result<()> {
-        let before = before(&self.hard, &self.entries);
-        let memory = std::mem::take(&mut self.spare);
-        let next = next(self.open.end(), self.open.salt, self.segment_bytes, &before, memory)?;
-        self.full.push_back(std::mem::replace(&mut self.open, next));
+        let prior = prior_state(&self.hard_state, &self.entries);
+        let buffer = std::mem::take(&mut self.spare_buffer);
+        let next = next_group(self.open.end(), self.open.salt, self.segment_bytes, &prior, buffer)?;
+        self.closed.push_back(std::mem::replace(&mut self.open, next));
         Ok(())
     }
 }
 
-fn before(hard: &HardState, entries: &Entries) -> BeforeV1 {
-    let HardState { vote, committed, purged } = *hard;
-    BeforeV1 { vote, committed, purged, last: entries.last().or(purged) }
+fn prior_state(hard_state: &HardState, entries: &EntryIndex) -> PriorStateV1 {
+    let HardState { vote, committed, purged } = *hard_state;
+    PriorStateV1 { vote, committed, purged, last: entries.last().or(purged) }
 }
 
-/// The group that follows what ends at `end`: in the same file, or in the next.
-fn next(
+/// Creates the group that follows position `end`, in the same segment or in the next one.
+fn next_group(
     end: Position,
     salt: u32,
     segment_bytes: u64,
-    before: &BeforeV1,
-    memory: Vec<u8>,
+    prior: &PriorStateV1,
+    buffer: Vec<u8>,
 ) -> io::Result<Group> {
     let offset = frame::aligned(end.offset);
     if offset >= segment_bytes {
-        return first_of(end.segment + 1, before, memory);
+        return first_group(end.segment + 1, prior, buffer);
     }
-    Ok(Group::new(end.segment, salt, Frame::begin(offset, &[], memory)))
+    Ok(Group::new(end.segment, salt, Frame::new(offset, &[], buffer)))
 }
 
-/// The first group of a file.
-fn first_of(segment: u32, before: &BeforeV1, memory: Vec<u8>) -> io::Result<Group> {
+/// Creates the first group of a segment.
+fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Result<Group> {
     let preamble = Preamble { number: segment, salt: rand::random() };
-    let mut frame = Frame::begin(0, &preamble.encode(), memory);
-    records::put_before(&mut frame, before)?;
+    let mut frame = Frame::new(0, &preamble.encode(), buffer);
+    records::put_prior_state(&mut frame, prior)?;
     Ok(Group::new(segment, preamble.salt, frame))
 }
 
-/// What the first file of a new log holds.
-pub(super) fn empty() -> io::Result<Frame> {
-    let nothing = BeforeV1 { vote: None, committed: None, purged: None, last: None };
-    let mut group = first_of(1, &nothing, Vec::new())?;
+/// Returns the first frame of a new, empty log.
+pub(super) fn initial_frame() -> io::Result<Frame> {
+    let empty_state = PriorStateV1 { vote: None, committed: None, purged: None, last: None };
+    let mut group = first_group(1, &empty_state, Vec::new())?;
     group.frame.seal(0, group.salt)?;
     Ok(group.frame)
 }

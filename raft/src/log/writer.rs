@@ -1,4 +1,4 @@
-//! The thread that writes the log: one group after the other, each made durable before the next.
+//! The log writer thread. It writes one group at a time and syncs each before starting the next.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,20 +7,19 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use crate::disk::room::{Ballast, is_full};
-use crate::log::newest::Newest;
-use crate::log::segment::{Segment, write_whole};
-use crate::log::shared::Shared;
+use crate::log::newest::SegmentMarker;
+use crate::log::segment::{Segment, write_exact};
+use crate::log::shared::SharedLog;
 use crate::log::wal::Group;
 use crate::mutation;
 use crate::threads::yielding::yield_to_others;
 
-/// How often a writer without room looks again.
-const ROOM_PAUSE: Duration = Duration::from_millis(100);
-/// How far a file is filled with zeros ahead of what is written: within them an fdatasync does not have to
-/// write the file's new length and blocks. Room for about 3,000 puts of 300 bytes.
-const FILL_BYTES: u64 = 1 << 20;
+/// Retry interval while the disk is full.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of zero bytes preallocated beyond the last write. Within that range, an fdatasync does not have to write a new file length or allocate blocks. Enough for about 3,000 puts of 300 bytes.
+const PREALLOCATE_BYTES: u64 = 1 << 20;
 
-/// The file that is written to.
+/// The writer's state, including the active segment.
 pub(super) struct Writer {
     pub(super) dir: PathBuf,
     pub(super) newest_path: PathBuf,
@@ -29,16 +28,16 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Runs until the log is closed or something fails.
-    pub(super) fn run(mut self, shared: &Shared) {
-        let _stopped = Stopped(shared);
+    /// Runs until the log is closed or a write fails.
+    pub(super) fn run(mut self, shared: &SharedLog) {
+        let _exit_guard = WriterExitGuard(shared);
         let mut wal = shared.lock();
         let mut yielded = false;
         loop {
-            let group = match wal.take() {
+            let group = match wal.take_group() {
                 Ok(Some(group)) => group,
                 Ok(None) if wal.closing => return,
-                // To be woken costs more than to find the next group when it is its turn again.
+                // Yield once before sleeping. Polling again after a yield is cheaper than being woken.
                 Ok(None) if !yielded => {
                     drop(wal);
                     yield_to_others();
@@ -56,31 +55,30 @@ impl Writer {
             };
             yielded = false;
             drop(wal);
-            if !self.put(group, shared) {
+            if !self.commit_group(group, shared) {
                 return;
             }
             wal = shared.lock();
         }
     }
 
-    /// Makes a group durable, tells whoever waits for it, and removes the files that it purges. False when it failed: there
-    /// is no next one then.
-    pub(super) fn put(&mut self, group: Group, shared: &Shared) -> bool {
-        let begun = shared.underway.begin();
+    /// Makes `group` durable, notifies its waiters, and deletes the segments that it purges. Returns false on failure, after which no more groups may be written.
+    pub(super) fn commit_group(&mut self, group: Group, shared: &SharedLog) -> bool {
+        let sync_guard = shared.in_flight_sync.begin();
         let result = self.write(&group, shared);
-        let took = begun.elapsed();
-        drop(begun);
-        shared.fsync_seconds.observe(took.as_secs_f64());
+        let duration = sync_guard.elapsed();
+        drop(sync_guard);
+        shared.fsync_seconds.observe(duration.as_secs_f64());
         if let (Some(stages), Some(last_index), Ok(())) = (shared.stages.get(), group.last_index, &result) {
-            stages.fsynced(last_index, took);
+            stages.record_fsync(last_index, duration);
         }
         if let Err(error) = &result {
-            // Before anybody is told: who asks then must be told the same.
+            // Record the failure before notifying the waiters, so that their next calls see the same error.
             shared.lock().fail(error);
         }
         let end = group.end();
         for waiter in group.waiters {
-            waiter.tell(&result);
+            waiter.notify(&result);
         }
         if result.is_err() {
             return false;
@@ -88,19 +86,19 @@ impl Writer {
         let mut unused = Vec::new();
         {
             let mut wal = shared.lock();
-            wal.entries.written(end);
+            wal.entries.set_written(end);
             self.segment.last_index = self.segment.last_index.max(group.last_index);
             match wal.segments.back_mut() {
                 Some(last) if last.number == self.segment.number => *last = self.segment.clone(),
-                full => {
-                    if let Some(full) = full {
-                        full.bytes = full.end;
+                previous => {
+                    if let Some(previous) = previous {
+                        previous.bytes = previous.end;
                     }
                     wal.segments.push_back(self.segment.clone());
                 }
             }
-            wal.give_back(group.frame.bytes);
-            while let Some(purged) = group.purges
+            wal.recycle_buffer(group.frame.bytes);
+            while let Some(purged) = group.purge_index
                 && let Some(oldest) = wal.segments.front()
                 && oldest.number != self.segment.number
                 && oldest.last_index <= Some(purged)
@@ -110,47 +108,47 @@ impl Writer {
         }
         for segment in unused {
             if let Err(error) = fs::remove_file(&*segment.path) {
-                tracing::warn!(file = %segment.path.display(), %error, "cannot remove a file of the log");
+                tracing::warn!(file = %segment.path.display(), %error, "failed to remove a log segment");
             }
         }
         true
     }
 
-    fn write(&mut self, group: &Group, shared: &Shared) -> io::Result<()> {
+    fn write(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
         let is_new = group.segment != self.segment.number;
         if is_new {
             let next =
-                self.once_there_is_room(shared, |writer| Segment::create(&writer.dir, group.segment))?;
-            let full = std::mem::replace(&mut self.segment, next);
-            // Only room on the disk: what it was filled with is not needed. Every frame in it is durable.
-            if let Err(error) = full.file.set_len(full.end) {
-                tracing::debug!(file = %full.path.display(), %error, "cannot cut off what is not used");
+                self.retry_while_disk_full(shared, |writer| Segment::create(&writer.dir, group.segment))?;
+            let previous = std::mem::replace(&mut self.segment, next);
+            // Release the unused preallocated space. This is best effort, since every frame in the segment is already durable.
+            if let Err(error) = previous.file.set_len(previous.end) {
+                tracing::debug!(file = %previous.path.display(), %error, "failed to truncate unused preallocated space");
             }
         }
         let result = self.append(group, shared).and_then(|()| {
             if !is_new {
                 return Ok(());
             }
-            // Its name, and that it is the newest, before anything in it is reported durable.
+            // Sync the directory entry and the marker before reporting anything in the new segment as durable.
             File::open(&self.dir)?.sync_all()?;
-            let newest = Newest { segment: group.segment, durable_end: group.frame.end() };
-            self.once_there_is_room(shared, |writer| newest.write(&writer.newest_path))
+            let newest = SegmentMarker { segment: group.segment, durable_end: group.frame.end() };
+            self.retry_while_disk_full(shared, |writer| newest.write(&writer.newest_path))
         });
-        result.map_err(|error| self.segment.named(group.frame.offset, &error))
+        result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
     }
 
-    fn append(&mut self, group: &Group, shared: &Shared) -> io::Result<()> {
+    fn append(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
         let end = group.frame.end();
         if end > self.segment.bytes {
-            // First, so that the frame itself finds room: a write that fails for lack of it is never repeated.
-            self.once_there_is_room(shared, |writer| writer.segment.fill(end, end + FILL_BYTES))?;
+            // Preallocate first so that the frame write cannot run out of space. A failed frame write is never retried.
+            self.retry_while_disk_full(shared, |writer| writer.segment.preallocate(end, end + PREALLOCATE_BYTES))?;
         }
-        write_whole(&self.segment.file, &group.frame.bytes, group.frame.offset)?;
+        write_exact(&self.segment.file, &group.frame.bytes, group.frame.offset)?;
         self.segment.end = end;
         if mutation::is("skipped-fsync") {
             return Ok(());
         }
-        // The power goes in a simulation only.
+        // Simulations model power loss themselves, so skip the real sync.
         #[cfg(test)]
         if turmoil::in_simulation() {
             return Ok(());
@@ -158,53 +156,52 @@ impl Writer {
         self.segment.file.sync_data()
     }
 
-    /// Calls `take` until the disk has room for it, or the log is closed. Each call has to begin anew, or to go on
-    /// with zeros. The ballast is given up first.
-    fn once_there_is_room<T>(
+    /// Retries `operation` until it no longer fails with a full disk, or until the log is closed. The ballast file is released first. `operation` must be safe to retry: it either starts over or continues writing zeros.
+    fn retry_while_disk_full<T>(
         &mut self,
-        shared: &Shared,
-        mut take: impl FnMut(&mut Self) -> io::Result<T>,
+        shared: &SharedLog,
+        mut operation: impl FnMut(&mut Self) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut waits = false;
+        let mut is_blocked = false;
         loop {
-            let error = match take(self) {
+            let error = match operation(self) {
                 Err(error) if is_full(&error) => error,
                 result => {
-                    if waits {
-                        tracing::info!("the log goes on: the disk has room again");
+                    if is_blocked {
+                        tracing::info!("disk space is available again; log writes resumed");
                     }
                     return result;
                 }
             };
-            if self.ballast.give_up()? {
+            if self.ballast.release()? {
                 continue;
             }
-            if !std::mem::replace(&mut waits, true) {
-                tracing::error!(%error, "the log waits for room on the disk");
+            if !std::mem::replace(&mut is_blocked, true) {
+                tracing::error!(%error, "the disk is full; log writes are blocked");
             }
             let wal = shared.lock();
             if wal.closing {
                 return Err(error);
             }
-            drop(shared.work.wait_timeout(wal, ROOM_PAUSE).unwrap_or_else(PoisonError::into_inner));
+            drop(shared.work.wait_timeout(wal, DISK_FULL_RETRY_INTERVAL).unwrap_or_else(PoisonError::into_inner));
         }
     }
 }
 
-/// Whatever ends the writer, a panic too: nobody waits for it any more.
-pub(super) struct Stopped<'a>(pub(super) &'a Shared);
+/// Guard that notifies all remaining waiters when the writer exits, including on panic.
+pub(super) struct WriterExitGuard<'a>(pub(super) &'a SharedLog);
 
-impl Drop for Stopped<'_> {
+impl Drop for WriterExitGuard<'_> {
     fn drop(&mut self) {
         let mut wal = self.0.lock();
         if !wal.closing {
-            wal.fail("the log's writer stopped");
+            wal.fail("the log writer stopped");
         }
-        let waiters = wal.waiters();
+        let waiters = wal.take_waiters();
         let result = wal.check();
         drop(wal);
         for waiter in waiters {
-            waiter.tell(&result);
+            waiter.notify(&result);
         }
     }
 }

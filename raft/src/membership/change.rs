@@ -1,4 +1,4 @@
-//! What can be changed about the members.
+//! Membership change requests and their results.
 
 use std::fmt;
 
@@ -8,104 +8,104 @@ use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::member::{Member, Role};
 use crate::membership::refusal::Risk;
 
-/// What is wanted. Members are named by their names, or by their ids.
+/// A requested membership change. Members are identified by name or by ID.
 ///
-/// Peers send it to each other: new variants go to the end.
+/// This type is part of the peer protocol, so new variants must be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A place for a node that will join under this name.
+    /// Reserves a member ID for a node that will join under this name.
     Add {
-        /// Unique among the members.
+        /// The member name, which must be unique.
         name: String,
-        /// `host:port` of its peer listener; empty until it comes and says so.
+        /// The `host:port` of the peer listener. May be empty until the node joins and reports it.
         peer: String,
-        /// What it is to be, unless it takes the place of a voter.
+        /// The target role, unless the node replaces a voter.
         role: Role,
-        /// The member whose place it takes once it has caught up, in one step, with its vote.
+        /// The member to replace. Once the new node has caught up, it takes over that member's vote in a single step.
         replaces: Option<String>,
     },
-    /// A learner gets a vote.
+    /// Promotes a learner to voter.
     Promote {
-        /// Which one.
+        /// Name or ID of the learner.
         member: String,
     },
-    /// A voter becomes a learner, and stays one.
+    /// Demotes a voter to a permanent learner.
     Demote {
-        /// Which one.
+        /// Name or ID of the voter.
         member: String,
     },
-    /// A member leaves for good.
+    /// Removes a member permanently.
     Remove {
-        /// Which one.
+        /// Name or ID of the member.
         member: String,
     },
-    /// A member is found elsewhere. Members say that themselves when they start; this is for those that cannot.
+    /// Updates a member's addresses. Members normally announce their own at startup; this is for those that cannot.
     UpdateAddress {
-        /// Which one.
+        /// Name or ID of the member.
         member: String,
-        /// `host:port` of its peer listener.
+        /// The `host:port` of the peer listener.
         peer: Option<String>,
-        /// `host:port` of its HTTP listener.
+        /// The `host:port` of the HTTP listener.
         http: Option<String>,
     },
-    /// Another voter leads.
+    /// Transfers leadership to another voter.
     Transfer {
-        /// Which one; `None`: the one that is furthest.
+        /// Name or ID of the target. `None` selects the most up-to-date voter.
         to: Option<String>,
     },
-    /// The cluster uses what all its members know by now. There is no way back to the release before.
+    /// Raises the cluster to the highest feature level that all members support. Downgrading to the previous release is no longer possible afterwards.
     Upgrade,
 }
 
-/// A [`Change`] and how far it may go.
+/// A [`Change`] with its execution options.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeRequest {
-    /// What is wanted.
+    /// The requested change.
     pub change: Change,
-    /// The risk that was named in a refusal, and is taken.
+    /// The risk, reported by an earlier rejection, that the caller accepts.
     pub accepted: Option<Risk>,
-    /// Whether it is made, or only planned.
-    pub step: Step,
+    /// Whether to apply the change or only plan it.
+    pub step: ChangeMode,
 }
 
-/// How far a change goes.
+/// The execution mode of a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
-    /// Everything is checked, and nothing changed.
+pub enum ChangeMode {
+    /// Runs all checks without changing anything (dry run).
     Plan,
-    /// It is made.
-    Make,
+    /// Applies the change.
+    Apply,
 }
 
-/// What a change did, or would do.
+/// The actual or planned result of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
-    /// The members before.
+pub struct ChangeOutcome {
+    /// The members before the change.
     pub before: Vec<MemberSummary>,
-    /// The members after it.
+    /// The members after the change.
     pub after: Vec<MemberSummary>,
-    /// Who led before.
+    /// The leader before the change.
     pub leader_before: String,
-    /// Who leads after it.
+    /// The leader after the change.
     pub leader_after: String,
-    /// Log index of the entry that made it; `None` when it was only planned, or there was nothing to change.
+    /// Log index of the membership entry. `None` for a dry run, or if nothing had to change.
     pub revision: Option<u64>,
 }
 
-/// A member as a change sees it.
+/// Summary of a member in the result of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberSummary {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Its name.
+    /// The member name.
     pub name: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub is_voter: bool,
-    /// Whether the leader has heard of it within the last seconds.
+    /// Whether the leader has heard from the member in the last few seconds.
     pub is_reachable: bool,
 }
 
-/// Voters that must agree, of `voters`.
+/// Returns the quorum size for the given number of voters.
 #[must_use]
 pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
@@ -115,7 +115,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Add { name, replaces: None, .. } => write!(f, "add {name}"),
-            Self::Add { name, replaces: Some(old), .. } => write!(f, "replace {old} by {name}"),
+            Self::Add { name, replaces: Some(old), .. } => write!(f, "replace {old} with {name}"),
             Self::Promote { member } => write!(f, "promote {member}"),
             Self::Demote { member } => write!(f, "demote {member}"),
             Self::Remove { member } => write!(f, "remove {member}"),
@@ -127,7 +127,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// The level that the cluster has reached: every member can do what belongs to it.
-pub(crate) fn level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
+/// Returns the cluster's feature level, which is the minimum over all members.
+pub(crate) fn cluster_feature_level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
     members.map(|member| member.level).min().unwrap_or(LEVEL_OLDEST)
 }

@@ -1,52 +1,51 @@
-//! What a leader changes by itself.
+//! Membership changes that the leader makes automatically.
 //!
-//! - A voter that is replaced gives way when its successor has caught up, which gets its vote.
-//! - Learners that are to vote are promoted when they have caught up, so many that the voters are odd in number: one
-//!   more would be one more that can fail, and no failure more that is survived. The others are spare.
-//! - A voter that is dead for long is removed, if that is wanted, and a spare learner takes its place.
-//! - A member that has moved is written down where it is, unless another one is there.
+//! - A voter that is being replaced is removed once its successor has caught up. The successor takes over its vote.
+//! - Learners with the voter role are promoted once they have caught up, but only so many that the number of voters is odd. An even count adds a node that can fail without tolerating an extra failure. The rest remain standby learners.
+//! - If enabled, a voter that has been dead for a long time is removed, and a standby learner replaces it.
+//! - A member's addresses are updated when it announces new ones, unless another member already uses them.
 
 use std::collections::BTreeSet;
 
 use crate::consensus::member::Role;
 use crate::membership::change::quorum;
-use crate::membership::plan::{Members, Seen};
+use crate::membership::plan::{Members, MembershipView};
 
-/// Voters beyond which no learner is promoted by itself: each write waits for a majority of them.
+/// Maximum number of voters for automatic promotion. Every write waits for a majority of them.
 const VOTERS_MAX: usize = 7;
-/// Voters that stay when a dead one is removed by itself.
+/// Minimum number of voters that must remain after a dead voter is removed automatically.
 const VOTERS_MIN: usize = 3;
 
-/// What decides about them.
-pub(super) struct Circumstances<'a> {
-    /// Voters that are dead for long enough to be removed.
+/// The cluster state and settings from which automatic changes are derived.
+pub(super) struct Autopilot<'a> {
+    /// Voters that have been dead long enough to be removed.
     pub(super) dead: BTreeSet<u64>,
-    /// Whether learners are promoted.
-    pub(super) promotes: bool,
-    /// Entries that a learner may lack to get a vote.
+    /// Whether learners are promoted automatically.
+    pub(super) auto_promote: bool,
+    /// Maximum number of entries by which a learner may lag and still be promoted.
     pub(super) lag_max: u64,
-    pub(super) seen: &'a Seen,
+    pub(super) view: &'a MembershipView,
 }
 
-impl Circumstances<'_> {
-    /// The next change, and why; `None` when everything is as it should be.
-    pub(super) fn due(&self) -> Option<(String, Members)> {
-        self.moved().or_else(|| self.replaced()).or_else(|| self.dead()).or_else(|| self.promoted())
+impl Autopilot<'_> {
+    /// Returns the reason for the next change and the resulting members, or `None` if no change is needed.
+    pub(super) fn next_change(&self) -> Option<(String, Members)> {
+        self.update_addresses().or_else(|| self.complete_replacement()).or_else(|| self.remove_dead_voter()).or_else(|| self.promote_learners())
     }
 
-    fn moved(&self) -> Option<(String, Members)> {
-        let members = &self.seen.members;
-        let next = self.seen.as_announced(members);
+    fn update_addresses(&self) -> Option<(String, Members)> {
+        let members = &self.view.members;
+        let next = self.view.with_advertised_addresses(members);
         let moved = next.all.iter().filter(|(id, member)| members.all.get(id) != Some(member));
         let moved: Vec<String> = moved.map(|(_, member)| member.to_string()).collect();
-        (!moved.is_empty()).then(|| (format!("addresses of {}", moved.join(", ")), next))
+        (!moved.is_empty()).then(|| (format!("update the addresses of {}", moved.join(", ")), next))
     }
 
-    fn replaced(&self) -> Option<(String, Members)> {
-        let members = &self.seen.members;
+    fn complete_replacement(&self) -> Option<(String, Members)> {
+        let members = &self.view.members;
         let (id, old) = members.all.iter().find_map(|(id, member)| {
-            let old = member.replaces.filter(|_| !member.awaited)?;
-            let is_ready = !members.all.contains_key(&old) || self.seen.has_caught_up(*id, self.lag_max);
+            let old = member.replaces.filter(|_| !member.reserved)?;
+            let is_ready = !members.all.contains_key(&old) || self.view.has_caught_up(*id, self.lag_max);
             is_ready.then_some((*id, old))
         })?;
         let mut next = members.clone();
@@ -56,55 +55,55 @@ impl Circumstances<'_> {
         member.replaces = None;
         let name = member.name.clone();
         if had_vote {
-            // Also when it would be a learner otherwise: nobody has agreed to one voter less.
+            // Promote the successor even if it was added as a learner, because no one approved reducing the number of voters.
             member.role = Role::Voter;
             next.voters.insert(id);
         }
         let old = replaced.map_or_else(|| format!("node {old}"), |old| old.to_string());
-        Some((format!("{name} (id {id}) takes the place of {old}"), next))
+        Some((format!("{name} (id {id}) replaces {old}"), next))
     }
 
-    /// Learners that could vote, the ones that are members for longest first.
-    fn spare(&self) -> impl Iterator<Item = u64> {
-        let members = &self.seen.members;
-        let spare = members.all.iter().filter(|(id, member)| {
-            let is_wanted = member.role == Role::Voter && !member.awaited && member.replaces.is_none();
-            is_wanted && !members.voters.contains(id) && self.seen.has_caught_up(**id, self.lag_max)
+    /// Returns the learners that are eligible for promotion, longest-standing member first.
+    fn standby_learners(&self) -> impl Iterator<Item = u64> {
+        let members = &self.view.members;
+        let standby = members.all.iter().filter(|(id, member)| {
+            let is_eligible = member.role == Role::Voter && !member.reserved && member.replaces.is_none();
+            is_eligible && !members.voters.contains(id) && self.view.has_caught_up(**id, self.lag_max)
         });
-        spare.map(|(id, _)| *id)
+        standby.map(|(id, _)| *id)
     }
 
-    fn dead(&self) -> Option<(String, Members)> {
-        let members = &self.seen.members;
-        let dead = *self.dead.iter().find(|id| members.voters.contains(id) && **id != self.seen.leader)?;
+    fn remove_dead_voter(&self) -> Option<(String, Members)> {
+        let members = &self.view.members;
+        let dead = *self.dead.iter().find(|id| members.voters.contains(id) && **id != self.view.leader)?;
         let mut next = members.clone();
         next.voters.remove(&dead);
-        let successor = self.spare().next().filter(|_| self.promotes);
+        let successor = self.standby_learners().next().filter(|_| self.auto_promote);
         next.voters.extend(successor);
-        let alive = next.voters.intersection(&self.seen.reachable).count();
+        let alive = next.voters.intersection(&self.view.reachable).count();
         if next.voters.len() < VOTERS_MIN || alive < quorum(next.voters.len()) {
             return None;
         }
-        let gone = next.all.remove(&dead)?;
+        let removed = next.all.remove(&dead)?;
         for member in next.all.values_mut().filter(|member| member.replaces == Some(dead)) {
             member.replaces = None;
         }
-        Some((format!("{gone} is dead for too long"), next))
+        Some((format!("{removed} has been dead for too long"), next))
     }
 
-    fn promoted(&self) -> Option<(String, Members)> {
-        if !self.promotes {
+    fn promote_learners(&self) -> Option<(String, Members)> {
+        if !self.auto_promote {
             return None;
         }
-        let mut next = self.seen.members.clone();
-        let spare: Vec<u64> = self.spare().collect();
-        let room = VOTERS_MAX.saturating_sub(next.voters.len()).min(spare.len());
-        let count = (1..=room).rev().find(|count| (next.voters.len() + count) % 2 == 1)?;
-        let promoted = &spare[..count];
+        let mut next = self.view.members.clone();
+        let standby: Vec<u64> = self.standby_learners().collect();
+        let promotable_max = VOTERS_MAX.saturating_sub(next.voters.len()).min(standby.len());
+        let count = (1..=promotable_max).rev().find(|count| (next.voters.len() + count) % 2 == 1)?;
+        let promoted = &standby[..count];
         next.voters.extend(promoted);
         let names: Vec<&str> =
             promoted.iter().filter_map(|id| Some(next.all.get(id)?.name.as_str())).collect();
-        Some((format!("{} caught up and vote now", names.join(" and ")), next.clone()))
+        Some((format!("promote {} after catching up", names.join(" and ")), next.clone()))
     }
 }
 

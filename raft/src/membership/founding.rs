@@ -1,4 +1,4 @@
-//! What a member answers to nodes with a blank disk; on the founder also who has joined.
+//! Responses to bootstrap requests from empty nodes. The bootstrap node also tracks which members have joined.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,136 +10,134 @@ use tokio::sync::watch;
 use crate::consensus::member::Member;
 use crate::consensus::types::StoredMembership;
 use crate::disk::data_dir::{DataDir, Identity};
-use crate::membership::initial::{REMIND_EVERY, describe, level_of, majority, wire};
-use crate::peer::message::{FoundAnswerV1, FoundV1};
-use crate::state::machine::{Published, Raft};
+use crate::membership::initial::{WAIT_LOG_INTERVAL, format_members, feature_level_for_version, majority, to_wire};
+use crate::peer::message::{BootstrapResponseV1, BootstrapRequestV1};
+use crate::state::machine::{StateHandle, Raft};
 
-/// Pause before the first term is tried again.
-const INITIALIZE_PAUSE: Duration = Duration::from_millis(50);
+/// Delay before retrying to start the first term.
+const INITIALIZE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Invites and admits, on the founder; on the others it only says which cluster there is.
-pub(crate) struct Founding {
+/// Handles bootstrap requests on a member. The bootstrap node invites and admits nodes. Other members only report that a cluster exists.
+pub(crate) struct BootstrapAdmission {
     dir: Arc<DataDir>,
-    /// Locked while it is written: nobody is admitted before that is on disk.
+    /// Locked during writes, so that no node is admitted before its admission is durable.
     identity: Mutex<Identity>,
-    /// [`Identity::to_found`], for who waits.
-    to_found: watch::Sender<Vec<u64>>,
+    /// Publishes [`Identity::pending_members`] to waiting tasks.
+    pending_members: watch::Sender<Vec<u64>>,
 }
 
-impl Founding {
+impl BootstrapAdmission {
     pub(crate) fn new(dir: Arc<DataDir>, identity: Identity) -> Self {
-        let (to_found, _) = watch::channel(identity.to_found.clone());
-        Self { dir, identity: Mutex::new(identity), to_found }
+        let (pending_members, _) = watch::channel(identity.pending_members.clone());
+        Self { dir, identity: Mutex::new(identity), pending_members }
     }
 
-    /// What the node `name`, which has no identity and speaks `version`, is answered. `replicated` is the membership that
-    /// this node has applied. Blocks for the disk when the other one is admitted.
+    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol `version`. `replicated` is the membership that this node has applied. Blocks on disk I/O when it admits the node.
     ///
     /// # Errors
-    /// When that it is admitted could not be written: then it is not, and may ask again. When it is too old for the
-    /// cluster.
-    pub(crate) fn answer(
+    /// Fails if the node's version is too old for the cluster, or if the admission cannot be persisted. In the latter case the node is not admitted and may retry.
+    pub(crate) fn handle_request(
         &self,
         name: &str,
         version: u16,
-        question: &FoundV1,
+        request: &BootstrapRequestV1,
         replicated: &StoredMembership,
-    ) -> io::Result<FoundAnswerV1> {
-        // Replaced as a whole, and only by what is on disk.
+    ) -> io::Result<BootstrapResponseV1> {
+        // Poisoning is harmless: the identity is replaced atomically, and only after it has been persisted.
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster_id = identity.cluster_id;
         if identity.is_restored() {
-            return Ok(FoundAnswerV1::Restored);
+            return Ok(BootstrapResponseV1::Restored);
         }
-        let is_invited = question.cluster_id == Some(cluster_id);
-        // Anybody may ask. Only who is to join is told the id.
+        let is_invited = request.cluster_id == Some(cluster_id);
+        // Any node can send this request, so disclose the cluster ID only to nodes that may join.
         let known_id = if is_invited { cluster_id } else { 0 };
-        if question.members != wire(&identity.initial_members) {
-            let members = describe(&identity.initial_members);
-            return Ok(FoundAnswerV1::FormedWith { cluster_id: known_id, members });
+        if request.members != to_wire(&identity.initial_members) {
+            let members = format_members(&identity.initial_members);
+            return Ok(BootstrapResponseV1::FormedWith { cluster_id: known_id, members });
         }
-        let asker = identity.initial_members.iter().find(|(_, member)| member.name == name);
-        let asker = asker.map(|(id, _)| *id).filter(|id| *id != identity.node_id);
-        let Some(asker) = asker.filter(|_| identity.is_founder()) else {
-            return Ok(FoundAnswerV1::Member { cluster_id: known_id });
+        let caller_id = identity.initial_members.iter().find(|(_, member)| member.name == name);
+        let caller_id = caller_id.map(|(id, _)| *id).filter(|id| *id != identity.node_id);
+        let Some(caller_id) = caller_id.filter(|_| identity.is_bootstrap_node()) else {
+            return Ok(BootstrapResponseV1::Member { cluster_id: known_id });
         };
-        // Its id is given up, also when it was invited before: it would be nobody's follower.
-        if was_removed(asker, replicated) {
-            return Ok(FoundAnswerV1::Lost { cluster_id: known_id });
+        // The ID is retired, even if the node was invited earlier. No leader would replicate to it.
+        if was_removed(caller_id, replicated) {
+            return Ok(BootstrapResponseV1::Lost { cluster_id: known_id });
         }
-        if !identity.to_found.contains(&asker) {
+        if !identity.pending_members.contains(&caller_id) {
             return Ok(match is_invited {
-                true => FoundAnswerV1::Admitted { cluster_id },
-                false => FoundAnswerV1::Lost { cluster_id: known_id },
+                true => BootstrapResponseV1::Admitted { cluster_id },
+                false => BootstrapResponseV1::Lost { cluster_id: known_id },
             });
         }
-        if level_of(version) < identity.level {
+        if feature_level_for_version(version) < identity.level {
             let reason =
-                format!("{name} runs an earlier release than the cluster was formed by: upgrade it first");
+                format!("{name} runs an older release than the one that bootstrapped the cluster: upgrade it first");
             return Err(io::Error::other(reason));
         }
         if !is_invited {
-            return Ok(FoundAnswerV1::Invited { cluster_id });
+            return Ok(BootstrapResponseV1::Invited { cluster_id });
         }
         let mut joined = identity.clone();
-        joined.to_found.retain(|id| *id != asker);
+        joined.pending_members.retain(|id| *id != caller_id);
         self.dir.write_identity(&joined).map_err(io::Error::other)?;
-        self.to_found.send_replace(joined.to_found.clone());
+        self.pending_members.send_replace(joined.pending_members.clone());
         *identity = joined;
-        Ok(FoundAnswerV1::Admitted { cluster_id })
+        Ok(BootstrapResponseV1::Admitted { cluster_id })
     }
 
-    /// Starts the first term once a majority has joined. Ends when everybody has, or was removed.
-    pub(crate) async fn finish(self: Arc<Self>, raft: Raft, published: Published) {
+    /// Starts the first term once a majority has joined. Returns when every initial member has joined or been removed.
+    pub(crate) async fn finish_bootstrap(self: Arc<Self>, raft: Raft, published: StateHandle) {
         let members = {
             let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-            if !identity.is_founder() {
+            if !identity.is_bootstrap_node() {
                 return;
             }
             let at_level = |member: &Member| Member { level: identity.level, ..member.clone() };
             identity.initial_members.iter().map(|(id, member)| (*id, at_level(member))).collect::<Vec<_>>()
         };
-        self.wait(&members, &published, members.len() - majority(members.len())).await;
-        // An error means that Raft is down: the node is stopping.
+        self.wait_for_members(&members, &published, members.len() - majority(members.len())).await;
+        // An error means that Raft has stopped because the node is shutting down.
         while let Ok(false) = raft.is_initialized().await {
             let voters: BTreeMap<u64, Member> = members.iter().cloned().collect();
             if let Err(error) = raft.initialize(voters).await {
                 tracing::warn!(%error, "cannot start the first term yet");
-                tokio::time::sleep(INITIALIZE_PAUSE).await;
+                tokio::time::sleep(INITIALIZE_RETRY_DELAY).await;
             }
         }
-        self.wait(&members, &published, 0).await;
+        self.wait_for_members(&members, &published, 0).await;
     }
 
-    /// Waits until no more than `absent_max` of `members` are to join, and names them now and then.
-    async fn wait(&self, members: &[(u64, Member)], published: &Published, absent_max: usize) {
-        let mut joining = self.to_found.subscribe();
-        let mut is_reminder_due = false;
+    /// Waits until at most `absent_max` of `members` have yet to join, and logs their names periodically.
+    async fn wait_for_members(&self, members: &[(u64, Member)], published: &StateHandle, absent_max: usize) {
+        let mut joining = self.pending_members.subscribe();
+        let mut is_warning_due = false;
         loop {
-            let replicated = published.look(|state| Arc::clone(&state.membership));
-            let absent = absent(members, &self.to_found.borrow(), &replicated);
+            let replicated = published.with_state(|state| Arc::clone(&state.membership));
+            let absent = absent_members(members, &self.pending_members.borrow(), &replicated);
             if absent.len() <= absent_max {
                 return;
             }
-            if is_reminder_due {
-                tracing::warn!(missing = describe(&absent), "initial members that did not join yet");
+            if is_warning_due {
+                tracing::warn!(missing = format_members(&absent), "some initial members have not joined yet");
             }
-            is_reminder_due = tokio::time::timeout(REMIND_EVERY, joining.changed()).await.is_err();
+            is_warning_due = tokio::time::timeout(WAIT_LOG_INTERVAL, joining.changed()).await.is_err();
         }
     }
 }
 
-/// Those of `members` who did not join, and still may.
-pub(crate) fn absent(
+/// Returns the `members` that have not joined but are still allowed to.
+pub(crate) fn absent_members(
     members: &[(u64, Member)],
-    to_found: &[u64],
+    pending_members: &[u64],
     replicated: &StoredMembership,
 ) -> Vec<(u64, Member)> {
-    let absent = members.iter().filter(|(id, _)| to_found.contains(id) && !was_removed(*id, replicated));
+    let absent = members.iter().filter(|(id, _)| pending_members.contains(id) && !was_removed(*id, replicated));
     absent.cloned().collect()
 }
 
-/// Whether the initial member `id` is none any more. Before the first term nothing is replicated.
+/// Returns whether the initial member `id` has been removed. The replicated membership is empty before the first term.
 fn was_removed(id: u64, replicated: &StoredMembership) -> bool {
     replicated.nodes().next().is_some() && replicated.get_node(&id).is_none()
 }

@@ -1,4 +1,4 @@
-//! The members that a cluster is formed with.
+//! The initial members of a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crate::consensus::memberships::MemberAddressV1;
 use crate::disk::data_dir::DataDirError;
 use crate::peer::hello;
 
-/// How often a node that waits says so.
-pub(crate) const REMIND_EVERY: Duration = Duration::from_secs(10);
+/// Interval between log messages while a node is waiting.
+pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Conditions for bootstrapping, in addition to the agreement of the other initial members.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,34 +19,34 @@ pub struct BootstrapPolicy {
     pub is_manual: bool,
     /// Whether the caller restores a backup into an empty node without an operator's command.
     pub restores_backup: bool,
-    /// How long to listen for members of an existing cluster first.
+    /// Time to listen for members of an existing cluster before bootstrapping.
     pub listen_for: Duration,
 }
 
-/// Why a cluster was not formed.
+/// An error that prevents a node from bootstrapping or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The list lacks this node, or names one twice.
+    /// The member list omits this node or contains a duplicate name.
     #[error("initial_cluster: {0}")]
-    List(String),
-    /// Nobody said that this node is to form a cluster.
+    InvalidList(String),
+    /// Neither `join` nor `initial_cluster` is configured.
     #[error(
-        "data_dir is empty, and neither join nor initial_cluster is given: if this node is a member, its disk is lost or not mounted: mount it, or start it once with --rejoin and --join; if it is to found a new cluster, say so with initial_cluster"
+        "data_dir is empty, and neither join nor initial_cluster is set. If this node is already a member, its disk is lost or not mounted: mount the disk, or start it once with --rejoin and --join. To bootstrap a new cluster, set initial_cluster"
     )]
-    Unnamed,
-    /// The cluster exists already, without this node's disk.
+    NotConfigured,
+    /// The cluster already exists, but this node's data is missing.
     #[error(
-        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to replace member {own}"
+        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to replace member {local_name}"
     )]
     AlreadyFormed {
         /// This node's name.
-        own: String,
-        /// The node that said so.
+        local_name: String,
+        /// Name of the node that reported the existing cluster.
         name: String,
-        /// Its peer address.
+        /// Peer address of that node.
         peer: String,
     },
-    /// This node of an existing cluster expects a member at this address.
+    /// The named node belongs to an existing cluster that expects a member at this node's address.
     #[error(
         "data_dir is empty, but {0} belongs to a cluster that has a member at this address: this node lost its disk. Mount its disk, or start it once with --rejoin --join HOST:PORT, the peer address of a running member. If that cluster was discarded, stop its nodes"
     )]
@@ -54,53 +54,52 @@ pub enum BootstrapError {
     /// The initial member at this peer address was restored or recovered, so the caller should join it.
     #[error("the member at {0} was restored. Start this node with --join {0}")]
     Restored(String),
-    /// A cluster that is there has no place for it.
-    #[error("the cluster refuses this node: {0}")]
-    NoPlace(String),
+    /// An existing cluster rejected this node's join request.
+    #[error("cannot join the cluster: {0}")]
+    JoinRejected(String),
     /// The identity could not be written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
 }
 
-/// The configured members with their ids: the ranks of their names, from 1.
-pub(crate) fn ranked(name: &str, list: &[Member]) -> Result<Vec<(u64, Member)>, BootstrapError> {
+/// Assigns IDs to the configured members in name order, starting at 1.
+pub(crate) fn assign_ids(name: &str, list: &[Member]) -> Result<Vec<(u64, Member)>, BootstrapError> {
     if list.is_empty() {
-        return Err(BootstrapError::Unnamed);
+        return Err(BootstrapError::NotConfigured);
     }
     let by_name: BTreeMap<&str, &Member> = list.iter().map(|member| (member.name.as_str(), member)).collect();
     if by_name.len() != list.len() {
-        return Err(BootstrapError::List("a name is listed twice".to_owned()));
+        return Err(BootstrapError::InvalidList("a member name is listed twice".to_owned()));
     }
     if !by_name.contains_key(name) {
         let names = by_name.keys().copied().collect::<Vec<_>>().join(",");
-        return Err(BootstrapError::List(format!("it lists {names}, but not this node, {name}")));
+        return Err(BootstrapError::InvalidList(format!("this node ({name}) is not in the list ({names})")));
     }
     Ok((1..).zip(by_name.into_values().cloned()).collect())
 }
 
-/// The newest feature level of a node that speaks `version` of the peer protocol; 0 for an unsupported version.
-/// Each new level needs a new protocol version and an arm here.
-pub(crate) fn level_of(version: u16) -> u16 {
+/// Returns the highest feature level of a node that uses peer protocol `version`, or 0 for an unsupported version. Each new level needs a new protocol version and a match arm here.
+pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
         hello::VERSION_OLDEST.. => LEVEL_OLDEST,
         _ => 0,
     }
 }
 
-/// Members that elect a leader, of `members`.
+/// Returns the number of members needed to elect a leader.
 pub(crate) fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// Others that must belong to no cluster, for there to be none: one of them would have to be in it.
-pub(crate) fn outside_min(members: usize) -> usize {
+/// Returns how many other members must deny belonging to a cluster to prove that none exists. Any existing cluster would include at least one of them.
+pub(crate) fn required_denials(members: usize) -> usize {
     members.div_ceil(2).min(members.saturating_sub(1))
 }
 
-pub(crate) fn wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
+pub(crate) fn to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
     members.iter().map(|(id, member)| (*id, member.clone().into())).collect()
 }
 
-pub(crate) fn describe(members: &[(u64, Member)]) -> String {
+pub(crate) fn format_members(members: &[(u64, Member)]) -> String {
     members.iter().map(|(_, member)| format!("{}={}", member.name, member.peer)).collect::<Vec<_>>().join(",")
 }

@@ -1,44 +1,44 @@
-//! What a node that joins and the leader say to each other; see [`crate::membership::joining`].
+//! Messages between a joining node and the leader. See [`crate::membership::prepare_join`].
 
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::member::Role;
 use crate::consensus::memberships::MemberAddressV1;
-use crate::membership::refusal::ChangeRefusal;
+use crate::membership::refusal::ChangeError;
 
-/// A node that wants to be a member. Frozen, as all that peers send.
+/// A request to join the cluster. Like all peer messages, its encoding is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Join {
+pub(crate) struct JoinRequest {
     pub(crate) name: String,
     pub(crate) peer: String,
     pub(crate) http: String,
     pub(crate) role: Role,
-    /// The member whose place it takes, by name or id.
+    /// Name or ID of the member to replace.
     pub(crate) replaces: Option<String>,
-    /// The place that its disk says it has, by id.
-    pub(crate) place: Option<u64>,
-    /// The newest level that it knows.
+    /// The reserved member ID that the node has persisted, if any.
+    pub(crate) reserved_id: Option<u64>,
+    /// The highest feature level that the node supports.
     pub(crate) level: u16,
 }
 
-/// What becomes of it.
+/// The response to a join request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum JoinAnswer {
-    /// The leader is at this address.
-    Ask(String),
-    /// Nobody can say at the moment, for this reason.
-    Wait(String),
-    /// There is a place for it, which it is to write down.
-    Place(PlaceV1),
-    /// It has taken its place.
-    Taken(PlaceV1),
-    /// It cannot join.
-    Refused(ChangeRefusal),
+pub(crate) enum JoinResponse {
+    /// Retry at the leader, which has this address.
+    Redirect(String),
+    /// The request cannot be decided now, for the given reason.
+    RetryLater(String),
+    /// A member ID is reserved for the node, which must persist it.
+    Reserved(ReservationV1),
+    /// The node has claimed its reserved ID and is now a member.
+    Claimed(ReservationV1),
+    /// The node cannot join.
+    Rejected(ChangeError),
 }
 
-/// Where it belongs.
+/// A reserved member ID, with the cluster's ID and current members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PlaceV1 {
+pub(crate) struct ReservationV1 {
     pub(crate) cluster_id: u128,
     pub(crate) id: u64,
     pub(crate) members: Vec<(u64, MemberAddressV1)>,

@@ -1,22 +1,14 @@
-//! Who belongs to the cluster, and how that changes.
+//! Cluster membership and membership changes.
 //!
-//! **One truth.** The members are what the replicated membership says: their names, addresses, roles, and the level of
-//! the cluster. Nothing beside it is believed. A node's configuration matters for founding and joining, and as a hint
-//! where others may be found.
+//! **Single source of truth.** The replicated membership defines the members' names, addresses and roles, and the cluster's feature level. A node's configuration is only used for bootstrapping and joining, and as a hint for locating peers.
 //!
-//! **Changes.** Any node takes a [`Change`](crate::membership::change::Change) and passes it to the leader, which plans it (`plan`), refuses what cannot
-//! work or is risky, and has it replicated (`leading`). One change is made at a time. A change of voters goes through a
-//! joint membership; a leader that finds one half done completes it.
+//! **Changes.** Any node accepts a [`Change`](crate::membership::change::Change) and forwards it to the leader. The leader plans it, rejects it if it is impossible or risky, and otherwise replicates it. Only one change runs at a time. Changes to the voters use joint consensus, and a leader that finds an unfinished joint configuration completes it.
 //!
-//! **Ids** are log indexes: the leader proposes an entry that changes nothing, and its index is the id. No two members
-//! ever have the same, also when one was removed long ago.
+//! **Member IDs** are derived from log indexes: the leader proposes a no-op entry and uses its index. IDs are never reused, even after a member is removed.
 //!
-//! **Joining** (`joining`). A place is made first: a learner that is *awaited*. The new node writes down which place it
-//! has, asks again, and only then the place counts as taken. Whoever has taken a place and comes back with an empty disk
-//! has lost its votes and its log, and is refused: it comes as a new member that replaces the old one.
+//! **Joining.** The leader first reserves an ID by adding a learner marked `awaited`. The new node persists the reservation and sends a second request to claim it. A node that has claimed an ID and returns with an empty disk has lost its votes and its log, and is rejected. It must join as a new member that replaces the old one.
 //!
-//! **Levels.** A member's record has the level of the cluster. Features of a level are used only after
-//! `hearth cluster upgrade --commit` has raised the cluster to it, which requires every member to support it.
+//! **Feature levels.** Each member record stores the cluster's feature level. The features of a level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which requires every member to support it.
 
 pub(crate) mod bootstrap;
 pub(crate) mod change;

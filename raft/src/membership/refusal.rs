@@ -1,120 +1,120 @@
-//! Why a change was not made.
+//! Errors and risks of membership changes.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a change was not made. All but [`ChangeRefusal::OutcomeUnknown`] mean that nothing was changed.
+/// The reason why a membership change failed. Every variant except [`ChangeError::OutcomeUnknown`] guarantees that nothing changed.
 ///
-/// Peers send it to each other: new variants go to the end.
+/// This type is part of the peer protocol, so new variants must be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum ChangeRefusal {
-    /// The node that was asked does not lead; the leader that it knows of, by id. [`crate::store::Store::change`] asks that one.
+pub enum ChangeError {
+    /// The node is not the leader. Contains the leader's ID if known, and [`crate::store::Store::change_membership`] retries there.
     #[error(
-        "there is no leader, or it cannot be reached: a change of the members needs a majority of the voters"
+        "no leader is elected or reachable. A membership change requires a quorum of voters"
     )]
     NotLeader(Option<u64>),
-    /// There is no such member.
-    #[error("there is no member {member}; the members are {members}")]
+    /// The member does not exist.
+    #[error("member {member} not found; the members are {members}")]
     UnknownMember {
-        /// What was asked for.
+        /// The requested name or ID.
         member: String,
-        /// The names that there are, separated by commas.
+        /// Comma-separated names of the current members.
         members: String,
     },
     /// Another member has this name.
     #[error("{name} is already a member (ID {id}). If it lost its disk, start it once with --rejoin")]
     NameTaken {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// Who has it.
+        /// ID of the member that has this name.
         id: u64,
     },
     /// Another member has this address.
-    #[error("{address} is the address of {by}")]
+    #[error("address {address} is already used by member {by}")]
     AddressTaken {
-        /// The address.
+        /// The requested address.
         address: String,
-        /// Who has it.
+        /// Name of the member that uses it.
         by: String,
     },
-    /// A field cannot be what it is.
+    /// A field has an invalid value.
     #[error("{field}: {reason}")]
     Invalid {
-        /// Which field of the change.
+        /// Name of the invalid field.
         field: String,
-        /// What is wrong with it, with the limit.
+        /// Description of the problem, including any limit.
         reason: String,
     },
-    /// It would do no good, for instance to promote a voter.
+    /// The change would have no effect, for example promoting a voter.
     #[error("{0}")]
-    Pointless(String),
-    /// It can be made when the risk is accepted.
-    #[error("{explanation}; to do it nevertheless accept the risk: {risk}")]
+    NoEffect(String),
+    /// The change is allowed only if the caller accepts the risk.
+    #[error("{explanation}. To proceed anyway, accept the risk: {risk}")]
     Risky {
-        /// Which risk.
+        /// The risk to accept.
         risk: Risk,
-        /// What may happen.
+        /// Description of the possible consequences.
         explanation: String,
     },
-    /// It can never be made.
+    /// The change cannot be carried out.
     #[error("{0}")]
     Impossible(String),
-    /// The learner does not have the log yet.
-    #[error("{member} lacks {lag_entries} entries of the log, and may lack {lag_max} at most to get a vote")]
+    /// The learner has not caught up with the log.
+    #[error("{member} lags by {lag_entries} log entries, but the maximum for promotion is {lag_max}. Retry after it has caught up")]
     NotCaughtUp {
-        /// Which one.
+        /// Name of the learner.
         member: String,
-        /// Entries that it lacks.
+        /// Number of entries by which it lags.
         lag_entries: u64,
-        /// `cluster.promote_lag`.
+        /// The maximum allowed lag, `cluster.promote_lag`.
         lag_max: u64,
     },
-    /// The leader has not heard of the member lately.
-    #[error("{member} does not answer the leader")]
+    /// The leader has not heard from the member recently.
+    #[error("{member} is not reachable from the leader")]
     Unreachable {
-        /// Which one.
+        /// Name of the member.
         member: String,
     },
-    /// Another change is being made.
-    #[error("another change of the members is being made: {0}")]
-    Underway(String),
-    /// Too few voters answer.
-    #[error("{reachable} of {voters} voters answer the leader, and a change needs {quorum}")]
+    /// Another change is in progress.
+    #[error("another membership change is in progress: {0}")]
+    InProgress(String),
+    /// Too few voters are reachable.
+    #[error("no quorum: {reachable} of {voters} voters are reachable from the leader, but the change requires {quorum}")]
     NoQuorum {
-        /// Those who answer.
+        /// Number of reachable voters.
         reachable: u64,
-        /// Those there are.
+        /// Total number of voters.
         voters: u64,
-        /// Those it needs.
+        /// Number of voters required.
         quorum: u64,
     },
-    /// Some member is too old for it.
+    /// A member does not support the required feature level.
     #[error("{0}")]
-    Level(String),
-    /// It may have been made, or may still be.
-    #[error("whether it was made is not known: {0}; look at the members before trying again")]
+    LevelTooLow(String),
+    /// The change may have been applied, or may be applied later.
+    #[error("the outcome of the change is unknown: {0}. Check the member list before retrying")]
     OutcomeUnknown(String),
 }
 
-/// What a change may cost. Each is accepted by its name.
+/// A risk of a membership change, which the caller must accept by name.
 ///
-/// Peers send it to each other: new variants go to the end.
+/// This type is part of the peer protocol, so new variants must be added at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Risk {
-    /// One more failure, and there is no majority.
+    /// One more failure would cause a loss of quorum.
     Quorum,
-    /// An even number of voters survives no more failures than one voter less, and two survive none.
+    /// An even number of voters tolerates no more failures than one voter fewer, and two voters tolerate none.
     EvenVoters,
-    /// The release before cannot be used any more.
+    /// Downgrading to the previous release becomes impossible.
     Downgrade,
 }
 
 impl Risk {
-    /// Every risk.
+    /// All risks.
     pub const ALL: [Self; 3] = [Self::Quorum, Self::EvenVoters, Self::Downgrade];
 
-    /// The name to accept it by.
+    /// Returns the name by which the risk is accepted.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

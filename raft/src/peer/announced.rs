@@ -1,15 +1,15 @@
-//! What this node, as a leader, told others.
+//! The commit index that this node has advertised as leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The highest log index that this node, as a leader, told others to be committed.
+/// The highest log index that this node, as leader, has reported to other nodes as committed.
 #[derive(Debug, Default)]
-pub(crate) struct Announced(AtomicU64);
+pub(crate) struct AdvertisedCommitIndex(AtomicU64);
 
-impl Announced {
-    /// To be called before anything that says so leaves this node.
-    pub(crate) fn note(&self, committed: u64) {
-        // Nearly always there already: then the line is only read.
+impl AdvertisedCommitIndex {
+    /// Records `committed`. Must be called before sending any message that carries this commit index.
+    pub(crate) fn record(&self, committed: u64) {
+        // The value is almost always current already, in which case the cache line is only read.
         if self.0.load(Ordering::SeqCst) < committed {
             self.0.fetch_max(committed, Ordering::SeqCst);
         }

@@ -1,4 +1,4 @@
-//! Connecting to a peer: the caller's side of [`hello`](crate::peer::hello).
+//! Outbound peer connections: the client side of the [handshake](crate::peer::hello).
 
 use std::future::Future;
 use std::io;
@@ -7,49 +7,49 @@ use serde::de::DeserializeOwned;
 
 use crate::codec;
 use crate::peer::frame::{self, FRAME_BYTES_MAX, FrameReader};
-use crate::peer::hello::{AdmissionV1, HELLO_TIMEOUT, HelloAnswerV1, HelloV1, IntroductionV1, Lane, Refusal};
-use crate::peer::secure::{self, PeerSecurity, Proof, Secured};
+use crate::peer::hello::{AdmissionV1, HANDSHAKE_TIMEOUT, HandshakeResponseV1, HandshakeV1, IntroductionV1, Channel, HandshakeRejection};
+use crate::peer::secure::{self, PeerSecurity, PeerIdentity, PeerStream};
 use crate::peer::socket;
-use crate::peer::stream::{Input, Output};
+use crate::peer::stream::{PeerReader, PeerWriter};
 
-/// A connection that was accepted.
+/// An outbound connection whose handshake was accepted.
 pub(crate) struct Connection {
-    pub(crate) reader: FrameReader<Input>,
-    pub(crate) writer: Output,
-    /// What is known of who answers.
-    pub(crate) proof: Proof,
-    /// The version that both sides speak.
+    pub(crate) reader: FrameReader<PeerReader>,
+    pub(crate) writer: PeerWriter,
+    /// The identity that the peer proved.
+    pub(crate) proof: PeerIdentity,
+    /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The process at the other end, which also wants to hear that this one is alive. `None` on the found lane.
+    /// The remote process, which expects keepalive frames from this one. `None` on the bootstrap channel.
     pub(crate) process: Option<IntroductionV1>,
 }
 
-/// Why there is no connection.
+/// An error connecting to a peer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     #[error("{address}: {source}")]
     Io { address: String, source: io::Error },
-    #[error("{address}: {refusal}")]
-    Refused { address: String, refusal: Refusal },
-    #[error("{address}: the certificate of who answers there is not for {name}")]
-    OtherName { address: String, name: String },
-    /// The hello was accepted, and no more than that: the other node is starting, or has to find out who calls.
-    #[error("{address}: not let in yet: {source}")]
+    #[error("{address}: {rejection}")]
+    Rejected { address: String, rejection: HandshakeRejection },
+    #[error("{address}: the peer's certificate is not valid for {name}")]
+    CertificateMismatch { address: String, name: String },
+    /// The handshake was accepted but admission did not complete. The peer is starting, or is still verifying the caller.
+    #[error("{address}: not admitted yet: {source}")]
     NotAdmitted { address: String, source: io::Error },
 }
 
 impl ConnectError {
-    /// The address that was tried.
+    /// Returns the address that was dialed.
     pub(crate) fn address(&self) -> &str {
         match self {
             Self::Io { address, .. }
-            | Self::Refused { address, .. }
-            | Self::OtherName { address, .. }
+            | Self::Rejected { address, .. }
+            | Self::CertificateMismatch { address, .. }
             | Self::NotAdmitted { address, .. } => address,
         }
     }
 
-    /// Whether nobody answered at all.
+    /// Returns whether the attempt timed out without any response.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut)
     }
@@ -59,85 +59,85 @@ impl ConnectError {
     }
 }
 
-/// Whether who was asked belongs to the cluster that the hello named; `None` when it did not say.
-pub(crate) fn is_same_cluster(answer: &Result<Connection, ConnectError>) -> Option<bool> {
-    match answer {
-        Err(ConnectError::Refused { refusal: Refusal::OtherCluster, .. }) => Some(false),
-        // One that is starting as well accepts the hello, and ends the connection.
+/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if the result does not say.
+pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
+    match result {
+        Err(ConnectError::Rejected { rejection: HandshakeRejection::ClusterMismatch, .. }) => Some(false),
+        // A peer that is also starting accepts the handshake and then closes the connection.
         Ok(_)
         | Err(
             ConnectError::NotAdmitted { .. }
-            | ConnectError::Refused { refusal: Refusal::OtherNode { .. } | Refusal::NotMember { .. }, .. },
+            | ConnectError::Rejected { rejection: HandshakeRejection::NodeMismatch { .. } | HandshakeRejection::NotMember { .. }, .. },
         ) => Some(true),
         Err(_) => None,
     }
 }
 
-/// Connects to `address`, and says `hello`. On all lanes but `found` it goes on with [`enter`].
+/// Connects to `address` and sends the handshake `handshake`. On every channel except the bootstrap channel, call [`request_admission`] next.
 pub(crate) async fn connect(
     address: &str,
-    hello: &HelloV1,
+    handshake: &HandshakeV1,
     security: Option<&PeerSecurity>,
 ) -> Result<Connection, ConnectError> {
     let attempt = async {
-        let unread_max = match hello.lane {
-            Lane::Snapshot => socket::SNAPSHOT_UNREAD_MAX,
-            _ => socket::UNREAD_MAX,
+        let send_timeout = match handshake.channel {
+            Channel::Snapshot => socket::SNAPSHOT_SEND_TIMEOUT,
+            _ => socket::SEND_TIMEOUT,
         };
-        let Secured { input, output: mut writer, proof } =
-            secure::connect(address, security, unread_max).await?;
-        writer.write_all(&frame::encode("hello", 0, hello)?).await?;
+        let PeerStream { input, output: mut writer, proof } =
+            secure::connect(address, security, send_timeout).await?;
+        writer.write_all(&frame::encode("handshake", 0, handshake)?).await?;
         let mut reader = FrameReader::new(input);
-        let answer: HelloAnswerV1 = read(&mut reader, "hello answer").await?;
-        let (version, process) = match answer {
-            HelloAnswerV1::Accepted { version } if hello.lane == Lane::Found => (version, None),
-            HelloAnswerV1::Accepted { version } => (version, Some(read(&mut reader, "process").await?)),
-            HelloAnswerV1::Refused(_) => (0, None),
+        let response: HandshakeResponseV1 = read_record(&mut reader, "handshake response").await?;
+        let (version, process) = match response {
+            HandshakeResponseV1::Accepted { version } if handshake.channel == Channel::Bootstrap => (version, None),
+            HandshakeResponseV1::Accepted { version } => (version, Some(read_record(&mut reader, "introduction").await?)),
+            HandshakeResponseV1::Rejected(_) => (0, None),
         };
-        Ok((Connection { reader, writer, proof, version, process }, answer))
+        Ok((Connection { reader, writer, proof, version, process }, response))
     };
-    // That this node is not let in may come only in place of an answer.
-    let attempt = in_time(attempt).await.map_err(secure::explained);
-    let (mut connection, answer) = attempt.map_err(ConnectError::io(address))?;
-    match answer {
-        HelloAnswerV1::Accepted { .. } => {
-            connection.reader.accept(FRAME_BYTES_MAX);
+    // A TLS rejection of this node may only surface when reading the response.
+    let attempt = with_handshake_timeout(attempt).await.map_err(secure::explain_tls_error);
+    let (mut connection, response) = attempt.map_err(ConnectError::io(address))?;
+    match response {
+        HandshakeResponseV1::Accepted { .. } => {
+            connection.reader.set_frame_limit(FRAME_BYTES_MAX);
             Ok(connection)
         }
-        HelloAnswerV1::Refused(refusal) => {
-            Err(ConnectError::Refused { address: address.to_owned(), refusal })
+        HandshakeResponseV1::Rejected(rejection) => {
+            Err(ConnectError::Rejected { address: address.to_owned(), rejection })
         }
     }
 }
 
-/// Says which process this is, and waits until it is let in.
-pub(crate) async fn enter(
+/// Sends this process's introduction and waits to be admitted.
+pub(crate) async fn request_admission(
     address: &str,
     connection: &mut Connection,
-    own: &IntroductionV1,
+    introduction: &IntroductionV1,
 ) -> Result<(), ConnectError> {
     if connection.process.is_none() {
         return Ok(());
     }
     let attempt = async {
-        connection.writer.write_all(&frame::encode("process", 0, own)?).await?;
-        read(&mut connection.reader, "admission").await
+        connection.writer.write_all(&frame::encode("introduction", 0, introduction)?).await?;
+        read_record(&mut connection.reader, "admission").await
     };
     let not_admitted = |source| ConnectError::NotAdmitted { address: address.to_owned(), source };
-    match in_time(attempt).await.map_err(not_admitted)? {
+    match with_handshake_timeout(attempt).await.map_err(not_admitted)? {
         AdmissionV1::Admitted => Ok(()),
-        AdmissionV1::Refused(refusal) => Err(ConnectError::Refused { address: address.to_owned(), refusal }),
+        AdmissionV1::Rejected(rejection) => Err(ConnectError::Rejected { address: address.to_owned(), rejection }),
     }
 }
 
-pub(crate) async fn in_time<T>(attempt: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(HELLO_TIMEOUT, attempt).await.map_err(|_| io::ErrorKind::TimedOut)?
+pub(crate) async fn with_handshake_timeout<T>(attempt: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-pub(crate) async fn read<T: DeserializeOwned>(
-    reader: &mut FrameReader<Input>,
-    what: &'static str,
+pub(crate) async fn read_record<T: DeserializeOwned>(
+    reader: &mut FrameReader<PeerReader>,
+    record_name: &'static str,
 ) -> io::Result<T> {
     let frame = reader.next().await?.ok_or(io::ErrorKind::ConnectionAborted)?;
-    Ok(codec::decode(what, &frame.body)?)
+    Ok(codec::decode(record_name, &frame.body)?)
 }

@@ -1,5 +1,4 @@
-//! Frames: length:u32 (big-endian, of what follows), request id:u64 (little-endian), and a record
-//! that begins with its format byte. A frame without a record says that its sender is alive.
+//! Framing for peer connections. A frame consists of a `u32` length (big-endian, counting the bytes that follow), a `u64` request ID (little-endian), and a record that starts with its format byte. A frame without a record is a keepalive.
 
 use std::io;
 use std::pin::Pin;
@@ -15,68 +14,68 @@ use crate::codec::{self, RECORD_BYTES_MAX};
 const LEN_BYTES: usize = 4;
 const ID_BYTES: usize = 8;
 
-/// Bytes that are read, and memory that is taken, before a hello was accepted.
-pub(crate) const HELLO_BYTES_MAX: usize = 4096;
-/// Bytes of a frame behind its length: a record and what is around it.
+/// Maximum number of bytes read and buffered before the handshake is accepted.
+pub(crate) const HANDSHAKE_BYTES_MAX: usize = 4096;
+/// Maximum frame size after the length prefix: one record plus overhead.
 pub(crate) const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024 + 64;
 const _: () = assert!(FRAME_BYTES_MAX as u64 == RECORD_BYTES_MAX + 64);
-/// Bytes that are read at once from a connection that was accepted.
+/// Size of the read buffer after the handshake is accepted.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Who has nothing to say for so long says that it is alive.
-const ALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// A connection on which nothing comes for so long has ended: its other end is paused, or gone without a word.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// Interval at which idle peers send keepalive frames.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// A connection that receives nothing for this long is closed. The peer is paused, or disappeared without closing it.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A frame without a record.
-pub(crate) const ALIVE: Bytes = Bytes::from_static(&[0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0]);
+/// The keepalive frame, which has no record.
+pub(crate) const KEEPALIVE: Bytes = Bytes::from_static(&[0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0]);
 
-/// Ticks when [`ALIVE`] is to be sent.
-pub(crate) fn alive_interval() -> Interval {
-    let mut interval = tokio::time::interval_at(Instant::now() + ALIVE_INTERVAL, ALIVE_INTERVAL);
+/// Returns an interval that ticks whenever [`KEEPALIVE`] should be sent.
+pub(crate) fn keepalive_interval() -> Interval {
+    let mut interval = tokio::time::interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     interval
 }
 
-/// The frame of `record`, ready to be written.
+/// Encodes `record` as a complete frame.
 ///
 /// # Errors
-/// `InvalidData` when the record is longer than [`RECORD_BYTES_MAX`].
-pub(crate) fn encode<T: Serialize>(what: &'static str, id: u64, record: &T) -> io::Result<Bytes> {
-    let mut head = [0; LEN_BYTES + ID_BYTES];
-    head[LEN_BYTES..].copy_from_slice(&id.to_le_bytes());
-    let mut frame = codec::encode_behind(&head, what, record)?;
+/// Returns `InvalidData` if the record is longer than [`RECORD_BYTES_MAX`].
+pub(crate) fn encode<T: Serialize>(record_name: &'static str, id: u64, record: &T) -> io::Result<Bytes> {
+    let mut header = [0; LEN_BYTES + ID_BYTES];
+    header[LEN_BYTES..].copy_from_slice(&id.to_le_bytes());
+    let mut frame = codec::encode_with_prefix(&header, record_name, record)?;
     let len = u32::try_from(frame.len() - LEN_BYTES).map_err(io::Error::other)?;
     frame[..LEN_BYTES].copy_from_slice(&len.to_be_bytes());
     Ok(frame.into())
 }
 
-/// A frame that was received.
+/// A received frame.
 #[derive(Debug)]
 pub(crate) struct Frame {
-    /// Chosen by whoever asks, repeated in the answer.
+    /// Request ID, chosen by the caller and echoed in the response.
     pub(crate) id: u64,
-    /// The record with its format byte.
+    /// The record, including its format byte.
     pub(crate) body: Bytes,
 }
 
-/// Another protocol, which is spoken in place of ours. Taken for a length, its first bytes are far out of bounds.
+/// A protocol other than the peer protocol, detected on a peer connection. Read as a frame length, its first bytes are far out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Foreign {
-    #[error("it answers HTTP: this is the port of http_listen, and peers talk to that of peer_listen")]
-    HttpAnswer,
-    #[error("an HTTP request: this is the port of peer_listen, and HTTP is answered at that of http_listen")]
+pub(crate) enum ForeignProtocol {
+    #[error("received an HTTP response: this address is an http_listen port. Use the node's peer_listen port")]
+    HttpResponse,
+    #[error("received an HTTP request on the peer_listen port. Send HTTP requests to the http_listen port")]
     HttpRequest,
     #[error(
-        "it speaks TLS: either it is the port of https, or this node lacks the cluster's security.peer_secret, or a certificate"
+        "the remote end uses TLS. Either it is an HTTPS port, or this node is missing the cluster's security.peer_secret or a certificate"
     )]
     Tls,
 }
 
-impl Foreign {
-    fn of(begin: [u8; LEN_BYTES]) -> Option<Self> {
-        match &begin {
-            b"HTTP" => Some(Self::HttpAnswer),
+impl ForeignProtocol {
+    fn detect(prefix: [u8; LEN_BYTES]) -> Option<Self> {
+        match &prefix {
+            b"HTTP" => Some(Self::HttpResponse),
             b"GET " | b"HEAD" | b"POST" | b"PUT " | b"DELE" | b"OPTI" | b"PATC" | b"CONN" | b"TRAC"
             | b"PRI " => Some(Self::HttpRequest),
             [0x15 | 0x16, 3, ..] => Some(Self::Tls),
@@ -90,46 +89,45 @@ pub(crate) struct FrameReader<R> {
     input: R,
     buffer: BytesMut,
     frame_bytes_max: usize,
-    silence: Option<Silence>,
+    read_timeout: Option<ReadTimeout>,
 }
 
-/// Since when nothing has come.
-struct Silence {
-    max: Duration,
-    heard: Instant,
-    /// Set again only when it fires: a read costs no timer.
-    over: Pin<Box<Sleep>>,
+/// State of a connection's read timeout.
+struct ReadTimeout {
+    limit: Duration,
+    last_read: Instant,
+    /// Reset only when it fires, so that reads need no timer update.
+    timer: Pin<Box<Sleep>>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Reads a hello, or the answer to one: nothing longer than [`HELLO_BYTES_MAX`].
+    /// Creates a reader for the handshake, which accepts at most [`HANDSHAKE_BYTES_MAX`] bytes per frame.
     pub(crate) fn new(input: R) -> Self {
-        let buffer = BytesMut::with_capacity(HELLO_BYTES_MAX);
-        Self { input, buffer, frame_bytes_max: HELLO_BYTES_MAX - LEN_BYTES, silence: None }
+        let buffer = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
+        Self { input, buffer, frame_bytes_max: HANDSHAKE_BYTES_MAX - LEN_BYTES, read_timeout: None }
     }
 
-    /// From here on frames may have `frame_bytes_max` bytes.
-    pub(crate) fn accept(&mut self, frame_bytes_max: usize) {
+    /// Raises the frame size limit to `frame_bytes_max` after the handshake.
+    pub(crate) fn set_frame_limit(&mut self, frame_bytes_max: usize) {
         self.frame_bytes_max = frame_bytes_max;
-        // Not grown: a buffer keeps the capacity that it began with.
+        // Allocate a new buffer instead of growing the old one, because `BytesMut` reallocates at its original capacity.
         let mut buffer = BytesMut::with_capacity(READ_BYTES);
         buffer.extend_from_slice(&self.buffer);
         self.buffer = buffer;
     }
 
-    /// From here on it is an error when nothing comes for `max`.
-    pub(crate) fn end_silence(&mut self, max: Duration) {
-        let heard = Instant::now();
-        self.silence = Some(Silence { max, heard, over: Box::pin(tokio::time::sleep_until(heard + max)) });
+    /// Makes subsequent reads fail if no data arrives for `limit`.
+    pub(crate) fn set_read_timeout(&mut self, limit: Duration) {
+        let last_read = Instant::now();
+        self.read_timeout = Some(ReadTimeout { limit, last_read, timer: Box::pin(tokio::time::sleep_until(last_read + limit)) });
     }
 
-    /// The next frame that has a record, or `None` when the peer closed the connection between two frames.
+    /// Returns the next frame that has a record, or `None` if the peer closed the connection between frames.
     ///
-    /// Safe to cancel: what was read so far stays in the buffer.
+    /// This method is cancel safe: partially read data stays in the buffer.
     ///
     /// # Errors
-    /// `InvalidData` for a length out of bounds, `UnexpectedEof` within a frame, `TimedOut` for a peer that is
-    /// silent, and what the connection says.
+    /// Returns `InvalidData` for an invalid length, `UnexpectedEof` if the connection closes mid-frame, `TimedOut` if the read timeout expires, or any connection error.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             while let Some(frame) = self.take_frame()? {
@@ -141,28 +139,28 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
-                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed within a frame"))
+                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed in the middle of a frame"))
                 };
             }
         }
     }
 
     async fn read(&mut self) -> io::Result<usize> {
-        let Some(silence) = &mut self.silence else { return self.input.read_buf(&mut self.buffer).await };
+        let Some(timeout) = &mut self.read_timeout else { return self.input.read_buf(&mut self.buffer).await };
         loop {
             tokio::select! {
-                // What has come counts, however late this node looks.
+                // Prefer data that has already arrived, even if this task is polled after the timeout.
                 biased;
                 read = self.input.read_buf(&mut self.buffer) => {
-                    silence.heard = Instant::now();
+                    timeout.last_read = Instant::now();
                     return read;
                 }
-                () = silence.over.as_mut() => {
-                    if silence.heard.elapsed() >= silence.max {
-                        let message = format!("nothing came for {:?}", silence.max);
+                () = timeout.timer.as_mut() => {
+                    if timeout.last_read.elapsed() >= timeout.limit {
+                        let message = format!("no data received for {:?}", timeout.limit);
                         return Err(io::Error::new(io::ErrorKind::TimedOut, message));
                     }
-                    silence.over.as_mut().reset(silence.heard + silence.max);
+                    timeout.timer.as_mut().reset(timeout.last_read + timeout.limit);
                 }
             }
         }
@@ -172,9 +170,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let Some(header) = self.buffer.first_chunk::<LEN_BYTES>() else { return Ok(None) };
         let len = u32::from_be_bytes(*header) as usize;
         if !(ID_BYTES..=self.frame_bytes_max).contains(&len) {
-            return Err(match Foreign::of(*header) {
+            return Err(match ForeignProtocol::detect(*header) {
                 Some(foreign) => io::Error::new(io::ErrorKind::InvalidData, foreign),
-                None => io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {len} bytes")),
+                None => io::Error::new(io::ErrorKind::InvalidData, format!("invalid frame length: {len} bytes")),
             });
         }
         if self.buffer.len() < LEN_BYTES + len {
@@ -189,7 +187,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Puts frames that wait into one buffer, so that they cost one system call.
+/// Coalesces queued frames into one buffer so that they are written with a single system call.
 pub(crate) fn gather(first: Bytes, more: &mut tokio::sync::mpsc::Receiver<Bytes>, out: &mut BytesMut) {
     const GATHER_BYTES: usize = 256 * 1024;
     out.put(first);
@@ -199,7 +197,7 @@ pub(crate) fn gather(first: Bytes, more: &mut tokio::sync::mpsc::Receiver<Bytes>
     }
 }
 
-/// What a peer sent is not what belongs there.
+/// Builds an `InvalidData` error for unexpected data from a peer.
 pub(crate) fn invalid(message: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
@@ -209,14 +207,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_arrive_whole_whatever_the_reads() {
+    async fn reassembles_frames_from_any_read_size() {
         let frames: Vec<Bytes> =
             (0..5usize).map(|id| encode("test", id as u64, &vec![7u8; id * 3000]).unwrap()).collect();
         let stream = frames.concat();
         for step in [1, 7, 4096, stream.len()] {
             let mut mock = tokio_chunks(&stream, step);
             let mut reader = FrameReader::new(&mut mock);
-            reader.accept(FRAME_BYTES_MAX);
+            reader.set_frame_limit(FRAME_BYTES_MAX);
             for id in 0..5usize {
                 let frame = reader.next().await.unwrap().unwrap();
                 assert_eq!(frame.id, id as u64);
@@ -227,37 +225,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_says_nothing_is_given_up() {
-        const PATIENCE: Duration = Duration::from_millis(50);
+    async fn times_out_silent_peer() {
+        const TIMEOUT: Duration = Duration::from_millis(50);
         let (mut sender, receiver) = tokio::io::duplex(1024);
         let mut reader = FrameReader::new(receiver);
-        reader.end_silence(PATIENCE);
-        let begun = Instant::now();
-        for bytes in [ALIVE, ALIVE, encode("test", 5, &1u64).unwrap(), ALIVE] {
+        reader.set_read_timeout(TIMEOUT);
+        let started = Instant::now();
+        for bytes in [KEEPALIVE, KEEPALIVE, encode("test", 5, &1u64).unwrap(), KEEPALIVE] {
             tokio::io::AsyncWriteExt::write_all(&mut sender, &bytes).await.unwrap();
         }
         assert_eq!(reader.next().await.unwrap().unwrap().id, 5);
         assert_eq!(reader.next().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= PATIENCE);
+        assert!(started.elapsed() >= TIMEOUT);
     }
 
     #[tokio::test]
-    async fn nothing_longer_than_a_hello_is_read_before_one_was_accepted() {
-        let long = encode("test", 1, &vec![7u8; HELLO_BYTES_MAX]).unwrap();
+    async fn rejects_large_frame_before_handshake() {
+        let long = encode("test", 1, &vec![7u8; HANDSHAKE_BYTES_MAX]).unwrap();
         let mut reader = FrameReader::new(&long[..]);
-        assert!(reader.next().await.unwrap_err().to_string().starts_with("a frame of 4"));
-        assert!(reader.buffer.capacity() <= HELLO_BYTES_MAX);
+        assert!(reader.next().await.unwrap_err().to_string().starts_with("invalid frame length: 4"));
+        assert!(reader.buffer.capacity() <= HANDSHAKE_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn bad_frames_are_errors() {
-        let cut = &encode("test", 1, &5u64).unwrap()[..10];
+    async fn rejects_malformed_frames() {
+        let truncated = &encode("test", 1, &5u64).unwrap()[..10];
         let cases: [(&[u8], &str); 5] = [
-            (b"HTTP/1.1 400 Bad Request", &Foreign::HttpAnswer.to_string()),
-            (b"GET /readyz HTTP/1.1", &Foreign::HttpRequest.to_string()),
-            (&[0, 0, 0, 1, 0], "a frame of 1 bytes"),
-            (&[0xff, 0xff, 0xff, 0xff, 0], "a frame of 4294967295 bytes"),
-            (cut, "connection closed within a frame"),
+            (b"HTTP/1.1 400 Bad Request", &ForeignProtocol::HttpResponse.to_string()),
+            (b"GET /readyz HTTP/1.1", &ForeignProtocol::HttpRequest.to_string()),
+            (&[0, 0, 0, 1, 0], "invalid frame length: 1 bytes"),
+            (&[0xff, 0xff, 0xff, 0xff, 0], "invalid frame length: 4294967295 bytes"),
+            (truncated, "connection closed in the middle of a frame"),
         ];
         for (bytes, message) in cases {
             let error = FrameReader::new(bytes).next().await.unwrap_err();
@@ -265,7 +263,7 @@ mod tests {
         }
     }
 
-    /// A reader that yields at most `step` bytes a time.
+    /// Returns a reader that yields at most `step` bytes per read.
     fn tokio_chunks(bytes: &[u8], step: usize) -> impl AsyncRead + Unpin + '_ {
         struct Chunks<'a>(&'a [u8], usize);
         impl AsyncRead for Chunks<'_> {

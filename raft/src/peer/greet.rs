@@ -1,4 +1,4 @@
-//! Answering a peer that connects: the other side of [`hello`](crate::peer::hello).
+//! Inbound peer connections: the server side of the [handshake](crate::peer::hello).
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,127 +9,126 @@ use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 
 use crate::codec;
-use crate::peer::connect::{in_time, read};
-use crate::peer::frame::{self, Foreign, FrameReader, SILENCE_MAX};
-use crate::peer::hello::{AdmissionV1, HelloAnswerV1, HelloV1, IntroductionV1, Lane, Own, Refusal};
-use crate::peer::members::Processes;
+use crate::peer::connect::{with_handshake_timeout, read_record};
+use crate::peer::frame::{self, ForeignProtocol, FrameReader, READ_TIMEOUT};
+use crate::peer::hello::{AdmissionV1, HandshakeResponseV1, HandshakeV1, IntroductionV1, Channel, LocalIdentity, HandshakeRejection};
+use crate::peer::members::PeerRegistry;
 use crate::peer::net::TcpStream;
-use crate::peer::reminders::Reminders;
-use crate::peer::secure::{self, Opening, Proof, Secured};
-use crate::peer::stream::{Input, Output};
+use crate::peer::reminders::LogThrottle;
+use crate::peer::secure::{self, AcceptOutcome, PeerIdentity, PeerStream};
+use crate::peer::stream::{PeerReader, PeerWriter};
 
-/// All that is ever said in HTTP here: a person with curl should not have to guess.
-pub(crate) const NO_HTTP: &[u8] =
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\
+/// The only HTTP response sent on the peer port. It tells someone using curl that they have the wrong port.
+pub(crate) const WRONG_PORT_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 95\r\n\
     Connection: close\r\n\r\n\
-    Here Hearth nodes talk to each other (peer_listen). HTTP is answered at another port (http_listen).\n";
+    This is the Hearth peer port (peer_listen). Send HTTP requests to the HTTP port (http_listen).\n";
 
-/// A caller whose hello was accepted.
+/// An inbound connection whose handshake was accepted.
 pub(crate) struct Caller {
-    pub(crate) hello: HelloV1,
-    pub(crate) reader: FrameReader<Input>,
-    pub(crate) writer: Output,
-    /// What is known of it.
-    pub(crate) proof: Proof,
+    pub(crate) handshake: HandshakeV1,
+    pub(crate) reader: FrameReader<PeerReader>,
+    pub(crate) writer: PeerWriter,
+    /// The identity that the caller proved.
+    pub(crate) proof: PeerIdentity,
 }
 
-/// Reads the hello of a new connection and answers it. `None` for one that is refused; that is said once.
+/// Reads and responds to the handshake of a new connection. Returns `None` if the caller is rejected. Repeated rejections are logged only once.
 ///
 /// # Errors
-/// What the connection says, and a caller that is late, or says something else.
-pub(crate) async fn greet(
+/// Returns connection errors, and fails if the caller times out or sends anything other than a handshake.
+pub(crate) async fn accept_handshake(
     stream: TcpStream,
-    own: &Own<'_>,
-    processes: &Processes,
+    local: &LocalIdentity<'_>,
+    processes: &PeerRegistry,
 ) -> io::Result<Option<Caller>> {
     let address = stream.peer_addr()?;
-    in_time(async {
+    with_handshake_timeout(async {
         let opening = secure::accept(stream, processes.security()).await;
-        // A node that finds another one at two addresses takes the first, and hangs up at the other.
+        // Log only invalid TLS data. A node that reaches a peer at two addresses uses the first connection and just closes the other.
         if let Err(error) = &opening
             && error.kind() == io::ErrorKind::InvalidData
-            && processes.refused.is_due("TLS".to_owned())
+            && processes.log_throttle.should_log("TLS".to_owned())
         {
-            tracing::warn!(%address, %error, "refused who calls the peer port");
+            tracing::warn!(%address, %error, "rejected a connection on the peer port");
         }
-        let (Secured { input, output: mut writer, proof }, is_exposed) = match opening? {
-            Opening::Secured(secured) => (secured, false),
-            Opening::Exposed(secured) => (secured, true),
+        let (PeerStream { input, output: mut writer, proof }, is_plaintext) = match opening? {
+            AcceptOutcome::Allowed(secured) => (secured, false),
+            AcceptOutcome::TlsRequired(secured) => (secured, true),
         };
         let mut reader = FrameReader::new(input);
         let frame = reader.next().await;
         match frame.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
-            Some(foreign @ Foreign::HttpRequest) => {
-                if processes.refused.is_due("HTTP".to_owned()) {
-                    tracing::warn!(%address, "refused {foreign}");
+            Some(foreign @ ForeignProtocol::HttpRequest) => {
+                if processes.log_throttle.should_log("HTTP".to_owned()) {
+                    tracing::warn!(%address, "rejected a connection: {foreign}");
                 }
-                return writer.write_all(NO_HTTP).await.map(|()| None);
+                return writer.write_all(WRONG_PORT_RESPONSE).await.map(|()| None);
             }
-            Some(foreign @ Foreign::Tls) if processes.refused.is_due("TLS".to_owned()) => {
-                tracing::warn!(%address, "refused who calls the peer port: {foreign}");
+            Some(foreign @ ForeignProtocol::Tls) if processes.log_throttle.should_log("TLS".to_owned()) => {
+                tracing::warn!(%address, "rejected a connection on the peer port: {foreign}");
             }
             _ => {}
         }
         let Some(frame) = frame? else { return Ok(None) };
-        if is_exposed {
-            // Nothing that it says is looked at.
-            if processes.refused.is_due("exposed".to_owned()) {
-                tracing::warn!(%address, "refused a peer that does not speak TLS: it lacks the cluster's security.peer_secret, or a certificate");
+        if is_plaintext {
+            // Do not decode anything from a plaintext caller.
+            if processes.log_throttle.should_log("exposed".to_owned()) {
+                tracing::warn!(%address, "rejected a peer that does not use TLS. Configure the cluster's security.peer_secret or a certificate on that node");
             }
-            let answer = frame::encode("hello answer", 0, &HelloAnswerV1::Refused(Refusal::Exposed))?;
-            return writer.write_all(&answer).await.map(|()| None);
+            let response = frame::encode("handshake response", 0, &HandshakeResponseV1::Rejected(HandshakeRejection::TlsRequired))?;
+            return writer.write_all(&response).await.map(|()| None);
         }
-        let hello: HelloV1 = codec::decode("hello", &frame.body)?;
-        let answer = match proof.is_of(&hello.from_name) {
-            true => hello.check(own),
-            false => HelloAnswerV1::Refused(Refusal::OtherName { name: hello.from_name.clone() }),
+        let handshake: HandshakeV1 = codec::decode("handshake", &frame.body)?;
+        let response = match proof.allows_name(&handshake.from_name) {
+            true => handshake.check(local),
+            false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch { name: handshake.from_name.clone() }),
         };
-        let mut answers = frame::encode("hello answer", 0, &answer)?.to_vec();
-        if let HelloAnswerV1::Refused(refusal) = answer {
-            if matches!(refusal, Refusal::Blank { .. } | Refusal::OtherCluster) && hello.to != 0 {
-                processes.foreign_caller.send_replace(Some((format!("{} ({})", hello.from_name, address.ip()), hello.to)));
+        let mut response_bytes = frame::encode("handshake response", 0, &response)?.to_vec();
+        if let HandshakeResponseV1::Rejected(rejection) = response {
+            if matches!(rejection, HandshakeRejection::EmptyNode { .. } | HandshakeRejection::ClusterMismatch) && handshake.to != 0 {
+                processes.foreign_caller.send_replace(Some((format!("{} ({})", handshake.from_name, address.ip()), handshake.to)));
             }
-            writer.write_all(&answers).await?;
-            say_refused(&processes.refused, &address, &hello, &refusal);
+            writer.write_all(&response_bytes).await?;
+            log_rejection(&processes.log_throttle, &address, &handshake, &rejection);
             return Ok(None);
         }
-        if hello.lane != Lane::Found {
-            answers.extend_from_slice(&frame::encode("process", 0, &processes.introduction())?);
+        if handshake.channel != Channel::Bootstrap {
+            response_bytes.extend_from_slice(&frame::encode("introduction", 0, &processes.introduction())?);
         }
-        writer.write_all(&answers).await?;
-        Ok(Some(Caller { hello, reader, writer, proof }))
+        writer.write_all(&response_bytes).await?;
+        Ok(Some(Caller { handshake, reader, writer, proof }))
     })
     .await
 }
 
-/// Connections that are answered at the same time. When there are too many the oldest ends: who floods a node with connections
-/// must not keep its peers away, and those have said their hello long before.
-pub(crate) struct Answering<F> {
-    most: usize,
+/// A bounded set of connections that are served concurrently. When it is full, the oldest is aborted. A connection flood therefore cannot lock out real peers, which complete their handshake long before they become the oldest.
+pub(crate) struct BoundedConnections<F> {
+    capacity: usize,
     running: FuturesUnordered<Abortable<F>>,
-    /// As they came; some may have ended.
-    oldest: VecDeque<AbortHandle>,
+    /// Abort handles in arrival order. Some connections may already have finished.
+    abort_handles: VecDeque<AbortHandle>,
 }
 
-impl<F: Future> Answering<F> {
-    /// For `most` at once.
-    pub(crate) fn new(most: usize) -> Self {
-        Self { most, running: FuturesUnordered::new(), oldest: VecDeque::with_capacity(most) }
+impl<F: Future> BoundedConnections<F> {
+    /// Creates a set that holds at most `capacity` connections.
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { capacity, running: FuturesUnordered::new(), abort_handles: VecDeque::with_capacity(capacity) }
     }
 
-    /// One more.
-    pub(crate) fn push(&mut self, answer: F) {
-        if self.oldest.len() >= self.most
-            && let Some(oldest) = self.oldest.pop_front()
+    /// Adds a connection, aborting the oldest if the set is full.
+    pub(crate) fn push(&mut self, connection: F) {
+        if self.abort_handles.len() >= self.capacity
+            && let Some(oldest) = self.abort_handles.pop_front()
         {
             oldest.abort();
         }
         let (handle, registration) = AbortHandle::new_pair();
-        self.oldest.push_back(handle);
-        self.running.push(Abortable::new(answer, registration));
+        self.abort_handles.push_back(handle);
+        self.running.push(Abortable::new(connection, registration));
     }
 
-    /// What came of the next that is done; `None` when there is none.
+    /// Returns the output of the next connection to finish, or `None` if the set is empty.
     pub(crate) async fn next(&mut self) -> Option<F::Output> {
         loop {
             if let Ok(output) = self.running.next().await? {
@@ -140,41 +139,42 @@ impl<F: Future> Answering<F> {
 }
 
 impl Caller {
-    /// Reads the caller's introduction, which is sent on every lane except `found`.
+    /// Reads the caller's introduction, which is sent on every channel except the bootstrap channel.
     ///
     /// # Errors
-    /// As [`greet`].
-    pub(crate) async fn process(&mut self) -> io::Result<IntroductionV1> {
-        let process = in_time(read(&mut self.reader, "process")).await?;
-        self.reader.end_silence(SILENCE_MAX);
-        Ok(process)
+    /// Same as [`accept_handshake`].
+    pub(crate) async fn read_introduction(&mut self) -> io::Result<IntroductionV1> {
+        let introduction = with_handshake_timeout(read_record(&mut self.reader, "introduction")).await?;
+        self.reader.set_read_timeout(READ_TIMEOUT);
+        Ok(introduction)
     }
 
-    /// Lets it in, or not, and says so. Only then larger frames are read.
+    /// Sends the admission decision. Frames above the handshake limit are accepted only from an admitted caller.
     ///
     /// # Errors
-    /// What the connection says.
+    /// Returns any connection error.
     pub(crate) async fn admit(&mut self, admission: &AdmissionV1) -> io::Result<()> {
         if *admission == AdmissionV1::Admitted {
-            self.reader.accept(self.hello.lane.frame_bytes_max());
+            self.reader.set_frame_limit(self.handshake.channel.frame_bytes_max());
         }
         self.writer.write_all(&frame::encode("admission", 0, admission)?).await
     }
 }
 
-/// One line for a node that is refused for the same reason again and again. Members call a node from the moment they
-/// know of it. While that one has yet to join this is as it should be, and if it lasts the node says itself why it waits.
-pub(crate) fn say_refused(refused: &Reminders, address: &SocketAddr, hello: &HelloV1, refusal: &Refusal) {
-    let node = &hello.from_name;
-    if !refused.is_due(format!("{node}: {refusal}")) {
+/// Logs a rejected peer, suppressing repeats for the same node and reason.
+///
+/// Members connect to a node as soon as they know about it, so rejections are expected until it has joined and are logged at debug level. If that takes long, the node itself logs why it is waiting.
+pub(crate) fn log_rejection(throttle: &LogThrottle, address: &SocketAddr, handshake: &HandshakeV1, rejection: &HandshakeRejection) {
+    let node = &handshake.from_name;
+    if !throttle.should_log(format!("{node}: {rejection}")) {
         return;
     }
-    let cause = refusal.seen_by_callee(hello);
-    match refusal {
-        Refusal::Blank { .. } => {
-            tracing::debug!(%address, node, lane = %hello.lane, cause, "refused a peer");
+    let cause = rejection.describe_for_callee(handshake);
+    match rejection {
+        HandshakeRejection::EmptyNode { .. } => {
+            tracing::debug!(%address, node, channel = %handshake.channel, cause, "rejected a peer");
         }
-        _ => tracing::warn!(%address, node, lane = %hello.lane, cause, "refused a peer"),
+        _ => tracing::warn!(%address, node, channel = %handshake.channel, cause, "rejected a peer"),
     }
 }
 
@@ -183,38 +183,38 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::peer::members::Places;
+    use crate::peer::members::NodeAddresses;
     use crate::peer::net::TcpListener;
 
     #[tokio::test]
-    async fn the_oldest_connection_ends_for_one_more() {
-        let mut answering = Answering::new(2);
+    async fn aborts_oldest_connection_when_full() {
+        let mut connections = BoundedConnections::new(2);
         let (first, mut ended) = tokio::sync::oneshot::channel::<()>();
         let silent = |held: Option<tokio::sync::oneshot::Sender<()>>| async move {
             std::future::pending::<()>().await;
             drop(held);
             0
         };
-        answering.push(futures_util::future::Either::Left(silent(Some(first))));
-        answering.push(futures_util::future::Either::Left(silent(None)));
+        connections.push(futures_util::future::Either::Left(silent(Some(first))));
+        connections.push(futures_util::future::Either::Left(silent(None)));
         assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty));
-        answering.push(futures_util::future::Either::Right(std::future::ready(3)));
-        assert_eq!(answering.next().await, Some(3));
+        connections.push(futures_util::future::Either::Right(std::future::ready(3)));
+        assert_eq!(connections.next().await, Some(3));
         assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Closed));
     }
 
     #[tokio::test]
-    async fn who_speaks_http_is_told_where_it_is_answered() {
+    async fn http_client_is_pointed_to_http_port() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        let own = Own { cluster_id: 1, node_id: 1, name: "n1" };
-        assert!(greet(stream, &own, &Processes::new(Places::default(), None)).await.unwrap().is_none());
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 400 ") && body.contains("http_listen"), "{answer}");
-        assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{answer}");
+        let local = LocalIdentity { cluster_id: 1, node_id: 1, name: "n1" };
+        assert!(accept_handshake(stream, &local, &PeerRegistry::new(NodeAddresses::default(), None)).await.unwrap().is_none());
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        let (headers, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(headers.starts_with("HTTP/1.1 400 ") && body.contains("http_listen"), "{response}");
+        assert!(headers.contains(&format!("Content-Length: {}\r\n", body.len())), "{response}");
     }
 }

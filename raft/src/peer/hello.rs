@@ -1,14 +1,8 @@
-//! The first frames of a connection.
+//! The handshake that opens a peer connection.
 //!
-//! The caller says which protocol versions it speaks, which cluster it belongs to, who it is, whom it
-//! means to reach, and what the connection is for. The other side accepts with the version both
-//! speak, or refuses with a reason that a person can act on. The layout of these two records stays
-//! as it is in every later version, so that a mixed pair always gets to the clear message.
+//! The caller sends its supported protocol versions, its cluster ID, its own identity, the node that it wants to reach, and the channel. The callee either accepts with the negotiated version or rejects with an actionable reason. The layout of these two records is frozen across all versions, so that mismatched versions always produce a clear error.
 //!
-//! On all lanes but `found`, both then say which process they are: the callee right behind
-//! its answer, the caller when it has read that. The callee answers once more, since it may know another process
-//! that speaks for the same member; see [`crate::peer::members`]. A process also says where it is
-//! reached, and by which membership it goes.
+//! On every channel except the bootstrap channel, both sides then send an introduction that identifies their process: the callee directly after its response, and the caller after reading that. The callee then sends an admission decision, because it may know of another process that claims to be the same member; see [`crate::peer::members`]. An introduction also carries the sender's addresses and the log index of its membership.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,71 +15,72 @@ use crate::peer::frame::FRAME_BYTES_MAX;
 
 /// The oldest supported peer protocol version. Versions 1 to 7 belonged to unreleased builds and must not be reused.
 pub(crate) const VERSION_OLDEST: u16 = 8;
-/// Versions of the peer protocol that this build speaks.
+/// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = VERSION_OLDEST..=8;
 
-/// A connection that does not say hello, or is not answered, within this time is dropped.
-pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a connection is closed if the handshake or its response has not arrived.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAGIC: [u8; 8] = *b"HEARTHPR";
-/// Bytes of a caller's name: it gets into the log of whoever refuses it.
+/// Maximum length of a caller's name in bytes. The name is logged when the caller is rejected.
 const NAME_BYTES_MAX: usize = 256;
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) enum Lane {
-    Vital,
+pub(crate) enum Channel {
+    Control,
     Append,
     Forward,
     Snapshot,
-    Found,
-    Ask,
+    Bootstrap,
+    Admin,
 }
 
-impl Lane {
-    /// Bytes that a frame may have which comes on this lane.
+impl Channel {
+    /// Returns the maximum size of a frame received on this channel, in bytes.
     pub(crate) fn frame_bytes_max(self) -> usize {
         match self {
-            Self::Vital | Self::Found | Self::Ask => 64 * 1024,
+            Self::Control | Self::Bootstrap | Self::Admin => 64 * 1024,
             Self::Append | Self::Forward | Self::Snapshot => FRAME_BYTES_MAX,
         }
     }
 }
 
-impl fmt::Display for Lane {
+impl fmt::Display for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // These strings are metric label values, so they must not change.
         f.write_str(match self {
-            Self::Vital => "vital",
+            Self::Control => "vital",
             Self::Append => "append",
             Self::Forward => "forward",
             Self::Snapshot => "snapshot",
-            Self::Found => "found",
-            Self::Ask => "ask",
+            Self::Bootstrap => "found",
+            Self::Admin => "ask",
         })
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HelloV1 {
+pub(crate) struct HandshakeV1 {
     magic: [u8; 8],
     version_min: u16,
     version_max: u16,
-    pub(crate) lane: Lane,
-    /// 0 on the found lane, whose caller and callee may not have one yet.
+    pub(crate) channel: Channel,
+    /// 0 on the bootstrap channel, where neither side may have a cluster ID yet.
     pub(crate) cluster_id: u128,
     pub(crate) from: u64,
     pub(crate) from_name: String,
-    /// 0 when the caller only knows an address.
+    /// ID of the target node, or 0 if the caller only knows its address.
     pub(crate) to: u64,
 }
 
-impl HelloV1 {
-    pub(crate) fn new(lane: Lane, cluster_id: u128, from: u64, from_name: &str, to: u64) -> Self {
+impl HandshakeV1 {
+    pub(crate) fn new(channel: Channel, cluster_id: u128, from: u64, from_name: &str, to: u64) -> Self {
         Self {
             magic: MAGIC,
             version_min: *PROTOCOL_VERSIONS.start(),
             version_max: *PROTOCOL_VERSIONS.end(),
-            lane,
+            channel,
             cluster_id,
             from,
             from_name: from_name.to_owned(),
@@ -93,114 +88,114 @@ impl HelloV1 {
         }
     }
 
-    /// The version that this connection speaks, when it was accepted.
+    /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
     pub(crate) fn version(&self) -> u16 {
         self.version_max.min(*PROTOCOL_VERSIONS.end())
     }
 
-    /// Whether this node can serve the caller.
-    pub(crate) fn check(&self, own: &Own<'_>) -> HelloAnswerV1 {
-        let is_name = self.from_name.len() <= NAME_BYTES_MAX && !self.from_name.contains(char::is_control);
-        if self.magic != MAGIC || !is_name {
-            return HelloAnswerV1::Refused(Refusal::NotHearth);
+    /// Validates the handshake against this node's identity and returns the response.
+    pub(crate) fn check(&self, local: &LocalIdentity<'_>) -> HandshakeResponseV1 {
+        let is_valid_name = self.from_name.len() <= NAME_BYTES_MAX && !self.from_name.contains(char::is_control);
+        if self.magic != MAGIC || !is_valid_name {
+            return HandshakeResponseV1::Rejected(HandshakeRejection::NotHearth);
         }
         let version = self.version();
         if version < self.version_min || version < *PROTOCOL_VERSIONS.start() {
-            return HelloAnswerV1::Refused(Refusal::Version {
+            return HandshakeResponseV1::Rejected(HandshakeRejection::Version {
                 spoken_min: *PROTOCOL_VERSIONS.start(),
                 spoken_max: *PROTOCOL_VERSIONS.end(),
             });
         }
-        if self.lane != Lane::Found {
-            if own.cluster_id == 0 {
-                return HelloAnswerV1::Refused(Refusal::Blank { name: own.name.to_owned() });
+        if self.channel != Channel::Bootstrap {
+            if local.cluster_id == 0 {
+                return HandshakeResponseV1::Rejected(HandshakeRejection::EmptyNode { name: local.name.to_owned() });
             }
-            if self.cluster_id != own.cluster_id {
-                // The id is what tells members from strangers: it is not given away.
-                return HelloAnswerV1::Refused(Refusal::OtherCluster);
+            if self.cluster_id != local.cluster_id {
+                // Do not disclose the cluster ID, which distinguishes members from unidentified peers.
+                return HandshakeResponseV1::Rejected(HandshakeRejection::ClusterMismatch);
             }
-            if self.to != own.node_id {
-                return HelloAnswerV1::Refused(Refusal::OtherNode {
-                    name: own.name.to_owned(),
-                    id: own.node_id,
+            if self.to != local.node_id {
+                return HandshakeResponseV1::Rejected(HandshakeRejection::NodeMismatch {
+                    name: local.name.to_owned(),
+                    id: local.node_id,
                 });
             }
         }
-        HelloAnswerV1::Accepted { version }
+        HandshakeResponseV1::Accepted { version }
     }
 }
 
-/// Who answers.
-pub(crate) struct Own<'a> {
+/// The identity of the node that receives a handshake.
+pub(crate) struct LocalIdentity<'a> {
     pub(crate) cluster_id: u128,
     pub(crate) node_id: u64,
     pub(crate) name: &'a str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum HelloAnswerV1 {
+pub(crate) enum HandshakeResponseV1 {
     Accepted { version: u16 },
-    Refused(Refusal),
+    Rejected(HandshakeRejection),
 }
 
-/// Why a peer was refused, so that the caller can say it.
+/// The reason why a peer rejected a connection. It is sent to the caller so that the caller can report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
-    /// The bytes were not a hello.
-    #[error("it does not take this for a Hearth node")]
+pub enum HandshakeRejection {
+    /// The received bytes were not a valid handshake.
+    #[error("the peer does not recognize this node as a Hearth node")]
     NotHearth,
     /// No common protocol version.
     #[error("{}", version_mismatch(*.spoken_min, *.spoken_max))]
     Version {
-        /// Lowest version that the other node speaks.
+        /// Lowest version that the peer supports.
         spoken_min: u16,
-        /// Highest version that the other node speaks.
+        /// Highest version that the peer supports.
         spoken_max: u16,
     },
-    /// The other node's data belong to another cluster.
+    /// The peer belongs to a different cluster.
     #[error(
-        "it belongs to another cluster: one of the two has the data directory, or the address, of another cluster"
+        "cluster ID mismatch: the peer belongs to a different cluster. Check the data directories and peer addresses of both nodes"
     )]
-    OtherCluster,
-    /// Another node listens at this address.
-    #[error("{name} (id {id}) listens there, not the node that was meant: check peer_advertise")]
-    OtherNode {
-        /// The name of the node that listens there.
+    ClusterMismatch,
+    /// A different node listens at this address.
+    #[error("node ID mismatch: found {name} (ID {id}) at this address instead of the expected node. Check peer_advertise")]
+    NodeMismatch {
+        /// Name of the node at this address.
         name: String,
-        /// Its id.
+        /// ID of that node.
         id: u64,
     },
-    /// The other node's disk is empty.
-    #[error("{name} has an empty data directory and waits to be founded or replaced")]
-    Blank {
-        /// Its name.
+    /// The peer's data directory is empty.
+    #[error("{name} has an empty data directory and is waiting to bootstrap or to be replaced")]
+    EmptyNode {
+        /// Name of the peer.
         name: String,
     },
-    /// The caller is not in the list of members.
+    /// The caller is not a member.
     #[error(
-        "{name} does not know this node as a member: it was removed, or never added; to add it, start it with an empty data directory"
+        "{name} does not recognize this node as a member: it was removed or never added. To add this node, start it with an empty data directory"
     )]
     NotMember {
-        /// The name of the node that refuses.
+        /// Name of the rejecting node.
         name: String,
     },
-    /// Another process speaks for the same member.
+    /// Another process is running as the same member.
     #[error(
-        "another process runs as this node at {address}: one of the two has a copy of its data directory; stop the copy, a new member begins with an empty one"
+        "another process is running as this node at {address}, so one of them uses a copied data directory. Stop the copy. Start new members with an empty data directory"
     )]
-    Copy {
-        /// The member's address, where that process answers.
+    DuplicateProcess {
+        /// The member's address, at which the other process responds.
         address: String,
     },
-    /// The caller does not speak TLS.
+    /// The caller does not use TLS.
     #[error(
-        "it takes peers over TLS alone: this node needs the cluster's security.peer_secret, or a certificate"
+        "the peer only accepts TLS connections. Configure the cluster's security.peer_secret or a certificate on this node"
     )]
-    Exposed,
-    /// The caller's certificate is for another name.
-    #[error("it does not take this node's certificate for one of {name}: that must be among its DNS names")]
-    OtherName {
-        /// The name that the caller said.
+    TlsRequired,
+    /// The caller's certificate does not match its name.
+    #[error("the peer rejected this node's certificate because it is not valid for {name}. Add {name} to the certificate's DNS names")]
+    CertificateMismatch {
+        /// The name that the caller claimed.
         name: String,
     },
 }
@@ -213,66 +208,66 @@ fn version_mismatch(peer_min: u16, peer_max: u16) -> String {
     )
 }
 
-impl Refusal {
-    /// The same for the log of the node that refuses.
-    pub(super) fn seen_by_callee(&self, hello: &HelloV1) -> String {
+impl HandshakeRejection {
+    /// Describes the rejection from the rejecting node's point of view, for its log.
+    pub(super) fn describe_for_callee(&self, handshake: &HandshakeV1) -> String {
         match self {
-            Self::NotHearth => "it is not a Hearth node".to_owned(),
-            Self::Version { .. } => version_mismatch(hello.version_min, hello.version_max),
-            Self::OtherCluster => {
-                "it belongs to another cluster: one of the two has the data directory, or the address, of another cluster"
+            Self::NotHearth => "the peer is not a Hearth node".to_owned(),
+            Self::Version { .. } => version_mismatch(handshake.version_min, handshake.version_max),
+            Self::ClusterMismatch => {
+                "cluster ID mismatch: the peer belongs to a different cluster. Check the data directories and peer addresses of both nodes"
                     .to_owned()
             }
-            Self::OtherNode { .. } => {
-                "it means another node: it has yet to hear who this one is now, or, if this lasts, the address is another member's; check peer_advertise"
+            Self::NodeMismatch { .. } => {
+                "node ID mismatch: the peer expected a different node at this address. Its membership may be out of date. If this persists, check peer_advertise"
                     .to_owned()
             }
-            Self::Blank { .. } => {
-                "it takes this node for a member, which has yet to join".to_owned()
+            Self::EmptyNode { .. } => {
+                "the peer expected a member at this address, but this node has not joined yet".to_owned()
             }
-            Self::NotMember { .. } => "it is not a member: it was removed, or never added".to_owned(),
-            Self::Copy { address } => format!(
-                "another process runs as that node at {address}: one of the two has a copy of its data directory; stop the copy"
+            Self::NotMember { .. } => "the peer is not a member: it was removed or never added".to_owned(),
+            Self::DuplicateProcess { address } => format!(
+                "another process is running as that node at {address}, so one of them uses a copied data directory. Stop the copy"
             ),
-            Self::Exposed => "it does not speak TLS".to_owned(),
-            Self::OtherName { name } => format!("its certificate is not for {name}"),
+            Self::TlsRequired => "the peer does not use TLS".to_owned(),
+            Self::CertificateMismatch { name } => format!("the peer's certificate is not valid for {name}"),
         }
     }
 }
 
-/// Which process a connection comes from, or goes to.
+/// Identifies the process at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessV1 {
-    /// Drawn at random at each start.
+    /// Random ID generated at each startup.
     pub(crate) incarnation: u64,
-    /// The newest level that it knows; see [`crate::membership`].
+    /// The highest feature level that the process supports. See [`crate::membership`].
     pub(crate) command_level: u16,
 }
 
 impl ProcessV1 {
-    /// This one, which has just started.
+    /// Creates the identity of the current process at startup.
     pub(crate) fn start() -> Self {
         Self { incarnation: rand::random(), command_level: LEVEL_LATEST }
     }
 }
 
-/// A process as it presents itself.
+/// The information that a process sends about itself after the handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct IntroductionV1 {
     pub(crate) process: ProcessV1,
-    /// Log index of the newest membership in its log; 0 without one.
+    /// Log index of the latest membership entry in the sender's log, or 0 if there is none.
     pub(crate) membership: u64,
-    /// `host:port` where it listens to peers; empty when it does not say.
+    /// The `host:port` of the peer listener, or empty if not advertised.
     pub(crate) peer: String,
-    /// `host:port` where it listens to HTTP; as above.
+    /// The `host:port` of the HTTP listener, or empty if not advertised.
     pub(crate) http: String,
 }
 
-/// What the callee says to the caller's process.
+/// The callee's response to the caller's introduction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdmissionV1 {
     Admitted,
-    Refused(Refusal),
+    Rejected(HandshakeRejection),
 }
 
 #[cfg(test)]
@@ -281,84 +276,84 @@ mod tests {
     use crate::codec;
 
     #[test]
-    fn who_is_let_in() {
-        let own = Own { cluster_id: 7, node_id: 2, name: "n2" };
-        let blank = Own { cluster_id: 0, node_id: 0, name: "n2" };
-        let good = HelloV1::new(Lane::Append, 7, 1, "n1", 2);
-        let accepted = HelloAnswerV1::Accepted { version: 8 };
-        let version = Refusal::Version { spoken_min: 8, spoken_max: 8 };
-        let refused = HelloAnswerV1::Refused;
+    fn accepts_only_valid_handshakes() {
+        let local = LocalIdentity { cluster_id: 7, node_id: 2, name: "n2" };
+        let empty = LocalIdentity { cluster_id: 0, node_id: 0, name: "n2" };
+        let good = HandshakeV1::new(Channel::Append, 7, 1, "n1", 2);
+        let accepted = HandshakeResponseV1::Accepted { version: 8 };
+        let version = HandshakeRejection::Version { spoken_min: 8, spoken_max: 8 };
+        let rejected = HandshakeResponseV1::Rejected;
         let name = || "n2".to_owned();
         let cases = [
-            ("good", good.clone(), &own, accepted.clone()),
-            ("newer, still speaks 8", HelloV1 { version_max: 9, ..good.clone() }, &own, accepted.clone()),
-            ("older, already speaks 8", HelloV1 { version_min: 2, ..good.clone() }, &own, accepted.clone()),
+            ("good", good.clone(), &local, accepted.clone()),
+            ("newer, still supports 8", HandshakeV1 { version_max: 9, ..good.clone() }, &local, accepted.clone()),
+            ("older, already supports 8", HandshakeV1 { version_min: 2, ..good.clone() }, &local, accepted.clone()),
             (
                 "too new",
-                HelloV1 { version_min: 9, version_max: 9, ..good.clone() },
-                &own,
-                refused(version.clone()),
+                HandshakeV1 { version_min: 9, version_max: 9, ..good.clone() },
+                &local,
+                rejected(version.clone()),
             ),
-            ("too old", HelloV1 { version_min: 2, version_max: 6, ..good.clone() }, &own, refused(version)),
+            ("too old", HandshakeV1 { version_min: 2, version_max: 6, ..good.clone() }, &local, rejected(version)),
             (
                 "other cluster",
-                HelloV1 { cluster_id: 8, ..good.clone() },
-                &own,
-                refused(Refusal::OtherCluster),
+                HandshakeV1 { cluster_id: 8, ..good.clone() },
+                &local,
+                rejected(HandshakeRejection::ClusterMismatch),
             ),
             (
                 "other node",
-                HelloV1 { to: 3, ..good.clone() },
-                &own,
-                refused(Refusal::OtherNode { name: name(), id: 2 }),
+                HandshakeV1 { to: 3, ..good.clone() },
+                &local,
+                rejected(HandshakeRejection::NodeMismatch { name: name(), id: 2 }),
             ),
-            ("blank", good.clone(), &blank, refused(Refusal::Blank { name: name() })),
+            ("empty node", good.clone(), &empty, rejected(HandshakeRejection::EmptyNode { name: name() })),
             (
-                "found lane",
-                HelloV1 { lane: Lane::Found, cluster_id: 0, to: 0, ..good.clone() },
-                &blank,
+                "bootstrap channel",
+                HandshakeV1 { channel: Channel::Bootstrap, cluster_id: 0, to: 0, ..good.clone() },
+                &empty,
                 accepted,
             ),
             (
                 "not Hearth",
-                HelloV1 { magic: *b"GET / HT", ..good.clone() },
-                &own,
-                refused(Refusal::NotHearth),
+                HandshakeV1 { magic: *b"GET / HT", ..good.clone() },
+                &local,
+                rejected(HandshakeRejection::NotHearth),
             ),
             (
-                "a name that forges lines in the log",
-                HelloV1 { from_name: "n1\nERROR".to_owned(), ..good.clone() },
-                &own,
-                refused(Refusal::NotHearth),
+                "name that would inject log lines",
+                HandshakeV1 { from_name: "n1\nERROR".to_owned(), ..good.clone() },
+                &local,
+                rejected(HandshakeRejection::NotHearth),
             ),
         ];
-        for (case, hello, own, expected) in cases {
-            assert_eq!(hello.check(own), expected, "{case}");
+        for (case, handshake, local, expected) in cases {
+            assert_eq!(handshake.check(local), expected, "{case}");
         }
     }
 
     #[test]
-    fn a_refusal_by_an_outdated_peer_points_to_backup_and_restore() {
+    fn rejection_by_outdated_peer_suggests_backup_and_restore() {
         // As sent by commit 5c7bca9.
-        let response = codec::decode("hello answer", &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0]).unwrap();
-        let HelloAnswerV1::Refused(refusal) = response else { panic!("{response:?}") };
-        let message = refusal.to_string();
+        let response = codec::decode("handshake response", &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0]).unwrap();
+        let HandshakeResponseV1::Rejected(rejection) = response else { panic!("{response:?}") };
+        let message = rejection.to_string();
         assert!(
             message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
             "{message}"
         );
     }
 
-    /// Every later version must still be able to read these.
+    /// Every future version must be able to decode these bytes.
     #[test]
     fn golden_bytes() {
-        let hello = HelloV1::new(Lane::Forward, 1 << 8, 1, "a", 2);
+        let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
         let mut expected = b"\x01HEARTHPR\x08\0\x08\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
-        assert_eq!(codec::encode("hello", &hello).unwrap(), expected);
-        let answer = HelloAnswerV1::Refused(Refusal::OtherNode { name: "b".into(), id: 3 });
+        assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);
+        let response = HandshakeResponseV1::Rejected(HandshakeRejection::NodeMismatch { name: "b".into(), id: 3 });
         let expected = b"\x01\x01\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0b\x03\0\0\0\0\0\0\0";
-        assert_eq!(codec::encode("hello answer", &answer).unwrap(), expected);
+        assert_eq!(codec::encode("handshake response", &response).unwrap(), expected);
     }
 }

@@ -1,9 +1,6 @@
-//! A connection to one peer on which many questions are in flight.
+//! A multiplexed RPC connection to one peer.
 //!
-//! A link connects when it is first used and again after it broke. Frames that wait are written
-//! together. Whoever gives up waiting takes nothing from the others, and an attempt to connect goes on for the next one:
-//! it takes several times as long as an answer, and over a long line longer than most callers wait. A connection that
-//! swallows questions and gives no answer at all gets no more of them after [`SILENCE_MAX`].
+//! A link connects on first use and reconnects after a failure. Queued frames are written together. A caller that times out does not affect other callers, and a connection attempt continues for the next caller. Connecting takes several round trips, which on a high-latency network is longer than most callers wait. A connection that accepts requests but never responds receives no new requests after [`READ_TIMEOUT`].
 
 use std::collections::HashMap;
 use std::io;
@@ -18,25 +15,25 @@ use tokio::time::Instant;
 
 use crate::codec;
 use crate::peer::connect::{ConnectError, Connection};
-use crate::peer::frame::{self, ALIVE, SILENCE_MAX};
-use crate::peer::hello::HelloV1;
-use crate::peer::members::Processes;
+use crate::peer::frame::{self, KEEPALIVE, READ_TIMEOUT};
+use crate::peer::hello::HandshakeV1;
+use crate::peer::members::PeerRegistry;
 use crate::peer::message::{RequestV1, ResponseV1};
 
-/// Frames that wait to be written; beyond it callers wait.
+/// Maximum number of frames queued for writing. Callers wait when the queue is full.
 const QUEUE_FRAMES: usize = 1024;
 
-/// Why a call got no answer.
+/// The reason why an RPC produced no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The request did not leave this node, or the other one says that it did not take it on: it is safe to send it again.
+    /// The request was never sent, or the peer reported that it did not accept it. It is safe to retry.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// The request may have arrived and been acted on.
-    #[error("no answer: {0}")]
-    Unanswered(String),
-    /// It was not sent: a node of an earlier release would end the connection, and all that others wait for on it.
-    #[error("{0}: it runs an earlier release, which does not know this")]
+    /// The request may have been received and executed.
+    #[error("no response: {0}")]
+    NoResponse(String),
+    /// The request was not sent because the peer runs an older release. That peer would close the connection and fail all other requests on it.
+    #[error("{0}: the peer runs an older release that does not support this request")]
     TooOld(String),
 }
 
@@ -46,32 +43,32 @@ impl From<ConnectError> for CallError {
     }
 }
 
-/// The way to one peer, for one lane.
+/// An RPC client for one channel to one peer.
 pub(crate) struct Link {
     address: String,
-    hello: HelloV1,
-    processes: Arc<Processes>,
+    handshake: HandshakeV1,
+    registry: Arc<PeerRegistry>,
     slot: tokio::sync::Mutex<Slot>,
     next_id: AtomicU64,
 }
 
-/// What a link has of a connection.
+/// A link's current connection and any connection attempt in progress.
 #[derive(Default)]
 struct Slot {
-    live: Option<Arc<Live>>,
-    attempt: Option<JoinHandle<Result<Arc<Live>, ConnectError>>>,
+    live: Option<Arc<LiveConnection>>,
+    attempt: Option<JoinHandle<Result<Arc<LiveConnection>, ConnectError>>>,
 }
 
-/// A connection that works, as far as is known.
-struct Live {
-    /// The version of the protocol that both sides speak.
+/// An established connection that is not known to have failed.
+struct LiveConnection {
+    /// The negotiated protocol version.
     version: u16,
     frames: mpsc::Sender<Bytes>,
-    waiting: Arc<Waiting>,
+    pending: Arc<PendingRequests>,
     tasks: [AbortHandle; 2],
 }
 
-impl Drop for Live {
+impl Drop for LiveConnection {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -79,104 +76,104 @@ impl Drop for Live {
     }
 }
 
-/// Who waits for which answer.
-struct Waiting(Mutex<Questions>);
+/// The requests that are awaiting a response on one connection.
+struct PendingRequests(Mutex<PendingState>);
 
-struct Questions {
-    /// `None` once the connection broke.
-    waiting: Option<HashMap<u64, oneshot::Sender<ResponseV1>>>,
-    /// When the first question was sent of those that were given up since the last answer.
-    in_vain_since: Option<Instant>,
-    /// Whether it gives no answers. Who waits may still get one; who comes now is not sent there.
-    is_silent: bool,
-    /// Whether the other node has said that it stops: what it has not answered it has not taken on.
+struct PendingState {
+    /// Response senders by request ID. `None` once the connection has failed.
+    senders: Option<HashMap<u64, oneshot::Sender<ResponseV1>>>,
+    /// Send time of the first request that timed out since the last response.
+    timed_out_since: Option<Instant>,
+    /// Whether the connection has stopped responding. Pending requests may still complete, but new ones use another connection.
+    is_unresponsive: bool,
+    /// Whether the peer announced that it is shutting down. It has not accepted any request that it did not respond to.
     is_stopped: bool,
 }
 
-impl Waiting {
+impl PendingRequests {
     fn new() -> Self {
-        Self(Mutex::new(Questions {
-            waiting: Some(HashMap::new()),
-            in_vain_since: None,
-            is_silent: false,
+        Self(Mutex::new(PendingState {
+            senders: Some(HashMap::new()),
+            timed_out_since: None,
+            is_unresponsive: false,
             is_stopped: false,
         }))
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut Questions) -> T) -> T {
-        // Map operations do not panic half-way.
+    fn with<T>(&self, f: impl FnOnce(&mut PendingState) -> T) -> T {
+        // Poisoning is harmless, because map operations do not panic midway.
         f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// False when the connection broke.
-    fn add(&self, id: u64, answer: oneshot::Sender<ResponseV1>) -> bool {
-        self.with(|questions| questions.waiting.as_mut().map(|waiting| waiting.insert(id, answer)).is_some())
+    /// Registers a request. Returns false if the connection has failed.
+    fn add(&self, id: u64, sender: oneshot::Sender<ResponseV1>) -> bool {
+        self.with(|state| state.senders.as_mut().map(|senders| senders.insert(id, sender)).is_some())
     }
 
     fn remove(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
-        self.with(|questions| questions.waiting.as_mut()?.remove(&id))
+        self.with(|state| state.senders.as_mut()?.remove(&id))
     }
 
-    /// Whoever waits for the answer to `id`, which has come.
-    fn answered(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
-        self.with(|questions| {
-            questions.in_vain_since = None;
-            questions.waiting.as_mut()?.remove(&id)
+    /// Records that the response to `id` has arrived, and returns the sender for its caller.
+    fn complete(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
+        self.with(|state| {
+            state.timed_out_since = None;
+            state.senders.as_mut()?.remove(&id)
         })
     }
 
-    /// A question that was sent at `asked` is given up.
-    fn gave_up(&self, asked: Instant) {
-        self.with(|questions| {
-            let since = *questions.in_vain_since.get_or_insert(asked);
-            questions.is_silent |= since.elapsed() >= SILENCE_MAX;
+    /// Records that a request sent at `sent_at` has timed out.
+    fn record_timeout(&self, sent_at: Instant) {
+        self.with(|state| {
+            let since = *state.timed_out_since.get_or_insert(sent_at);
+            state.is_unresponsive |= since.elapsed() >= READ_TIMEOUT;
         });
     }
 
     fn is_open(&self) -> bool {
-        self.with(|questions| questions.waiting.is_some() && !questions.is_silent)
+        self.with(|state| state.senders.is_some() && !state.is_unresponsive)
     }
 
-    /// The other node stops.
-    fn stop(&self) {
-        self.with(|questions| questions.is_stopped = true);
+    /// Records that the peer is shutting down.
+    fn mark_stopped(&self) {
+        self.with(|state| state.is_stopped = true);
     }
 
     fn is_stopped(&self) -> bool {
-        self.with(|questions| questions.is_stopped)
+        self.with(|state| state.is_stopped)
     }
 
-    /// Everyone who waits learns that there will be no answer.
+    /// Fails all pending requests.
     fn close(&self) {
-        drop(self.with(|questions| questions.waiting.take()));
+        drop(self.with(|state| state.senders.take()));
     }
 }
 
-/// Removes the entry of a caller that gave up, until there is an answer.
-struct Entry<'a> {
-    waiting: &'a Waiting,
+/// Guard that unregisters a request if its caller gives up before the response arrives.
+struct PendingGuard<'a> {
+    pending: &'a PendingRequests,
     id: u64,
-    is_answered: bool,
+    is_complete: bool,
 }
 
-impl Drop for Entry<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        if !self.is_answered {
-            self.waiting.remove(self.id);
+        if !self.is_complete {
+            self.pending.remove(self.id);
         }
     }
 }
 
 impl Link {
-    /// A way to `address`; nothing is connected yet.
-    pub(crate) fn new(address: String, hello: HelloV1, processes: Arc<Processes>) -> Self {
-        Self { address, hello, processes, slot: tokio::sync::Mutex::default(), next_id: AtomicU64::new(1) }
+    /// Creates a link to `address` without connecting.
+    pub(crate) fn new(address: String, handshake: HandshakeV1, registry: Arc<PeerRegistry>) -> Self {
+        Self { address, handshake, registry, slot: tokio::sync::Mutex::default(), next_id: AtomicU64::new(1) }
     }
 
-    /// Asks and waits for the answer, `timeout` in all.
+    /// Sends `request` and waits for the response. `timeout` includes the time to connect.
     ///
     /// # Errors
-    /// [`CallError`], which tells whether the request may have arrived.
+    /// Returns a [`CallError`], which indicates whether the request may have been received.
     pub(crate) async fn call(
         &self,
         request: &RequestV1<'_>,
@@ -185,7 +182,7 @@ impl Link {
         self.call_frame(request.version(), |id| frame::encode("request", id, request), timeout).await
     }
 
-    /// [`Link::call`] for a request that `encode` makes a frame of, given its id, and that is known from `version` on.
+    /// Like [`Link::call`], but `encode` builds the frame from the request ID. `version` is the minimum protocol version that supports the request.
     pub(crate) async fn call_frame(
         &self,
         version: u16,
@@ -194,72 +191,72 @@ impl Link {
     ) -> Result<ResponseV1, CallError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = encode(id).map_err(|error| CallError::NotSent(error.to_string()))?;
-        let begun = Instant::now();
-        let deadline = begun + timeout;
-        let late = |_| CallError::NotSent(format!("{}: no connection in {timeout:?}", self.address));
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let timed_out = |_| CallError::NotSent(format!("{}: could not connect within {timeout:?}", self.address));
 
-        // Nearly always there is a connection with room: a timer is made only where there is not.
-        let live = match self.live_already() {
+        // Fast path: a connection with queue capacity almost always exists, so create a timer only when it does not.
+        let live = match self.try_connection() {
             Some(live) => live,
-            None => tokio::time::timeout_at(deadline, self.live()).await.map_err(late)??,
+            None => tokio::time::timeout_at(deadline, self.get_or_connect()).await.map_err(timed_out)??,
         };
         if live.version < version {
             return Err(CallError::TooOld(self.address.clone()));
         }
         let permit = match live.frames.try_reserve() {
             Ok(permit) => Ok(permit),
-            Err(_) => tokio::time::timeout_at(deadline, live.frames.reserve()).await.map_err(late)?,
+            Err(_) => tokio::time::timeout_at(deadline, live.frames.reserve()).await.map_err(timed_out)?,
         };
         let Ok(permit) = permit else {
-            return Err(CallError::NotSent(format!("{}: connection broke", self.address)));
+            return Err(CallError::NotSent(format!("{}: connection lost", self.address)));
         };
-        let (answer_to, answer) = oneshot::channel();
-        if !live.waiting.add(id, answer_to) {
-            return Err(CallError::NotSent(format!("{}: connection broke", self.address)));
+        let (sender, receiver) = oneshot::channel();
+        if !live.pending.add(id, sender) {
+            return Err(CallError::NotSent(format!("{}: connection lost", self.address)));
         }
-        let mut entry = Entry { waiting: &live.waiting, id, is_answered: false };
+        let mut guard = PendingGuard { pending: &live.pending, id, is_complete: false };
         permit.send(frame);
 
-        match tokio::time::timeout_at(deadline, answer).await {
+        match tokio::time::timeout_at(deadline, receiver).await {
             Ok(Ok(response)) => {
-                entry.is_answered = true;
+                guard.is_complete = true;
                 Ok(response)
             }
-            Ok(Err(_)) if live.waiting.is_stopped() => {
-                Err(CallError::NotSent(format!("{}: the node stops", self.address)))
+            Ok(Err(_)) if live.pending.is_stopped() => {
+                Err(CallError::NotSent(format!("{}: the node is shutting down", self.address)))
             }
-            Ok(Err(_)) => Err(CallError::Unanswered(format!("{}: connection broke", self.address))),
+            Ok(Err(_)) => Err(CallError::NoResponse(format!("{}: connection lost", self.address))),
             Err(_) => {
-                live.waiting.gave_up(begun);
-                Err(CallError::Unanswered(format!("{}: no answer in {timeout:?}", self.address)))
+                live.pending.record_timeout(started);
+                Err(CallError::NoResponse(format!("{}: no response within {timeout:?}", self.address)))
             }
         }
     }
 
-    /// The live connection, when there is one and nobody is about to change that.
-    fn live_already(&self) -> Option<Arc<Live>> {
-        open(&self.slot.try_lock().ok()?.live)
+    /// Returns the open connection without waiting, or `None` if there is none or the slot is locked.
+    fn try_connection(&self) -> Option<Arc<LiveConnection>> {
+        if_open(&self.slot.try_lock().ok()?.live)
     }
 
-    /// The live connection; connects when there is none. Callers of that moment share one attempt.
-    async fn live(&self) -> Result<Arc<Live>, CallError> {
+    /// Returns the open connection, connecting if necessary. Concurrent callers share one attempt.
+    async fn get_or_connect(&self) -> Result<Arc<LiveConnection>, CallError> {
         let mut slot = self.slot.lock().await;
-        if let Some(live) = open(&slot.live) {
+        if let Some(live) = if_open(&slot.live) {
             return Ok(live);
         }
         slot.live = None;
         loop {
-            // Nobody has waited for its end, which may be long ago.
-            let is_old = slot.attempt.as_ref().is_some_and(JoinHandle::is_finished);
-            let ended = slot.attempt.get_or_insert_with(|| tokio::spawn(self.attempt())).await;
+            // An attempt that finished while no caller was waiting may be stale.
+            let is_stale = slot.attempt.as_ref().is_some_and(JoinHandle::is_finished);
+            let result = slot.attempt.get_or_insert_with(|| tokio::spawn(self.connect_attempt())).await;
             slot.attempt = None;
-            let live = match ended {
+            let live = match result {
                 Ok(Ok(live)) => live,
-                _ if is_old => continue,
+                _ if is_stale => continue,
                 Ok(Err(error)) => return Err(error.into()),
-                Err(ended) => return Err(CallError::NotSent(format!("{}: {ended}", self.address))),
+                Err(result) => return Err(CallError::NotSent(format!("{}: {result}", self.address))),
             };
-            if is_old && !live.is_open() {
+            if is_stale && !live.is_open() {
                 continue;
             }
             slot.live = Some(Arc::clone(&live));
@@ -267,73 +264,72 @@ impl Link {
         }
     }
 
-    /// Connects, whoever waits for it.
-    fn attempt(&self) -> impl Future<Output = Result<Arc<Live>, ConnectError>> + use<> {
-        let (address, hello, processes) =
-            (self.address.clone(), self.hello.clone(), Arc::clone(&self.processes));
-        async move { Ok(Arc::new(Live::start(processes.connect(&address, &hello).await?))) }
+    /// Returns a connection attempt that can outlive its caller.
+    fn connect_attempt(&self) -> impl Future<Output = Result<Arc<LiveConnection>, ConnectError>> + use<> {
+        let (address, handshake, registry) =
+            (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
+        async move { Ok(Arc::new(LiveConnection::start(registry.connect(&address, &handshake).await?))) }
     }
 }
 
-/// The connection, unless it broke.
-fn open(slot: &Option<Arc<Live>>) -> Option<Arc<Live>> {
+/// Returns the connection in `slot` unless it has failed.
+fn if_open(slot: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
     slot.as_ref().filter(|live| live.is_open()).map(Arc::clone)
 }
 
-impl Live {
+impl LiveConnection {
     fn is_open(&self) -> bool {
-        self.waiting.is_open() && !self.frames.is_closed()
+        self.pending.is_open() && !self.frames.is_closed()
     }
 
     fn start(connection: Connection) -> Self {
         let Connection { mut reader, mut writer, version, .. } = connection;
-        let waiting = Arc::new(Waiting::new());
+        let pending = Arc::new(PendingRequests::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES);
 
         let write = tokio::spawn(async move {
-            let (mut buffer, mut alive) = (BytesMut::new(), frame::alive_interval());
+            let (mut buffer, mut keepalive) = (BytesMut::new(), frame::keepalive_interval());
             loop {
                 let frame = tokio::select! {
                     biased;
                     frame = queue.recv() => frame,
-                    _ = alive.tick() => Some(ALIVE),
+                    _ = keepalive.tick() => Some(KEEPALIVE),
                 };
                 let Some(frame) = frame else { break };
-                // Whoever is about to send as well goes first: one system call, and one wake-up of the
-                // other node, for all of them.
+                // Yield so that other tasks can queue their frames first. The whole batch then costs one system call and one wakeup on the peer.
                 tokio::task::yield_now().await;
                 buffer.clear();
                 frame::gather(frame, &mut queue, &mut buffer);
-                // Whoever waits hears it from the reading side, behind what has come before the end.
+                // The read task reports the failure to callers, after delivering any responses that arrived first.
                 if writer.write_all(&buffer).await.is_err() {
                     break;
                 }
             }
         });
 
-        let answered = Arc::clone(&waiting);
+        let reader_pending = Arc::clone(&pending);
         let read = tokio::spawn(async move {
-            let broke = loop {
+            let failure = loop {
                 match reader.next().await {
                     Ok(None) => break None,
                     Err(error) => break Some(error),
                     Ok(Some(frame)) => match codec::decode::<ResponseV1>("response", &frame.body) {
                         Ok(ResponseV1::Stopped) => {
-                            answered.stop();
+                            reader_pending.mark_stopped();
                             break None;
                         }
-                        // Whoever gave up is not in the table any more.
-                        Ok(response) => drop(answered.answered(frame.id).map(|answer| answer.send(response))),
+                        // A caller that gave up is no longer registered.
+                        Ok(response) => drop(reader_pending.complete(frame.id).map(|sender| sender.send(response))),
                         Err(error) => break Some(io::Error::from(error)),
                     },
                 }
             };
-            if let Some(error) = broke {
-                tracing::debug!(%error, "peer connection broke");
+            if let Some(error) = failure {
+                tracing::debug!(%error, "peer connection lost");
             }
-            answered.close();
+            reader_pending.close();
         });
-        Self { version, frames, waiting, tasks: [write.abort_handle(), read.abort_handle()] }
+        Self { version, frames, pending, tasks: [write.abort_handle(), read.abort_handle()] }
     }
 }
 
@@ -341,18 +337,18 @@ impl Live {
 mod tests {
     use super::*;
 
-    /// A leader without a majority answers no write, and may still.
+    /// A leader without a quorum does not respond to writes, but may respond later.
     #[tokio::test]
-    async fn who_waits_on_a_silent_connection_may_still_get_an_answer() {
-        let waiting = Waiting::new();
-        let (sender, answer) = oneshot::channel();
-        assert!(waiting.add(7, sender) && waiting.is_open());
-        waiting.gave_up(Instant::now());
-        assert!(waiting.is_open());
-        waiting.answered(1);
-        waiting.gave_up(Instant::now().checked_sub(SILENCE_MAX).unwrap());
-        assert!(!waiting.is_open(), "the next question goes over another one");
-        waiting.answered(7).unwrap().send(ResponseV1::TransferLeader).unwrap();
-        assert!(matches!(answer.await, Ok(ResponseV1::TransferLeader)));
+    async fn pending_request_can_complete_on_unresponsive_connection() {
+        let pending = PendingRequests::new();
+        let (sender, receiver) = oneshot::channel();
+        assert!(pending.add(7, sender) && pending.is_open());
+        pending.record_timeout(Instant::now());
+        assert!(pending.is_open());
+        pending.complete(1);
+        pending.record_timeout(Instant::now().checked_sub(READ_TIMEOUT).unwrap());
+        assert!(!pending.is_open(), "the next request must use a new connection");
+        pending.complete(7).unwrap().send(ResponseV1::TransferLeader).unwrap();
+        assert!(matches!(receiver.await, Ok(ResponseV1::TransferLeader)));
     }
 }

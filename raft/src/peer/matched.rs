@@ -1,39 +1,37 @@
-//! What each member has confirmed to this node as its leader.
+//! The log position that each member has acknowledged to this node as leader.
 //!
-//! What a follower confirms is on its disk, and nobody but a later leader may cut it off. If it lacks that afterwards, an
-//! older copy of its data directory was put back, or its disk has lost what it had written. It may have forgotten votes,
-//! too. openraft takes this for impossible, and panics.
+//! Entries that a follower acknowledges are on its disk, and only a later leader may truncate them. If they are missing afterwards, an older copy of its data directory was restored, or its disk lost data. It may have forgotten votes too. openraft considers this impossible and panics.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
-/// The log of a member is that of this leader up to here.
+/// The position up to which a member's log matches this leader's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Matched {
-    /// The term in which this node leads.
+pub(crate) struct MatchPosition {
+    /// The term in which this node is the leader.
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
 
-impl Matched {
-    /// Whether the entry at `index` is among what was confirmed to the leader of `term`.
-    pub(crate) fn has(self, term: u64, index: u64) -> bool {
+impl MatchPosition {
+    /// Returns whether the entry at `index` was acknowledged to the leader of `term`.
+    pub(crate) fn covers(self, term: u64, index: u64) -> bool {
         self.term == term && index <= self.index
     }
 }
 
-/// The same for all members, by id.
+/// The match position of every member, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct MatchedIndexes(Mutex<HashMap<u64, Matched>>);
+pub(crate) struct MatchedIndexes(Mutex<HashMap<u64, MatchPosition>>);
 
 impl MatchedIndexes {
-    /// The newest of `id`.
-    pub(crate) fn of(&self, id: u64) -> Option<Matched> {
-        // Map operations do not panic half-way.
+    /// Returns the latest match position of member `id`.
+    pub(crate) fn get(&self, id: u64) -> Option<MatchPosition> {
+        // Poisoning is harmless, because map operations do not panic midway.
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
     }
 
-    pub(crate) fn note(&self, id: u64, confirmed: Matched) {
+    pub(crate) fn record(&self, id: u64, confirmed: MatchPosition) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = all.entry(id).or_insert(confirmed);
         *newest = confirmed.max(*newest);
@@ -45,15 +43,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_answer_takes_nothing_back_and_a_later_term_begins_anew() {
+    fn index_never_regresses_within_term_and_resets_in_later_term() {
         let matched = MatchedIndexes::default();
-        assert_eq!(matched.of(2), None);
+        assert_eq!(matched.get(2), None);
         for (term, index, newest) in [(1, 5, (1, 5)), (1, 4, (1, 5)), (2, 3, (2, 3)), (1, 9, (2, 3))] {
-            matched.note(2, Matched { term, index });
+            matched.record(2, MatchPosition { term, index });
             let (term, index) = newest;
-            assert_eq!(matched.of(2), Some(Matched { term, index }));
+            assert_eq!(matched.get(2), Some(MatchPosition { term, index }));
         }
-        let confirmed = Matched { term: 2, index: 3 };
-        assert!(confirmed.has(2, 3) && !confirmed.has(2, 4) && !confirmed.has(1, 3));
+        let confirmed = MatchPosition { term: 2, index: 3 };
+        assert!(confirmed.covers(2, 3) && !confirmed.covers(2, 4) && !confirmed.covers(1, 3));
     }
 }

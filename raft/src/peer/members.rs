@@ -1,37 +1,19 @@
-//! Who may speak to this node, and for whom.
+//! Admission control for peer connections.
 //!
-//! **Members.** A hello proves that its caller knows the cluster's id, which is drawn at random, and which no
-//! refusal tells. Beyond that the caller must be in the list of members that this node has:
-//! - the replicated membership, as it stands in the log: learners are in it as soon as the leader has proposed them,
-//!   and the leader is the only one that calls them before they have it themselves;
-//! - before anything was replicated here, the initial members, which the founder told together with the id. So
-//!   the first leader reaches members that know no membership yet.
+//! **Membership.** The handshake proves that the caller knows the cluster ID, which is random and never disclosed in a rejection. In addition, one of the following must hold:
+//! - The caller is in the latest membership in this node's log. Learners are included as soon as the leader has proposed them, and only the leader contacts them before they have that entry themselves.
+//! - Nothing has been replicated to this node yet, and the caller is one of the initial members that the bootstrap node sent with the cluster ID. This lets the first leader reach members that have no membership yet.
+//! - The caller has a newer membership than this node, which was offline in the meantime. Every member that this node knew may have been replaced, and the new members must be able to reach it.
 //!
-//! - or it goes by a later membership than this node, which was away meanwhile. All members that it knew may have been
-//!   replaced, and the new ones have to reach it.
+//! Any other node is rejected, and none of its votes, terms, entries or snapshots reach Raft or the disk. A removed node is rejected as soon as this node has the entry that removes it. The removed node receives the reason and records which members rejected it; see [`PeerRegistry::rejecting_members`].
 //!
-//! Any other node gets no further than that: no vote, term, entry or snapshot of it reaches Raft or the disk. A node
-//! that was removed is refused as soon as this one has the entry that removes it. It is told so, and remembers who said
-//! it: [`Processes::refusing`].
+//! **Addresses.** Each process advertises its addresses. They take effect immediately, before they are stored in the membership, so all members can move at once as long as one node of each pair can reach the other. The configured address and the address in the current membership are tried as well, because an openraft replication stream keeps the member record that it started with.
 //!
-//! **Where members are.** Each process says at which addresses it is reached. That counts from then on, before it is in
-//! the membership: so all members may move at once, as long as one of two finds the other. What the configuration says of
-//! a member is tried as well, and what the membership says by now: openraft goes on replicating with the record that it
-//! began with.
+//! **A member only acts as itself.** It may only request votes for itself, and may only send entries and snapshots under its own leadership. See [`check_candidate`] and [`check_leader`].
 //!
-//! **A member speaks for itself.** It asks for votes for itself, and appends and sends snapshots as the leader that
-//! it is: [`check_candidate`], [`check_leader`].
+//! **One process per member.** Copying a data directory, by cloning a machine or a volume snapshot, creates two processes that vote as the same member. Each startup therefore generates a random *incarnation* number. When an unknown incarnation connects, this node probes the member's listed address. The process that responds there is the member, and any other is rejected. If nothing listens there, the caller is admitted once the previous process's connections have closed or timed out. If the probe times out, the caller is admitted after a delay that exceeds a typical process pause. A restart therefore succeeds, while a copy is rejected as long as the original is running.
 //!
-//! **One process a member.** A data directory that is copied, with a whole machine or from a volume's snapshot,
-//! makes two processes that vote as one. Each start draws a number, its *incarnation*. A call by an unknown one is
-//! checked where the member lives: whoever answers at the address in the list is the member, and the other process is
-//! refused. When nobody listens there, the caller is let in once the connections of the process before it are gone
-//! or silent. When nothing is heard from there at all, it is let in after a time that is longer than a pause. So a restart
-//! goes through, and a copy does not, as long as the original runs.
-//!
-//! **Nobody comes back with an older log.** A process that was found to lack what its member had confirmed to this node is
-//! refused from then on, with [`Refusal::Blank`] and its own name: no node says that of itself to who is let in. The
-//! process notes it, and ends; see [`crate::store::shortened`].
+//! **Log regression.** A process that is missing entries that its member had acknowledged to this node is rejected from then on, with [`HandshakeRejection::EmptyNode`] carrying the caller's own name. That rejection has no other use at the admission stage. The process records it and exits; see [`crate::store::regressed`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -48,138 +30,137 @@ use crate::command::level::LEVEL_OLDEST;
 use crate::consensus::ids::VoteV1;
 use crate::consensus::member::Member;
 use crate::consensus::types::StoredMembership;
-use crate::peer::connect::{ConnectError, Connection, connect, enter};
-use crate::peer::frame::{SILENCE_MAX, invalid};
-use crate::peer::hello::{HelloV1, IntroductionV1, Lane, ProcessV1, Refusal};
-use crate::peer::reminders::Reminders;
+use crate::peer::connect::{ConnectError, Connection, connect, request_admission};
+use crate::peer::frame::{READ_TIMEOUT, invalid};
+use crate::peer::hello::{HandshakeV1, IntroductionV1, Channel, ProcessV1, HandshakeRejection};
+use crate::peer::reminders::LogThrottle;
 use crate::peer::secure::PeerSecurity;
 
-/// How long a member may take to answer at its address. Less than a caller waits to be let in.
+/// Timeout for probing a member's address. Shorter than the time a caller waits for admission.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Connections that one member may hold open at once; it needs a handful.
+/// Maximum number of concurrent connections from one member. A member needs only a few.
 const CONNECTIONS_MAX: usize = 64;
-/// Each election raises the term by one: a vote that is so far ahead is damaged, and would use terms up.
+/// Maximum distance by which a vote's term may exceed the local term. Each election increments the term by one, so a vote beyond this is corrupt and would exhaust the term space.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// The process behind each member, as far as this one knows.
-pub(crate) struct Processes {
+/// Tracks the process and addresses of each member, and admits or rejects peer connections.
+pub(crate) struct PeerRegistry {
     pub(crate) own: ProcessV1,
-    /// Where this process listens to peers and to HTTP, as others reach it.
-    places: Places,
-    /// How peers prove who they are; `None` when everybody who reaches the port is taken for one.
+    /// The peer and HTTP addresses that this process advertises.
+    local_addresses: NodeAddresses,
+    /// Peer authentication settings. If `None`, anyone who can reach the port is treated as a peer.
     security: Option<Arc<PeerSecurity>>,
-    /// One more than the log index of the newest membership in the log of this node; 0 without one. The first one of all
-    /// has index 0.
+    /// One plus the log index of the latest membership in this node's log, or 0 if there is none. The offset is needed because the first membership has index 0.
     membership: AtomicU64,
-    /// Who was refused, and when that was said.
-    pub(crate) refused: Reminders,
-    /// A std mutex, never held across an await.
+    /// Throttles repeated log messages about peers.
+    pub(crate) log_throttle: LogThrottle,
+    /// The current process of each member. This and the following std mutexes are never held across an await.
     known: Mutex<HashMap<u64, watch::Sender<Option<ProcessV1>>>>,
-    /// The same. Where members said that they are.
-    said: Mutex<HashMap<u64, Places>>,
-    /// The same. Name and peer address of each member by the newest membership in the log of this node.
+    /// The addresses that each member has advertised.
+    advertised: Mutex<HashMap<u64, NodeAddresses>>,
+    /// Name and peer address of each member, from the latest membership in this node's log.
     listed: Mutex<HashMap<u64, (String, String)>>,
-    /// The same. Where members are by the configuration of this node.
+    /// The address of each member according to this node's configuration.
     configured: Mutex<HashMap<u64, String>>,
-    /// The same. Names of the members, by id, that do not know this node as one.
-    refusing: Mutex<BTreeMap<u64, String>>,
-    /// The same. Since when members whose process seems to have changed do not answer at their address.
-    silent: Mutex<HashMap<u64, Instant>>,
-    /// The same. Processes that lack log entries which their members had confirmed to this node.
-    shortened: Mutex<HashMap<u64, ProcessV1>>,
-    /// The member that found out the same about this process.
-    shortened_by: watch::Sender<Option<u64>>,
+    /// Names of the members that reject this node as a non-member, by ID.
+    rejected_by: Mutex<BTreeMap<u64, String>>,
+    /// For each member whose process appears to have changed, the time at which probes of its address started timing out.
+    unresponsive_since: Mutex<HashMap<u64, Instant>>,
+    /// Processes that are missing log entries that their member had acknowledged to this node.
+    regressed: Mutex<HashMap<u64, ProcessV1>>,
+    /// The member that detected a log regression in this process, if any.
+    regression_reported_by: watch::Sender<Option<u64>>,
     /// The last node that called this address for a cluster that this process is not in, and the
     /// ID of the member that it expected.
     pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
 }
 
-/// The addresses of a process, `host:port`; empty when it did not say.
+/// The `host:port` addresses of a process. Each is empty if not advertised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Places {
+pub(crate) struct NodeAddresses {
     pub(crate) peer: String,
     pub(crate) http: String,
 }
 
-/// Held by a connection from a member.
-pub(crate) struct Line {
+/// Permit held by each admitted connection from a member.
+pub(crate) struct ConnectionPermit {
     known: watch::Receiver<Option<ProcessV1>>,
     process: ProcessV1,
 }
 
-impl Line {
-    /// Resolves when another process speaks for the member.
-    pub(crate) async fn taken_over(mut self) {
-        // The sender is gone only with the store.
+impl ConnectionPermit {
+    /// Resolves when a different process takes over as this member.
+    pub(crate) async fn superseded(mut self) {
+        // The sender is only dropped together with the store.
         drop(self.known.wait_for(|known| *known != Some(self.process)).await);
     }
 }
 
-impl Processes {
-    /// To be called once at each start.
-    pub(crate) fn new(places: Places, security: Option<Arc<PeerSecurity>>) -> Arc<Self> {
+impl PeerRegistry {
+    /// Creates the registry. Must be called exactly once per startup.
+    pub(crate) fn new(local_addresses: NodeAddresses, security: Option<Arc<PeerSecurity>>) -> Arc<Self> {
         Arc::new(Self {
             own: ProcessV1::start(),
-            places,
+            local_addresses,
             security,
             membership: AtomicU64::new(0),
-            refused: Reminders::default(),
+            log_throttle: LogThrottle::default(),
             known: Mutex::default(),
-            said: Mutex::default(),
+            advertised: Mutex::default(),
             listed: Mutex::default(),
             configured: Mutex::default(),
-            refusing: Mutex::default(),
-            silent: Mutex::default(),
-            shortened: Mutex::default(),
-            shortened_by: watch::Sender::new(None),
+            rejected_by: Mutex::default(),
+            unresponsive_since: Mutex::default(),
+            regressed: Mutex::default(),
+            regression_reported_by: watch::Sender::new(None),
             foreign_caller: watch::Sender::new(None),
         })
     }
 
-    /// How peers prove who they are, if they have to.
+    /// Returns the peer authentication settings, if authentication is enabled.
     pub(crate) fn security(&self) -> Option<&PeerSecurity> {
         self.security.as_deref()
     }
 
-    /// How this process presents itself.
+    /// Returns the introduction that this process sends to peers.
     pub(crate) fn introduction(&self) -> IntroductionV1 {
-        let Places { peer, http } = self.places.clone();
+        let NodeAddresses { peer, http } = self.local_addresses.clone();
         let membership = self.membership.load(Ordering::Relaxed).saturating_sub(1);
         IntroductionV1 { process: self.own, membership, peer, http }
     }
 
-    /// Connects to the member that `hello` is for, at its address, or where it may be otherwise.
-    pub(crate) async fn connect(&self, address: &str, hello: &HelloV1) -> Result<Connection, ConnectError> {
-        let mut connection = self.reach(address, hello).await?;
-        let meant = lock(&self.listed).get(&hello.to).map(|(name, _)| name.clone());
-        if let Some(name) = meant.filter(|name| !connection.proof.is_of(name)) {
-            return Err(ConnectError::OtherName { address: address.to_owned(), name });
+    /// Connects to the member that `handshake` targets, trying `address` and any other known addresses.
+    pub(crate) async fn connect(&self, address: &str, handshake: &HandshakeV1) -> Result<Connection, ConnectError> {
+        let mut connection = self.dial_any(address, handshake).await?;
+        let expected_name = lock(&self.listed).get(&handshake.to).map(|(name, _)| name.clone());
+        if let Some(name) = expected_name.filter(|name| !connection.proof.allows_name(name)) {
+            return Err(ConnectError::CertificateMismatch { address: address.to_owned(), name });
         }
-        let entered = enter(address, &mut connection, &self.introduction()).await;
-        if hello.lane != Lane::Found {
-            self.note_refusal(hello.to, entered.as_ref().err());
+        let admission = request_admission(address, &mut connection, &self.introduction()).await;
+        if handshake.channel != Channel::Bootstrap {
+            self.record_admission_result(handshake.to, admission.as_ref().err());
         }
-        entered?;
-        if let Some(there) = &connection.process {
-            self.learn(hello.to, there.process);
-            self.note_places(hello.to, there);
+        admission?;
+        if let Some(remote) = &connection.process {
+            self.set_process(handshake.to, remote.process);
+            self.record_advertised_addresses(handshake.to, remote);
         }
         Ok(connection)
     }
 
-    /// Tries all addresses at once: one that leads nowhere may take its time. The first answer counts.
-    async fn reach(&self, address: &str, hello: &HelloV1) -> Result<Connection, ConnectError> {
-        let others = match hello.lane {
-            Lane::Found => Vec::new(),
-            _ => self.other_addresses(hello.to, address),
+    /// Dials all known addresses concurrently, because an unreachable one may take long to fail. The first successful connection wins.
+    async fn dial_any(&self, address: &str, handshake: &HandshakeV1) -> Result<Connection, ConnectError> {
+        let others = match handshake.channel {
+            Channel::Bootstrap => Vec::new(),
+            _ => self.other_addresses(handshake.to, address),
         };
         if others.is_empty() {
-            return connect(address, hello, self.security()).await;
+            return connect(address, handshake, self.security()).await;
         }
-        // One that has joined may not have said where it is when this began.
+        // The address may be empty if the member had not advertised one when the caller started.
         let known = std::iter::once(address).filter(|address| !address.is_empty());
         let all = known.chain(others.iter().map(String::as_str));
-        let mut attempts: FuturesUnordered<_> = all.map(|at| connect(at, hello, self.security())).collect();
+        let mut attempts: FuturesUnordered<_> = all.map(|at| connect(at, handshake, self.security())).collect();
         let mut failed = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
@@ -187,18 +168,18 @@ impl Processes {
                 Err(error) => failed.push(error),
             }
         }
-        // The address in the list is the one that people look at.
-        let of_list = failed.iter().position(|error| error.address() == address);
-        Err(failed.swap_remove(of_list.unwrap_or(0)))
+        // Report the error for the listed address, which is the one that operators see.
+        let listed_position = failed.iter().position(|error| error.address() == address);
+        Err(failed.swap_remove(listed_position.unwrap_or(0)))
     }
 
-    /// Where the member `id` may be, beside `address`.
+    /// Returns the known addresses of member `id` other than `address`.
     fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
-        let said = lock(&self.said).get(&id).map(|places| places.peer.clone());
+        let advertised = lock(&self.advertised).get(&id).map(|addresses| addresses.peer.clone());
         let listed = lock(&self.listed).get(&id).map(|(_, address)| address.clone());
         let configured = lock(&self.configured).get(&id).cloned();
         let mut others = Vec::new();
-        for other in [said, listed, configured].into_iter().flatten() {
+        for other in [advertised, listed, configured].into_iter().flatten() {
             if !other.is_empty() && other != address && !others.contains(&other) {
                 others.push(other);
             }
@@ -206,103 +187,103 @@ impl Processes {
         others
     }
 
-    /// Where the member `id` is by the configuration of this node.
-    pub(crate) fn note_configured(&self, id: u64, address: &str) {
+    /// Records the address of member `id` from this node's configuration.
+    pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
         lock(&self.configured).insert(id, address.to_owned());
     }
 
-    /// Where the member `id` is, as its process says.
-    pub(crate) fn note_places(&self, id: u64, process: &IntroductionV1) {
-        if !process.peer.is_empty() {
-            let places = Places { peer: process.peer.clone(), http: process.http.clone() };
-            lock(&self.said).insert(id, places);
+    /// Records the addresses that member `id` advertises.
+    pub(crate) fn record_advertised_addresses(&self, id: u64, introduction: &IntroductionV1) {
+        if !introduction.peer.is_empty() {
+            let addresses = NodeAddresses { peer: introduction.peer.clone(), http: introduction.http.clone() };
+            lock(&self.advertised).insert(id, addresses);
         }
     }
 
-    /// Where the member `id` said that it is; `None` when it has said nothing to this process.
-    pub(crate) fn places(&self, id: u64) -> Option<Places> {
-        lock(&self.said).get(&id).cloned()
+    /// Returns the addresses that member `id` has advertised to this process, if any.
+    pub(crate) fn advertised_addresses(&self, id: u64) -> Option<NodeAddresses> {
+        lock(&self.advertised).get(&id).cloned()
     }
 
-    /// The newest membership in the log of this node; empty when there is none.
-    pub(crate) fn note_membership(&self, stored: &StoredMembership) {
+    /// Records the latest membership in this node's log, which is empty if there is none.
+    pub(crate) fn record_membership(&self, stored: &StoredMembership) {
         self.membership.store(stored.log_id().map_or(0, |id| id.index + 1), Ordering::Relaxed);
         let listed = |(id, member): (&u64, &Member)| (*id, (member.name.clone(), member.peer.clone()));
         *lock(&self.listed) = stored.nodes().map(listed).collect();
     }
 
-    fn note_refusal(&self, id: u64, error: Option<&ConnectError>) {
+    fn record_admission_result(&self, id: u64, error: Option<&ConnectError>) {
         match error {
-            None => drop(lock(&self.refusing).remove(&id)),
-            // Before it has a membership it may be too new for the others to know it.
-            Some(ConnectError::Refused { refusal: Refusal::NotMember { name }, .. })
+            None => drop(lock(&self.rejected_by).remove(&id)),
+            // A node that has no membership yet may simply be too new for its peers to know.
+            Some(ConnectError::Rejected { rejection: HandshakeRejection::NotMember { name }, .. })
                 if self.membership.load(Ordering::Relaxed) > 0 =>
             {
-                lock(&self.refusing).insert(id, name.clone());
+                lock(&self.rejected_by).insert(id, name.clone());
             }
-            Some(ConnectError::Refused { refusal: Refusal::Blank { .. }, .. }) => {
-                self.shortened_by.send_replace(Some(id));
+            Some(ConnectError::Rejected { rejection: HandshakeRejection::EmptyNode { .. }, .. }) => {
+                self.regression_reported_by.send_replace(Some(id));
             }
             Some(_) => {}
         }
     }
 
-    /// The process of `member`, whose id is `id`, lacks log entries that it had confirmed to this node.
-    pub(crate) fn note_shortened(&self, id: u64, member: &Member) {
+    /// Records that the current process of `member`, whose ID is `id`, is missing log entries that it had acknowledged.
+    pub(crate) fn record_log_regression(&self, id: u64, member: &Member) {
         let process = lock(&self.known).get(&id).and_then(|process| *process.borrow());
         if let Some(process) = process {
-            lock(&self.shortened).insert(id, process);
+            lock(&self.regressed).insert(id, process);
         }
-        if self.refused.is_due(format!("{member} lacks log entries")) {
+        if self.log_throttle.should_log(format!("{member} log regression")) {
             tracing::warn!(
                 %member,
-                "a member lacks log entries that it had confirmed: an older copy of its data directory was put back, or its disk lost them; it is refused until it is started with --rejoin"
+                "a member is missing log entries that it had acknowledged. Either an older copy of its data directory was restored or its disk lost data. It is rejected until it is started with --rejoin"
             );
         }
     }
 
-    /// Waits until a member finds that about this process, and gives its id.
-    pub(crate) async fn found_shortened(&self) -> u64 {
-        let mut by = self.shortened_by.subscribe();
+    /// Waits until a member reports a log regression in this process, and returns that member's ID.
+    pub(crate) async fn wait_for_regression_report(&self) -> u64 {
+        let mut reporter = self.regression_reported_by.subscribe();
         loop {
-            if let Some(id) = *by.borrow_and_update() {
+            if let Some(id) = *reporter.borrow_and_update() {
                 return id;
             }
-            // The sender lives in `self`.
-            drop(by.changed().await);
+            // This cannot fail, because `self` owns the sender.
+            drop(reporter.changed().await);
         }
     }
 
-    /// Names of the members that do not know this node as one, by what they said last.
-    pub(crate) fn refusing(&self) -> Vec<String> {
-        lock(&self.refusing).values().cloned().collect()
+    /// Returns the names of the members whose latest response rejected this node as a non-member.
+    pub(crate) fn rejecting_members(&self) -> Vec<String> {
+        lock(&self.rejected_by).values().cloned().collect()
     }
 
-    /// A leader speaks to this node: it is a member.
-    pub(crate) fn forget_refusals(&self) {
-        let mut refusing = lock(&self.refusing);
-        if !refusing.is_empty() {
-            refusing.clear();
+    /// Clears the recorded rejections. Called when a leader contacts this node, which proves that it is a member.
+    pub(crate) fn clear_rejections(&self) {
+        let mut rejected_by = lock(&self.rejected_by);
+        if !rejected_by.is_empty() {
+            rejected_by.clear();
         }
     }
 
-    /// The process that speaks for the member `id`; `None` when it has said nothing.
+    /// Returns the current process of member `id`, or `None` if it has not introduced itself.
     pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
         lock(&self.known).get(&id).and_then(|process| *process.borrow())
     }
 
-    /// Whether the member `id` has connections to this node. The kernel ends those of a process that died.
+    /// Returns whether member `id` has open connections to this node. The kernel closes the connections of a dead process.
     pub(crate) fn is_connected(&self, id: u64) -> bool {
         lock(&self.known).get(&id).is_some_and(|process| process.receiver_count() > 0)
     }
 
-    /// The newest level that the member `id` knows, as its process said; `None` when it has said nothing.
+    /// Returns the highest feature level that member `id` supports, or `None` if it has not introduced itself.
     pub(crate) fn level_max(&self, id: u64) -> Option<u16> {
         self.process(id).map(|process| process.command_level)
     }
 
-    /// Whether the member `id` may not know `level`.
-    pub(crate) fn is_behind(&self, level: u16, id: u64) -> bool {
+    /// Returns whether member `id` might not support feature level `level`.
+    pub(crate) fn may_lack_level(&self, level: u16, id: u64) -> bool {
         self.level_max(id).unwrap_or(LEVEL_OLDEST) < level
     }
 
@@ -311,123 +292,123 @@ impl Processes {
         f(known.entry(id).or_insert_with(|| watch::Sender::new(None)))
     }
 
-    /// For how long the member `id` has not answered at its address; `None` when it is not silent.
-    fn note_silence(&self, id: u64, is_silent: bool) -> Option<Duration> {
-        let mut silent = lock(&self.silent);
-        if !is_silent {
-            silent.remove(&id);
+    /// Records a probe result. Returns how long probes of member `id` have been timing out, or `None` if this one did not.
+    fn record_probe(&self, id: u64, timed_out: bool) -> Option<Duration> {
+        let mut unresponsive_since = lock(&self.unresponsive_since);
+        if !timed_out {
+            unresponsive_since.remove(&id);
             return None;
         }
-        Some(silent.entry(id).or_insert_with(Instant::now).elapsed())
+        Some(unresponsive_since.entry(id).or_insert_with(Instant::now).elapsed())
     }
 
-    /// `process` speaks for the member `id` from here on. Connections from another one end.
-    fn learn(&self, id: u64, process: ProcessV1) {
+    /// Makes `process` the current process of member `id`. Connections from any other process are closed.
+    fn set_process(&self, id: u64, process: ProcessV1) {
         self.with(id, |known| known.send_if_modified(|known| known.replace(process) != Some(process)));
     }
 
-    /// Whether `process`, which calls as `member`, is the one that speaks for it.
+    /// Decides whether the process in `introduction` may act as `member`.
     ///
     /// # Errors
-    /// When that cannot be told yet: the caller tries again.
+    /// Fails if that cannot be determined yet, in which case the caller retries.
     pub(crate) async fn admit(
         &self,
         id: u64,
         member: &Member,
         introduction: &IntroductionV1,
-        probe: &HelloV1,
-    ) -> io::Result<Result<Line, Refusal>> {
+        probe: &HandshakeV1,
+    ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let process = introduction.process;
-        if lock(&self.shortened).get(&id) == Some(&process) {
-            return Ok(Err(Refusal::Blank { name: member.name.clone() }));
+        if lock(&self.regressed).get(&id) == Some(&process) {
+            return Ok(Err(HandshakeRejection::EmptyNode { name: member.name.clone() }));
         }
         if self.with(id, |known| *known.borrow() != Some(process)) {
             let probed =
                 tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security())).await;
-            let is_silent =
-                probed.as_ref().map_or(true, |there| matches!(there, Err(error) if error.is_timeout()));
-            let silent_for = self.note_silence(id, is_silent);
+            let timed_out =
+                probed.as_ref().map_or(true, |remote| matches!(remote, Err(error) if error.is_timeout()));
+            let unresponsive_for = self.record_probe(id, timed_out);
             match probed {
-                Ok(Ok(there)) if there.process.as_ref().is_some_and(|there| there.process == process) => {}
-                Ok(Ok(_)) => return Ok(Err(Refusal::Copy { address: member.peer.clone() })),
+                Ok(Ok(remote)) if remote.process.as_ref().is_some_and(|remote| remote.process == process) => {}
+                Ok(Ok(_)) => return Ok(Err(HandshakeRejection::DuplicateProcess { address: member.peer.clone() })),
                 Ok(Err(_)) | Err(_) if self.with(id, |known| known.receiver_count() > 0) => {
-                    return Err(io::Error::other("another process of this member may still be there"));
+                    return Err(io::Error::other("another process of this member may still be connected"));
                 }
-                // Who is there refuses or answers; who is gone for good is silent for longer than a pause takes.
-                Ok(Err(_)) | Err(_) if silent_for.is_some_and(|time| time < SILENCE_MAX) => {
-                    return Err(io::Error::other("another process of this member may only stand still"));
+                // A running host responds or refuses the connection. Treat timeouts as a dead process only once they outlast a typical pause.
+                Ok(Err(_)) | Err(_) if unresponsive_for.is_some_and(|time| time < READ_TIMEOUT) => {
+                    return Err(io::Error::other("another process of this member may only be paused"));
                 }
                 Ok(Err(_)) | Err(_) if has_moved(introduction, member) => {
-                    tracing::info!(%member, to = introduction.peer, "a member has moved");
+                    tracing::info!(%member, to = introduction.peer, "a member has changed its address");
                 }
                 Ok(Err(_)) | Err(_) => {
-                    if self.refused.is_due(format!("{member} does not answer")) {
-                        tracing::warn!(%member, "a member calls, but cannot be reached at its address: check its peer_advertise");
+                    if self.log_throttle.should_log(format!("{member} unreachable")) {
+                        tracing::warn!(%member, "a member connected but is not reachable at its own address. Check its peer_advertise");
                     }
                 }
             }
-            self.learn(id, process);
+            self.set_process(id, process);
         }
-        self.note_places(id, introduction);
-        let line = self.with(id, |known| {
-            (known.receiver_count() < CONNECTIONS_MAX).then(|| Line { known: known.subscribe(), process })
+        self.record_advertised_addresses(id, introduction);
+        let permit = self.with(id, |known| {
+            (known.receiver_count() < CONNECTIONS_MAX).then(|| ConnectionPermit { known: known.subscribe(), process })
         });
-        line.map(Ok)
-            .ok_or_else(|| io::Error::other(format!("{member} has {CONNECTIONS_MAX} connections open")))
+        permit.map(Ok)
+            .ok_or_else(|| io::Error::other(format!("{member} already has the maximum of {CONNECTIONS_MAX} open connections")))
     }
 }
 
-/// Whether the caller says that it is elsewhere than `member` is by the membership.
+/// Returns whether the caller advertises a peer address other than the one in the membership.
 fn has_moved(caller: &IntroductionV1, member: &Member) -> bool {
     !caller.peer.is_empty() && caller.peer != member.peer
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in this file panics while it holds one.
+    // No code in this file panics while holding a lock.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The hello that asks who lives at a member's address. It goes no further than that.
-pub(crate) fn probe(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HelloV1 {
-    HelloV1::new(Lane::Vital, cluster_id, own_id, own_name, id)
+/// Builds the handshake that probes which process listens at a member's address. The probe does not request admission.
+pub(crate) fn probe(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HandshakeV1 {
+    HandshakeV1::new(Channel::Control, cluster_id, own_id, own_name, id)
 }
 
-/// Whether member `from` can ask a node that holds `held` to vote for `vote`.
+/// Validates a request from member `from` for `vote`. `current` is this node's current vote.
 ///
 /// # Errors
-/// `InvalidData` for the vote of another node, or of a term that no election can have reached.
-pub(crate) fn check_candidate(from: u64, vote: VoteV1, held: VoteV1) -> io::Result<()> {
+/// Returns `InvalidData` if the vote is for another node, or has a term that no election could have reached.
+pub(crate) fn check_candidate(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if vote.committed {
-        return Err(invalid(format!("node {from} asks for a vote that it has")));
+        return Err(invalid(format!("node {from} requested a vote that is already committed")));
     }
-    check_own(from, vote, held)
+    check_own_vote(from, vote, current)
 }
 
-/// Whether member `from` can speak as the leader that `vote` makes to a node that holds `held`.
+/// Validates the claim of member `from` to be the leader under `vote`. `current` is this node's current vote.
 ///
 /// # Errors
-/// As [`check_candidate`].
-pub(crate) fn check_leader(from: u64, vote: VoteV1, held: VoteV1) -> io::Result<()> {
+/// Same as [`check_candidate`].
+pub(crate) fn check_leader(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if !vote.committed {
-        return Err(invalid(format!("node {from} leads without a majority")));
+        return Err(invalid(format!("node {from} acts as leader with an uncommitted vote")));
     }
-    check_own(from, vote, held)
+    check_own_vote(from, vote, current)
 }
 
-fn check_own(from: u64, vote: VoteV1, held: VoteV1) -> io::Result<()> {
+fn check_own_vote(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if vote.node_id != from {
-        return Err(invalid(format!("node {from} speaks for node {}", vote.node_id)));
+        return Err(invalid(format!("node {from} sent a vote that belongs to node {}", vote.node_id)));
     }
-    check_term(vote, held.term)
+    check_term(vote, current.term)
 }
 
-/// Whether a node that is in `term` can meet `vote`.
+/// Checks that the term of `vote` is plausible for a node whose current term is `term`.
 ///
 /// # Errors
-/// `InvalidData` for a term that no election can have reached.
+/// Returns `InvalidData` for a term that no election could have reached.
 pub(crate) fn check_term(vote: VoteV1, term: u64) -> io::Result<()> {
     if vote.term > term.saturating_add(TERMS_AHEAD_MAX) {
-        return Err(invalid(format!("term {}, far ahead of {term}", vote.term)));
+        return Err(invalid(format!("term {} is implausibly far ahead of the current term {term}", vote.term)));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What peers say to each other: frozen layouts, and their translation to openraft's types.
+//! Peer protocol messages: their frozen wire layouts, and conversions to and from openraft's types.
 
 use std::io;
 
@@ -13,17 +13,17 @@ use crate::codec::CodecError;
 use crate::command::reply::Reply;
 use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::memberships::{MemberAddressV1, StoredMembershipV2};
-use crate::consensus::outcome::{WriteRefusal, Written};
+use crate::consensus::outcome::{ProposeError, CommittedWrite};
 use crate::consensus::payload::{payload_from_parts, payload_parts};
 use crate::consensus::types::{Entry, SnapshotMeta, TypeConfig};
-use crate::membership::change::{ChangeRequest, Changed};
-use crate::membership::join::{Join, JoinAnswer};
-use crate::membership::refusal::ChangeRefusal;
+use crate::membership::change::{ChangeRequest, ChangeOutcome};
+use crate::membership::join::{JoinRequest, JoinResponse};
+use crate::membership::refusal::ChangeError;
 use crate::peer::hello::VERSION_OLDEST;
-use crate::state::marks::Digest;
+use crate::state::marks::StateDigest;
 use crate::time::clock::ClockV1;
 
-/// A question. Slices borrow from the frame.
+/// A request to a peer. Slices borrow from the frame.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RequestV1<'a> {
     Vote(VoteRequestV1),
@@ -35,9 +35,9 @@ pub(crate) enum RequestV1<'a> {
         to: u64,
         last_log_id: Option<LogIdV1>,
     },
-    /// For reads that began before the asking node looked which vote it holds, and that is this one.
+    /// Requests a read index. The sender read its vote, `held`, after the reads began.
     ReadIndex {
-        held: VoteV1,
+        sender_vote: VoteV1,
     },
     Status,
     Write {
@@ -54,36 +54,36 @@ pub(crate) enum RequestV1<'a> {
         bytes: &'a [u8],
     },
     SnapshotEnd,
-    Found(FoundV1),
-    /// Which vote the node holds.
-    HeldVote,
-    /// What time it is by the cluster's clock.
+    Bootstrap(BootstrapRequestV1),
+    /// Requests the node's current vote.
+    CurrentVote,
+    /// Requests the time on the cluster clock.
     Clock,
-    /// A change of the members, for the leader.
+    /// A membership change, sent to the leader.
     Change(ChangeRequest),
-    /// On the found lane: a node that has no identity wants to be a member.
-    Join(Join),
-    /// What is not Raft's business; see [`crate::peer::questions`].
-    Ask {
+    /// A join request from a node without an identity, sent on the bootstrap channel.
+    Join(JoinRequest),
+    /// An application-level request that does not involve Raft. See [`crate::peer::questions`].
+    Admin {
         topic: &'a str,
         #[serde(with = "serde_bytes")]
-        question: &'a [u8],
+        payload: &'a [u8],
     },
-    /// What the node holds at the mark with this log index; see [`crate::store`]'s `verifying`.
+    /// Requests the node's state hash at the hash-check entry with this log index.
     StateHash {
         index: u64,
     },
-    /// What the majority holds there, and the node that is asked does not.
+    /// Reports that the recipient's state hash at `index` differs from the majority's, `agreed`.
     StateDiffers {
         index: u64,
         agreed: DigestV1,
     },
     /// Renews sessions on the leader. The sender read its vote, `held`, after the renewals began.
     RenewSessions {
-        held: VoteV1,
+        sender_vote: VoteV1,
         ids: Vec<u64>,
     },
-    /// [`RequestV1::Write`] of a request that is traced.
+    /// A [`RequestV1::Write`] that carries trace context.
     WriteTraced {
         #[serde(with = "serde_bytes")]
         command: &'a [u8],
@@ -92,34 +92,34 @@ pub(crate) enum RequestV1<'a> {
     },
 }
 
-/// An answer.
+/// A response from a peer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ResponseV1 {
     Vote(VoteResponseV1),
     Append(AppendResultV1),
     StreamAppend(StreamAppendV1),
     TransferLeader,
-    ReadIndex(Result<u64, ReadRefusalV1>),
+    ReadIndex(Result<u64, ReadRejectionV1>),
     Status(Box<StatusV1>),
-    Write(Result<WrittenV1, WriteRefusalV1>),
+    Write(Result<WriteOutcomeV1, WriteRejectionV1>),
     Snapshot {
         vote: VoteV1,
     },
-    Found(FoundAnswerV1),
-    /// The request was understood and could not be answered, for this reason.
+    Bootstrap(BootstrapResponseV1),
+    /// The request was valid but failed for the given reason.
     Failed(String),
-    HeldVote(VoteV1),
+    CurrentVote(VoteV1),
     Clock(ClockV1),
-    Change(Result<Changed, ChangeRefusal>),
-    Join(JoinAnswer),
-    /// To [`RequestV1::Ask`].
-    Answer(Bytes),
+    Change(Result<ChangeOutcome, ChangeError>),
+    Join(JoinResponse),
+    /// The response to [`RequestV1::Admin`].
+    Admin(Bytes),
     StateHash(StateHashV1),
-    /// The node has taken itself out of service.
+    /// The node has quarantined itself.
     StateDiffers,
-    /// Those of them that have ended; `None` when the node does not lead.
+    /// IDs of the requested sessions that no longer exist, or `None` if the node is not the leader.
     RenewSessions(Option<Vec<u64>>),
-    /// The last one on the forward lane: the node stops, and has not taken on what it has not answered.
+    /// The final response on the forward channel. The node is shutting down and has not accepted any request that it did not respond to.
     Stopped,
 }
 
@@ -169,102 +169,102 @@ pub(crate) enum StreamAppendV1 {
     HigherVote(VoteV1),
 }
 
-/// Why a leader did not answer a read index.
+/// The reason why a read index request failed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum ReadRefusalV1 {
-    /// The node is not the leader; the one that it knows of, by id.
+pub(crate) enum ReadRejectionV1 {
+    /// The node is not the leader. Contains the leader's ID if known.
     NotLeader(Option<u64>),
-    /// It could not reach a majority in time.
+    /// The leader could not reach a quorum in time.
     NoQuorum,
 }
 
-/// A write that was applied.
+/// The result of an applied write.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct WrittenV1 {
+pub(crate) struct WriteOutcomeV1 {
     pub(crate) revision: u64,
     pub(crate) reply: Reply,
-    /// Whether it had been applied before, under the same idempotency key.
+    /// Whether the write had already been applied under the same idempotency key.
     pub(crate) replayed: bool,
 }
 
-/// Why a forwarded write was not acknowledged.
+/// The reason why a forwarded write was not acknowledged.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum WriteRefusalV1 {
-    /// Not proposed: the node is not the leader; the one that it knows of, by id.
+pub(crate) enum WriteRejectionV1 {
+    /// Not proposed: the node is not the leader. Contains the leader's ID if known.
     NotLeader(Option<u64>),
-    /// Not proposed: the data limit is reached.
+    /// Not proposed: the data limit has been reached.
     StorageFull {
         /// The limit, in bytes.
         data_bytes_max: u64,
     },
-    /// Not proposed: too many writes wait.
+    /// Not proposed: too many writes are pending.
     Overloaded,
-    /// Proposed; whether it was or will be applied is not known.
+    /// Proposed, but it is unknown whether the write was or will be applied.
     OutcomeUnknown(String),
     /// Not proposed: the leader's disk is nearly full.
     DiskLow {
-        /// What is free, in bytes.
+        /// Free space, in bytes.
         free_bytes: u64,
-        /// What must be, in bytes.
+        /// Minimum required free space, in bytes.
         free_min: u64,
     },
-    /// Not proposed: there is no room for the answer to one more write with an idempotency key.
-    AnswersFull {
-        /// How many are kept.
-        answers: u64,
-        /// Milliseconds until the oldest is forgotten.
-        ends_in_ms: u64,
+    /// Not proposed: the idempotency table is full.
+    IdempotencyTableFull {
+        /// Number of cached responses.
+        cached_responses: u64,
+        /// Milliseconds until the oldest cached response expires.
+        expires_in_ms: u64,
     },
-    /// Not proposed: the members cannot apply it, or a limit is exceeded.
+    /// Not proposed: the members cannot apply the write, or it exceeds a limit.
     Invalid {
-        /// What is wrong, such as `then[3].key`.
+        /// The invalid field, such as `then[3].key`.
         field: String,
-        /// How, with the limit.
+        /// Description of the problem, including any limit.
         reason: String,
     },
 }
 
-impl From<Written> for WrittenV1 {
-    fn from(Written { revision, reply, replayed }: Written) -> Self {
+impl From<CommittedWrite> for WriteOutcomeV1 {
+    fn from(CommittedWrite { revision, reply, replayed }: CommittedWrite) -> Self {
         Self { revision, reply, replayed }
     }
 }
 
-impl From<WrittenV1> for Written {
-    fn from(WrittenV1 { revision, reply, replayed }: WrittenV1) -> Self {
+impl From<WriteOutcomeV1> for CommittedWrite {
+    fn from(WriteOutcomeV1 { revision, reply, replayed }: WriteOutcomeV1) -> Self {
         Self { revision, reply, replayed }
     }
 }
 
-impl From<WriteRefusal> for WriteRefusalV1 {
-    fn from(refusal: WriteRefusal) -> Self {
-        match refusal {
-            WriteRefusal::NotLeader(leader) => Self::NotLeader(leader),
-            WriteRefusal::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
-            WriteRefusal::Overloaded => Self::Overloaded,
-            WriteRefusal::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
-            WriteRefusal::DiskLow { free_bytes, free_min } => Self::DiskLow { free_bytes, free_min },
-            WriteRefusal::AnswersFull { answers, ends_in_ms } => Self::AnswersFull { answers, ends_in_ms },
-            WriteRefusal::Invalid { field, reason } => Self::Invalid { field, reason },
+impl From<ProposeError> for WriteRejectionV1 {
+    fn from(rejection: ProposeError) -> Self {
+        match rejection {
+            ProposeError::NotLeader(leader) => Self::NotLeader(leader),
+            ProposeError::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
+            ProposeError::Overloaded => Self::Overloaded,
+            ProposeError::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
+            ProposeError::DiskLow { free_bytes, free_min } => Self::DiskLow { free_bytes, free_min },
+            ProposeError::IdempotencyFull { entries: answers, expires_in_ms: ends_in_ms } => Self::IdempotencyTableFull { cached_responses: answers, expires_in_ms: ends_in_ms },
+            ProposeError::Invalid { field, reason } => Self::Invalid { field, reason },
         }
     }
 }
 
-impl From<WriteRefusalV1> for WriteRefusal {
-    fn from(refusal: WriteRefusalV1) -> Self {
-        match refusal {
-            WriteRefusalV1::NotLeader(leader) => Self::NotLeader(leader),
-            WriteRefusalV1::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
-            WriteRefusalV1::Overloaded => Self::Overloaded,
-            WriteRefusalV1::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
-            WriteRefusalV1::DiskLow { free_bytes, free_min } => Self::DiskLow { free_bytes, free_min },
-            WriteRefusalV1::AnswersFull { answers, ends_in_ms } => Self::AnswersFull { answers, ends_in_ms },
-            WriteRefusalV1::Invalid { field, reason } => Self::Invalid { field, reason },
+impl From<WriteRejectionV1> for ProposeError {
+    fn from(rejection: WriteRejectionV1) -> Self {
+        match rejection {
+            WriteRejectionV1::NotLeader(leader) => Self::NotLeader(leader),
+            WriteRejectionV1::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
+            WriteRejectionV1::Overloaded => Self::Overloaded,
+            WriteRejectionV1::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
+            WriteRejectionV1::DiskLow { free_bytes, free_min } => Self::DiskLow { free_bytes, free_min },
+            WriteRejectionV1::IdempotencyTableFull { cached_responses: answers, expires_in_ms: ends_in_ms } => Self::IdempotencyFull { entries: answers, expires_in_ms: ends_in_ms },
+            WriteRejectionV1::Invalid { field, reason } => Self::Invalid { field, reason },
         }
     }
 }
 
-/// What a node says of itself.
+/// A node's self-reported status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct StatusV1 {
     pub(crate) version: String,
@@ -279,84 +279,84 @@ pub(crate) struct StatusV1 {
     pub(crate) state_hash: u64,
 }
 
-/// See [`Digest`].
+/// The wire form of [`StateDigest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DigestV1 {
     contents: u64,
-    kept: u64,
+    incremental: u64,
 }
 
-impl From<Digest> for DigestV1 {
-    fn from(Digest { contents, kept }: Digest) -> Self {
-        Self { contents, kept }
+impl From<StateDigest> for DigestV1 {
+    fn from(StateDigest { recomputed: contents, incremental: kept }: StateDigest) -> Self {
+        Self { contents, incremental: kept }
     }
 }
 
-impl From<DigestV1> for Digest {
-    fn from(DigestV1 { contents, kept }: DigestV1) -> Self {
-        Self { contents, kept }
+impl From<DigestV1> for StateDigest {
+    fn from(DigestV1 { contents, incremental: kept }: DigestV1) -> Self {
+        Self { recomputed: contents, incremental: kept }
     }
 }
 
-/// What a node knows of its state at a mark.
+/// The status of a node's state hash at a hash-check entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StateHashV1 {
     Hashed(DigestV1),
-    /// It is at work on that.
+    /// The hash is being computed.
     Hashing,
-    /// It has applied no more than this yet.
+    /// The node has only applied entries up to `applied`.
     Behind {
         applied: u64,
     },
-    /// It has no state of that moment, and never will.
+    /// The node does not have the state at that index, and never will.
     Missed,
-    /// It is out of service since it was compared at this log index.
+    /// The node has been quarantined since the hash check at this log index.
     Quarantined {
         index: u64,
     },
-    /// It cannot hash its state, for this reason.
+    /// The node cannot hash its state, for the given reason.
     Failed(String),
 }
 
-/// What a node with a blank disk asks; see [`crate::membership::bootstrap`].
+/// A bootstrap request from an empty node. See [`crate::membership::bootstrap`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FoundV1 {
-    /// The cluster that it was invited to, by its disk.
+pub(crate) struct BootstrapRequestV1 {
+    /// ID of the cluster whose invitation the node has persisted, if any.
     pub(crate) cluster_id: Option<u128>,
-    /// The initial members by id, which is the rank of their name.
+    /// The initial members, with IDs assigned in name order.
     pub(crate) members: Vec<(u64, MemberAddressV1)>,
 }
 
-/// How a node stands, and what the founder makes of who asks.
+/// The responder's bootstrap status, or the bootstrap node's decision about the caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum FoundAnswerV1 {
-    /// It belongs to no cluster and its `initial_cluster` is the same.
-    Blank,
-    /// It belongs to this cluster, durably. 0 for who asks without knowing it.
+pub(crate) enum BootstrapResponseV1 {
+    /// The responder belongs to no cluster and has the same `initial_cluster`.
+    Empty,
+    /// The responder durably belongs to this cluster. The ID is 0 unless the caller already knew it.
     Member { cluster_id: u128 },
-    /// It belongs to no cluster but its `initial_cluster` is another; what it has instead.
-    OtherList(String),
-    /// The asking node may write down that it is invited, and ask again.
+    /// The responder belongs to no cluster but has a different `initial_cluster`, given here.
+    ListMismatch(String),
+    /// The caller should persist this invitation and send another request.
     Invited { cluster_id: u128 },
-    /// The asking node has joined, by the founder's disk.
+    /// The bootstrap node has durably recorded that the caller joined.
     Admitted { cluster_id: u128 },
-    /// The asking node had joined, and has lost its disk since. The id is 0, as in [`Self::Member`].
+    /// The caller joined earlier and has since lost its disk. The ID may be 0, as in [`Self::Member`].
     Lost { cluster_id: u128 },
-    /// It belongs to a cluster that was formed with other members than the asking node has. The id is 0, as above.
+    /// The responder's cluster was bootstrapped with a member list that differs from the caller's. The ID may be 0, as in [`Self::Member`].
     FormedWith { cluster_id: u128, members: String },
-    /// It created its cluster by a restore or recovery, and empty nodes should join it.
+    /// The responder created its cluster by a restore or recovery, and empty nodes should join it.
     Restored,
 }
 
-impl FoundAnswerV1 {
-    /// Whether it says that there is a cluster.
-    pub(crate) fn tells_of_a_cluster(&self) -> bool {
-        !matches!(self, Self::Blank | Self::OtherList(_))
+impl BootstrapResponseV1 {
+    /// Returns whether the response indicates that a cluster exists.
+    pub(crate) fn indicates_existing_cluster(&self) -> bool {
+        !matches!(self, Self::Empty | Self::ListMismatch(_))
     }
 }
 
 impl VoteRequestV1 {
-    /// What is asked for.
+    /// Returns the vote that the candidate requests.
     pub(crate) fn vote(&self) -> VoteV1 {
         self.vote
     }
@@ -383,7 +383,7 @@ impl From<VoteRequestV1> for VoteRequest<TypeConfig> {
 }
 
 impl VoteResponseV1 {
-    /// What the node that answers holds.
+    /// Returns the responder's current vote.
     pub(crate) fn vote(&self) -> VoteV1 {
         self.vote
     }
@@ -410,7 +410,7 @@ impl From<VoteResponseV1> for VoteResponse<TypeConfig> {
 }
 
 impl RequestV1<'_> {
-    /// The first version of the protocol that knows it.
+    /// Returns the first protocol version that supports this request.
     pub(crate) fn version(&self) -> u16 {
         match self {
             Self::Vote(_)
@@ -423,12 +423,12 @@ impl RequestV1<'_> {
             | Self::SnapshotBegin { .. }
             | Self::SnapshotChunk { .. }
             | Self::SnapshotEnd
-            | Self::Found(_)
-            | Self::HeldVote
+            | Self::Bootstrap(_)
+            | Self::CurrentVote
             | Self::Clock
             | Self::Change(_)
             | Self::Join(_)
-            | Self::Ask { .. }
+            | Self::Admin { .. }
             | Self::StateHash { .. }
             | Self::StateDiffers { .. }
             | Self::RenewSessions { .. }
@@ -436,7 +436,7 @@ impl RequestV1<'_> {
         }
     }
 
-    /// Encodes `request` as one frame; bodies of entries are copied once, into the frame.
+    /// Encodes `request` as one frame. Entry bodies are copied only once, into the frame.
     pub(crate) fn append_frame(id: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<Bytes> {
         let mut parts: Vec<(LogIdV1, u8, Bytes)> = Vec::with_capacity(request.entries.len());
         for entry in &request.entries {
@@ -457,27 +457,26 @@ impl RequestV1<'_> {
 }
 
 impl AppendV1<'_> {
-    /// The vote that makes the sender a leader.
+    /// Returns the vote that establishes the sender as leader.
     pub(crate) fn vote(&self) -> VoteV1 {
         self.vote
     }
 
-    /// openraft's form. Every entry gets memory of its own: an entry that lives long must not keep
-    /// the frame of a hundred others alive.
+    /// Converts to openraft's request type. Each entry is copied into its own allocation, so that a long-lived entry does not keep the whole frame alive.
     ///
     /// # Errors
-    /// `InvalidData` for entries that do not follow each other, which openraft takes for impossible, or are none.
+    /// Returns `InvalidData` if an entry is malformed or the entries are not consecutive, which openraft considers impossible.
     pub(crate) fn into_request(self) -> io::Result<AppendEntriesRequest<TypeConfig>> {
         let mut entries = Vec::with_capacity(self.entries.len());
-        let mut before = self.prev_log_id;
+        let mut previous = self.prev_log_id;
         for entry in self.entries {
-            let (index, term) = before.map_or((Some(0), 0), |id| (id.index.checked_add(1), id.term));
-            let LogIdV1 { term: own_term, index: own_index } = entry.log_id;
-            if Some(own_index) != index || !(term..=self.vote.term).contains(&own_term) {
-                let message = format!("entry {own_index} of term {own_term} does not follow {before:?}");
+            let (index, term) = previous.map_or((Some(0), 0), |id| (id.index.checked_add(1), id.term));
+            let LogIdV1 { term: entry_term, index: entry_index } = entry.log_id;
+            if Some(entry_index) != index || !(term..=self.vote.term).contains(&entry_term) {
+                let message = format!("entry {entry_index} of term {entry_term} does not follow {previous:?}");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
-            before = Some(entry.log_id);
+            previous = Some(entry.log_id);
             let payload = payload_from_parts(entry.kind, Bytes::copy_from_slice(entry.body))?;
             entries.push(Entry { log_id: entry.log_id.into(), payload });
         }
@@ -532,7 +531,7 @@ impl From<StreamAppendV1> for StreamAppendResult<TypeConfig> {
     }
 }
 
-/// The request to hand leadership over, as openraft wants it.
+/// Builds openraft's leadership transfer request.
 pub(crate) fn transfer_request(
     from: VoteV1,
     to: u64,
@@ -541,7 +540,7 @@ pub(crate) fn transfer_request(
     TransferLeaderRequest::new(from.into(), to, last_log_id.map(Into::into))
 }
 
-/// What a snapshot covers, as openraft wants it.
+/// Builds openraft's snapshot metadata.
 pub(crate) fn snapshot_meta(
     last_log_id: Option<LogIdV1>,
     membership: StoredMembershipV2,

@@ -1,14 +1,14 @@
-//! Figures about connections of peers, and about the snapshots that go over them.
+//! Metrics for peer connections and snapshot transfers.
 
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
 use crate::metrics::gauge;
-use crate::peer::hello::Lane;
+use crate::peer::hello::Channel;
 
-/// Lanes on which members connect.
-const LANES: [Lane; 5] = [Lane::Vital, Lane::Append, Lane::Forward, Lane::Snapshot, Lane::Ask];
+/// The channels on which members connect.
+const MEMBER_CHANNELS: [Channel; 5] = [Channel::Control, Channel::Append, Channel::Forward, Channel::Snapshot, Channel::Admin];
 
-/// What is counted of peers.
+/// Gauges for peer connections and snapshot transfers.
 #[derive(Clone)]
 pub(crate) struct PeerMetrics {
     connections: IntGaugeVec,
@@ -22,75 +22,74 @@ impl PeerMetrics {
         let connections = IntGaugeVec::new(
             Opts::new(
                 "hearth_raft_peer_connections",
-                "Connections that other members have opened to this node, by what they are for.",
+                "Number of open inbound connections from other members, by channel.",
             ),
             &["lane"],
         )?;
         registry.register(Box::new(connections.clone()))?;
-        for lane in LANES {
-            // Present from the start: a node that nobody reaches has 0, and not nothing.
-            connections.with_label_values(&[&lane.to_string()]);
+        for channel in MEMBER_CHANNELS {
+            // Create every series up front, so that an isolated node reports 0 instead of no data.
+            connections.with_label_values(&[&channel.to_string()]);
         }
         Ok(Self {
             connections,
             snapshot_sent_bytes: gauge(
                 registry,
                 "hearth_raft_snapshot_sent_bytes",
-                "Bytes sent so far of the snapshots that this node is sending; 0 while it sends none.",
+                "Bytes sent so far of the snapshots that this node is currently sending, or 0 if there are none.",
             )?,
             snapshot_sending_bytes: gauge(
                 registry,
                 "hearth_raft_snapshot_sending_bytes",
-                "About how many bytes those snapshots have in all.",
+                "Estimated total size in bytes of the snapshots that this node is currently sending.",
             )?,
             snapshot_received_bytes: gauge(
                 registry,
                 "hearth_raft_snapshot_received_bytes",
-                "Bytes received so far of the snapshot that this node is being sent; 0 while there is none.",
+                "Bytes received so far of the snapshot that this node is currently receiving, or 0 if there is none.",
             )?,
         })
     }
 
-    /// Counts a connection of a member, until what is returned is dropped.
-    pub(crate) fn connected(&self, lane: Lane) -> Share {
-        let mut connections = Share::of(&self.connections.with_label_values(&[&lane.to_string()]));
+    /// Counts a connection from a member until the returned guard is dropped.
+    pub(crate) fn track_connection(&self, channel: Channel) -> GaugeGuard {
+        let mut connections = GaugeGuard::new(&self.connections.with_label_values(&[&channel.to_string()]));
         connections.add(1);
         connections
     }
 
-    /// Counts a snapshot of about `bytes` as one that is sent, until what is returned is dropped. What was sent of it is
-    /// to be added to the first.
-    pub(crate) fn sending(&self, bytes: u64) -> (Share, Share) {
-        let mut all = Share::of(&self.snapshot_sending_bytes);
-        all.add(usize::try_from(bytes).unwrap_or(usize::MAX));
-        (Share::of(&self.snapshot_sent_bytes), all)
+    /// Tracks an outgoing snapshot of about `bytes` until the returned guards are dropped. Add the bytes sent to the first guard.
+    pub(crate) fn track_snapshot_send(&self, bytes: u64) -> (GaugeGuard, GaugeGuard) {
+        let mut total = GaugeGuard::new(&self.snapshot_sending_bytes);
+        total.add(usize::try_from(bytes).unwrap_or(usize::MAX));
+        (GaugeGuard::new(&self.snapshot_sent_bytes), total)
     }
 
-    /// What was received of a snapshot is to be added to this.
-    pub(crate) fn receiving(&self) -> Share {
-        Share::of(&self.snapshot_received_bytes)
+    /// Tracks an incoming snapshot. Add the bytes received to the returned guard.
+    pub(crate) fn track_snapshot_receive(&self) -> GaugeGuard {
+        GaugeGuard::new(&self.snapshot_received_bytes)
     }
 }
 
-/// What one of several has added to a gauge; taken back when this is dropped.
-pub(crate) struct Share {
+/// One task's contribution to a shared gauge, which is subtracted again on drop.
+pub(crate) struct GaugeGuard {
     gauge: IntGauge,
     added: i64,
 }
 
-impl Share {
-    fn of(gauge: &IntGauge) -> Self {
+impl GaugeGuard {
+    fn new(gauge: &IntGauge) -> Self {
         Self { gauge: gauge.clone(), added: 0 }
     }
 
-    pub(crate) fn add(&mut self, more: usize) {
-        let more = i64::try_from(more).unwrap_or(i64::MAX);
-        self.added = self.added.saturating_add(more);
-        self.gauge.add(more);
+    pub(crate) fn add(&mut self, amount: usize) {
+        let amount = i64::try_from(amount).unwrap_or(i64::MAX);
+        self.added = self.added.saturating_add(amount);
+        self.gauge.add(amount);
     }
 }
 
-impl Drop for Share {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.gauge.sub(self.added);
     }
@@ -101,20 +100,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_ended_does_not_count() {
+    fn dropped_guard_is_subtracted_from_gauge() {
         let metrics = PeerMetrics::register(&Registry::new()).unwrap();
-        let figures = || (metrics.snapshot_sent_bytes.get(), metrics.snapshot_sending_bytes.get());
-        let (mut sent, _all) = metrics.sending(100);
+        let values = || (metrics.snapshot_sent_bytes.get(), metrics.snapshot_sending_bytes.get());
+        let (mut sent, _all) = metrics.track_snapshot_send(100);
         sent.add(30);
         sent.add(10);
         {
-            let (mut other, _all) = metrics.sending(1000);
+            let (mut other, _all) = metrics.track_snapshot_send(1000);
             other.add(500);
-            assert_eq!(figures(), (540, 1100));
+            assert_eq!(values(), (540, 1100));
         }
-        assert_eq!(figures(), (40, 100));
+        assert_eq!(values(), (40, 100));
         let connections = metrics.connections.with_label_values(&["vital"]);
-        let connected = [metrics.connected(Lane::Vital), metrics.connected(Lane::Vital)];
+        let connected = [metrics.track_connection(Channel::Control), metrics.track_connection(Channel::Control)];
         assert_eq!(connections.get(), 2);
         drop(connected);
         assert_eq!(connections.get(), 0);

@@ -1,30 +1,26 @@
-//! How nodes talk: one TCP port a node, length-delimited frames, a connection for each purpose.
+//! The peer transport: one TCP port per node, length-delimited frames, and a separate connection for each kind of traffic.
 //!
-//! **Idea.** A connection begins with a [`hello`]: protocol version, cluster, who calls whom, and the
-//! [`Lane`](crate::peer::hello::Lane) it is for. Behind it go frames. Bulk never delays liveness, because it has connections
-//! of its own:
+//! **Design.** A connection starts with a [handshake](crate::peer::hello) that carries the protocol version, the cluster ID, both node IDs and the [channel](crate::peer::hello::Channel). Frames follow. Bulk transfers use their own connections, so they never delay heartbeats or votes:
 //!
-//! | lane | carries | order |
+//! | Channel | Traffic | Ordering |
 //! |---|---|---|
-//! | vital | votes, appends without entries, read index, status, leader transfer | any; many in flight |
-//! | append | log entries, pipelined; one replication session a connection | as sent |
-//! | forward | writes that arrived on another node than the leader | any; many in flight |
-//! | snapshot | one snapshot a connection | as sent |
-//! | found | the one-time forming of a cluster | one question |
-//! | ask | what is not Raft's business: log lines, a diagnosis | any; a few at once |
+//! | control | votes, appends without entries, read index, status, leadership transfer | unordered; many in flight |
+//! | append | pipelined log entries; one replication session per connection | in order |
+//! | forward | writes that a follower forwards to the leader | unordered; many in flight |
+//! | snapshot | one snapshot per connection | in order |
+//! | bootstrap | the one-time cluster bootstrap | a single request |
+//! | admin | requests unrelated to Raft, such as log lines and diagnostics | unordered; a few in flight |
 //!
 //! **Invariants.**
-//! - Where peers prove who they are, nothing is read before that: [`secure`].
-//! - Nothing else is decoded before the hello was accepted, and nothing is allocated for a length above the bound, which
-//!   is 4 KiB until then.
-//! - A node of another cluster, one that is not the node that was meant, one that is no member, and a copy of one that
-//!   is, are refused by name; both sides say it once, and again every five minutes: [`members`].
-//! - What one member says cannot stop another: what Raft takes for impossible is refused before it gets there.
-//! - A member that lacks log entries which it has [`matched`] is refused: it says so itself, and ends.
-//! - A connection on which nothing comes for seconds has ended: who has nothing to say says that it is alive.
-//! - A call says whether its request may have left this node: [`link::CallError`].
+//! - If peer authentication is enabled, nothing is read before it succeeds. See [`crate::peer::secure`].
+//! - Nothing but the handshake is decoded until the handshake is accepted. No memory is allocated for a length above the frame limit, which is 4 KiB until then.
+//! - A connection is rejected with a specific reason if it comes from another cluster, reaches the wrong node, comes from a non-member, or comes from a copy of a member. Both sides log this once, and then every five minutes. See [`crate::peer::members`].
+//! - One member's messages cannot crash another. Input that Raft considers impossible is rejected before it reaches Raft.
+//! - A member that is missing log entries that it has [acknowledged](crate::peer::matched) is rejected. It then reports this itself and exits.
+//! - Idle peers send keepalive frames. A connection that receives nothing within the read timeout is closed.
+//! - A failed call reports whether its request may have been sent. See [`link::CallError`].
 //!
-//! **Absent on purpose.** A member that lies in well-formed messages is believed, as Raft does.
+//! **Deliberate omissions.** As in Raft itself, Byzantine faults are not tolerated: a member that sends false but well-formed messages is trusted.
 
 pub(crate) mod announced;
 pub(crate) mod connect;

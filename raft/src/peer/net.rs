@@ -1,4 +1,4 @@
-//! What peers speak through: TCP, and in a simulation what takes its place.
+//! Socket types for peer connections: tokio's TCP types, or their simulated replacements in tests.
 
 #[cfg(not(test))]
 pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};

@@ -1,4 +1,4 @@
-//! openraft's network: how this node's Raft reaches the others.
+//! The openraft network implementation, through which this node's Raft instance reaches its peers.
 
 use std::future::Future;
 use std::io;
@@ -24,220 +24,214 @@ use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::member::Member;
 use crate::consensus::types::{TypeConfig, Vote};
 use crate::peer::connect::Connection;
-use crate::peer::frame::{self, ALIVE, FrameReader};
-use crate::peer::hello::{Lane, PROTOCOL_VERSIONS};
+use crate::peer::frame::{self, KEEPALIVE, FrameReader};
+use crate::peer::hello::{Channel, PROTOCOL_VERSIONS};
 use crate::peer::link::CallError;
-use crate::peer::matched::Matched;
+use crate::peer::matched::MatchPosition;
 use crate::peer::members::check_term;
 use crate::peer::message::{AppendResultV1, RequestV1, ResponseV1, StreamAppendV1};
 use crate::peer::peers::Peers;
-use crate::peer::reach::Reach;
+use crate::peer::reach::Reachability;
 use crate::peer::sending::send_snapshot;
-use crate::peer::stream::Input;
+use crate::peer::stream::PeerReader;
 use crate::snapshot::data::SnapshotData;
 
-/// Append requests that may be sent and not yet answered on one replication session.
-const PIPELINE: usize = 32;
+/// Maximum number of in-flight append requests per replication session.
+const PIPELINE_DEPTH: usize = 32;
 
-/// A replication session on which a request stays unanswered this long is given up and begun anew.
-/// Long enough for a slow fsync on the other side, short enough to notice a connection that died
-/// with its host.
+/// Time after which a replication session with an unanswered request is restarted. Long enough for a slow fsync on the follower, and short enough to detect a connection whose host has died.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A replication session without entries lasts so long at least. While openraft sends a snapshot it begins one
-/// whenever something is committed, and nobody there waits for that.
-const BARE_SESSION_MIN: Duration = Duration::from_millis(10);
+/// Minimum duration of a replication session without entries. While openraft sends a snapshot, it starts such a session on every commit, and nothing on the follower waits for them.
+const EMPTY_SESSION_MIN: Duration = Duration::from_millis(10);
 
-/// How long the answer to a heartbeat may take: longer than the longest line on this planet needs, and less than a
-/// person on call would want to wait for the news that a peer is lost.
+/// Timeout for a heartbeat response. Longer than any terrestrial round trip, yet short enough to report a lost peer promptly.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause before a vote is asked for again.
-const VOTE_PAUSE: Duration = Duration::from_millis(20);
+/// Delay before retrying a vote request.
+const VOTE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Hands openraft a [`Peer`] for each target and purpose.
-pub(crate) struct Factory(pub(crate) Arc<Peers>);
+/// Creates a [`Peer`] for each target and purpose that openraft requests.
+pub(crate) struct NetworkFactory(pub(crate) Arc<Peers>);
 
-impl RaftNetworkFactory<TypeConfig> for Factory {
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &Member) -> Peer {
-        let reach = self.0.reach(target, node);
+        let reachability = self.0.reachability_of(target, node);
         Peer {
             peers: Arc::clone(&self.0),
             target,
-            reach,
-            appends: Appends::Entries,
+            reachability,
+            append_mode: AppendMode::Entries,
             heartbeats: JoinSet::new(),
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Peer {
-        Peer { appends: Appends::Heartbeats, ..self.new_client(target, node).await }
+        Peer { append_mode: AppendMode::Heartbeats, ..self.new_client(target, node).await }
     }
 }
 
-/// One member as openraft talks to it. Heartbeats and votes share the vital link; every replication
-/// session and every snapshot connects for itself.
+/// The openraft client for one member. Heartbeats and votes share the control link. Each replication session and each snapshot uses its own connection.
 pub(crate) struct Peer {
     peers: Arc<Peers>,
     target: u64,
-    reach: Arc<Reach>,
-    appends: Appends,
-    /// Those that are not answered yet.
+    reachability: Arc<Reachability>,
+    append_mode: AppendMode,
+    /// Heartbeats that are still in flight.
     heartbeats: JoinSet<Result<AppendEntriesResponse<TypeConfig>, RpcError>>,
 }
 
-/// What openraft appends through a [`Peer`]: it asks for a stream for either.
+/// The kind of append requests that openraft sends through a [`Peer`]. It opens a stream for both kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Appends {
-    /// Log entries, pipelined, on a connection of their own.
+enum AppendMode {
+    /// Pipelined log entries on a dedicated connection.
     Entries,
-    /// One request without entries at a time, on the vital link.
+    /// Requests without entries, one at a time, on the control link.
     Heartbeats,
 }
 
 type RpcError = RPCError<TypeConfig>;
 
-fn unreachable(error: impl std::fmt::Display) -> RpcError {
+fn unreachable_error(error: impl std::fmt::Display) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(error.to_string()))
 }
 
-fn network(error: impl std::fmt::Display) -> RpcError {
+fn network_error(error: impl std::fmt::Display) -> RpcError {
     RPCError::Network(NetworkError::from_string(error.to_string()))
 }
 
-/// Without its heartbeats.
+/// The clone does not share the in-flight heartbeats.
 impl Clone for Peer {
     fn clone(&self) -> Self {
         Self {
             peers: Arc::clone(&self.peers),
             target: self.target,
-            reach: Arc::clone(&self.reach),
-            appends: self.appends,
+            reachability: Arc::clone(&self.reachability),
+            append_mode: self.append_mode,
             heartbeats: JoinSet::new(),
         }
     }
 }
 
 impl Peer {
-    async fn ask(&self, request: &RequestV1<'_>, timeout: Duration) -> Result<ResponseV1, RpcError> {
-        self.ask_frame(|id| frame::encode("request", id, request), timeout).await
+    async fn call(&self, request: &RequestV1<'_>, timeout: Duration) -> Result<ResponseV1, RpcError> {
+        self.call_frame(|id| frame::encode("request", id, request), timeout).await
     }
 
-    /// Of what every version knows.
-    async fn ask_frame(
+    /// Sends a request on the control link. The request must be supported by every protocol version.
+    async fn call_frame(
         &self,
         encode: impl FnOnce(u64) -> io::Result<Bytes>,
         timeout: Duration,
     ) -> Result<ResponseV1, RpcError> {
-        let link = self.peers.link(Lane::Vital, self.target, self.address());
-        let answer = match link.call_frame(*PROTOCOL_VERSIONS.start(), encode, timeout).await {
-            Ok(ResponseV1::Failed(reason)) => Err(network(reason)),
+        let link = self.peers.link(Channel::Control, self.target, self.address());
+        let result = match link.call_frame(*PROTOCOL_VERSIONS.start(), encode, timeout).await {
+            Ok(ResponseV1::Failed(reason)) => Err(network_error(reason)),
             Ok(response) => Ok(response),
-            Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => Err(unreachable(reason)),
-            Err(CallError::Unanswered(reason)) => Err(network(reason)),
+            Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => Err(unreachable_error(reason)),
+            Err(CallError::NoResponse(reason)) => Err(network_error(reason)),
         };
-        match &answer {
-            Ok(_) => self.reach.answered(Lane::Vital),
-            Err(error) => self.reach.failed(Lane::Vital, error),
+        match &result {
+            Ok(_) => self.reachability.record_success(Channel::Control),
+            Err(error) => self.reachability.record_failure(Channel::Control, error),
         }
-        answer
+        result
     }
 
-    /// An append request without entries, on the vital link.
-    async fn append_nothing(
+    /// Sends an append request without entries on the control link.
+    async fn append_empty(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        self.peers.tell(request);
-        let (term, at) = (request.vote.leader_id.term, request.prev_log_id.map(|id| id.index));
-        let confirmed = self.peers.matched.of(self.target);
-        match self.ask_frame(|id| RequestV1::append_frame(id, request), timeout).await? {
-            // openraft takes it for impossible, and would panic.
+        self.peers.record_advertised_commit(request);
+        let (term, prev_index) = (request.vote.leader_id.term, request.prev_log_id.map(|id| id.index));
+        let confirmed = self.peers.matched.get(self.target);
+        match self.call_frame(|id| RequestV1::append_frame(id, request), timeout).await? {
+            // openraft considers this impossible and would panic.
             ResponseV1::Append(AppendResultV1::Conflict) if request.prev_log_id.is_none() => {
-                Err(network("a conflict with nothing"))
+                Err(network_error("the peer reported a conflict for a request without a previous log ID"))
             }
             ResponseV1::Append(result) => {
                 match result {
-                    AppendResultV1::HigherVote(vote) => check_term(vote, term).map_err(network)?,
-                    AppendResultV1::Success => self.note_confirmed(term, at),
-                    // openraft would count entries as replicated that there are not, or panic.
-                    AppendResultV1::PartialSuccess(last) if last.map(|id| id.index) > at => {
-                        return Err(network(format!("an answer to what was not sent: {result:?}")));
+                    AppendResultV1::HigherVote(vote) => check_term(vote, term).map_err(network_error)?,
+                    AppendResultV1::Success => self.record_match(term, prev_index),
+                    // openraft would count nonexistent entries as replicated, or panic.
+                    AppendResultV1::PartialSuccess(last) if last.map(|id| id.index) > prev_index => {
+                        return Err(network_error(format!("the response does not match the request: {result:?}")));
                     }
                     AppendResultV1::PartialSuccess(last) => {
-                        self.note_confirmed(term, last.map(|id| id.index))
+                        self.record_match(term, last.map(|id| id.index))
                     }
-                    AppendResultV1::Conflict => self.check_conflict(term, at.unwrap_or(0), confirmed)?,
+                    AppendResultV1::Conflict => self.check_conflict(term, prev_index.unwrap_or(0), confirmed)?,
                 }
                 Ok(result.into())
             }
-            other => Err(network(format!("unexpected answer to an append: {other:?}"))),
+            other => Err(network_error(format!("unexpected response to an append request: {other:?}"))),
         }
     }
 
-    /// The peer has the log of the leader of `term` up to `index`.
-    fn note_confirmed(&self, term: u64, index: Option<u64>) {
+    /// Records that the peer's log matches that of the leader of `term` up to `index`.
+    fn record_match(&self, term: u64, index: Option<u64>) {
         if let Some(index) = index {
-            self.peers.matched.note(self.target, Matched { term, index });
+            self.peers.matched.record(self.target, MatchPosition { term, index });
         }
     }
 
-    /// Whether openraft may hear that the peer lacks the entry at `index`, when it had `confirmed` so much before it was
-    /// asked.
-    #[expect(clippy::result_large_err, reason = "the error is openraft's, and goes on to it")]
-    fn check_conflict(&self, term: u64, index: u64, confirmed: Option<Matched>) -> Result<(), RpcError> {
-        let has = |confirmed: Option<Matched>| confirmed.is_some_and(|confirmed| confirmed.has(term, index));
-        if has(confirmed) {
-            self.peers.processes.note_shortened(self.target, &self.reach.member);
-            return Err(unreachable("its log lacks entries that it had confirmed"));
+    /// Checks whether a conflict at `index` can safely be passed to openraft. `confirmed` is the peer's match position from before the request was sent.
+    #[expect(clippy::result_large_err, reason = "the error type is defined by openraft and returned to it")]
+    fn check_conflict(&self, term: u64, index: u64, confirmed: Option<MatchPosition>) -> Result<(), RpcError> {
+        let covers_index = |confirmed: Option<MatchPosition>| confirmed.is_some_and(|confirmed| confirmed.covers(term, index));
+        if covers_index(confirmed) {
+            self.peers.registry.record_log_regression(self.target, &self.reachability.member);
+            return Err(unreachable_error("the peer's log is missing entries that it had acknowledged"));
         }
-        // On another connection it has confirmed the entry since.
-        match has(self.peers.matched.of(self.target)) {
-            true => Err(network("the answer is late")),
+        // The peer may have acknowledged the entry on another connection in the meantime.
+        match covers_index(self.peers.matched.get(self.target)) {
+            true => Err(network_error("the response is stale")),
             false => Ok(()),
         }
     }
 
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         request: &RequestV1<'_>,
         term: u64,
         timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let deadline = Instant::now() + timeout;
-        // openraft asks once in a term, and a link may break. To be asked twice for the same vote changes nothing.
-        let answer = loop {
-            match self.ask(request, deadline.saturating_duration_since(Instant::now())).await {
-                Err(_) if Instant::now() + VOTE_PAUSE < deadline => tokio::time::sleep(VOTE_PAUSE).await,
-                answer => break answer?,
+        // openraft requests a vote only once per term, but a link can fail. Retrying is safe because vote requests are idempotent.
+        let reply = loop {
+            match self.call(request, deadline.saturating_duration_since(Instant::now())).await {
+                Err(_) if Instant::now() + VOTE_RETRY_DELAY < deadline => tokio::time::sleep(VOTE_RETRY_DELAY).await,
+                reply => break reply?,
             }
         };
-        match answer {
+        match reply {
             ResponseV1::Vote(response) => {
-                check_term(response.vote(), term).map_err(network)?;
+                check_term(response.vote(), term).map_err(network_error)?;
                 Ok(response.into())
             }
-            other => Err(network(format!("unexpected answer to a vote request: {other:?}"))),
+            other => Err(network_error(format!("unexpected response to a vote request: {other:?}"))),
         }
     }
 
     fn address(&self) -> &str {
-        &self.reach.member.peer
+        &self.reachability.member.peer
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
         Timeout { action, id: self.peers.node_id, target: self.target, timeout }
     }
 
-    async fn connect(&self, lane: Lane) -> Result<Connection, RpcError> {
-        let hello = self.peers.hello(lane, self.target);
-        let connected = self.peers.processes.connect(self.address(), &hello).await;
+    async fn connect(&self, channel: Channel) -> Result<Connection, RpcError> {
+        let handshake = self.peers.handshake(channel, self.target);
+        let connected = self.peers.registry.connect(self.address(), &handshake).await;
         connected.map_err(|error| {
-            self.reach.failed(lane, &error);
-            unreachable(error)
+            self.reachability.record_failure(channel, &error);
+            unreachable_error(error)
         })
     }
 }
@@ -245,38 +239,35 @@ impl Peer {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotData;
 
-    /// Heartbeats, which have no entries.
+    /// Sends a heartbeat, which has no entries.
     ///
-    /// openraft gives up on each before the next is due, and takes no writes while a majority leaves them unanswered. Over
-    /// a line that takes longer, that would be for good. So when a heartbeat is not answered in time, the last answer to one
-    /// before it counts: what openraft takes for the time of the last contact is too late by as much, which decides nothing
-    /// here but whether a write is tried.
+    /// openraft abandons each heartbeat before the next is due, and rejects writes while a quorum has not responded. On a link with a longer round trip, that would block writes permanently. So if a heartbeat is not answered in time, the latest response to an earlier one is returned instead. openraft then overestimates how recent the last contact was, which here only affects whether a write is attempted.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let mut last = None;
-        while let Some(ended) = self.heartbeats.try_join_next() {
-            last = Some(ended);
+        while let Some(result) = self.heartbeats.try_join_next() {
+            last = Some(result);
         }
         let peer = self.clone();
-        self.heartbeats.spawn(async move { peer.append_nothing(&rpc, HEARTBEAT_TIMEOUT).await });
-        let answered = async {
-            while let Some(ended) = self.heartbeats.join_next().await {
-                let is_answer = matches!(ended, Ok(Ok(_)));
-                last = Some(ended);
-                if is_answer {
+        self.heartbeats.spawn(async move { peer.append_empty(&rpc, HEARTBEAT_TIMEOUT).await });
+        let wait_for_response = async {
+            while let Some(result) = self.heartbeats.join_next().await {
+                let is_success = matches!(result, Ok(Ok(_)));
+                last = Some(result);
+                if is_success {
                     break;
                 }
             }
         };
-        // When time is up, there is what came before.
-        drop(tokio::time::timeout(option.soft_ttl(), answered).await);
+        // On timeout, fall back to the previous result.
+        drop(tokio::time::timeout(option.soft_ttl(), wait_for_response).await);
         match last {
-            Some(Ok(answer)) => answer,
-            Some(Err(ended)) => Err(network(ended)),
-            None => Err(network(format!("{}: no answer yet", self.address()))),
+            Some(Ok(response)) => response,
+            Some(Err(result)) => Err(network_error(result)),
+            None => Err(network_error(format!("{}: no response yet", self.address()))),
         }
     }
 
@@ -288,14 +279,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.appends == Appends::Heartbeats {
+        if self.append_mode == AppendMode::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
         let peer: &'s Self = self;
-        let answers =
-            stream::unfold(Some(Stage::begin(input)), move |stage| async move { stage?.next(peer).await });
-        let answers: BoxStream<'s, _> = Box::pin(answers);
-        Box::pin(std::future::ready(Ok(answers)))
+        let responses =
+            stream::unfold(Some(SessionState::begin(input)), move |stage| async move { stage?.next(peer).await });
+        let responses: BoxStream<'s, _> = Box::pin(responses);
+        Box::pin(std::future::ready(Ok(responses)))
     }
 
     async fn vote(
@@ -304,7 +295,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let term = rpc.vote.leader_id.term;
-        self.ask_for_vote(&RequestV1::Vote(rpc.into()), term, option.soft_ttl()).await
+        self.request_vote(&RequestV1::Vote(rpc.into()), term, option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -313,7 +304,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let term = rpc.vote.leader_id.term;
-        self.ask_for_vote(&RequestV1::PreVote(rpc.into()), term, option.soft_ttl()).await
+        self.request_vote(&RequestV1::PreVote(rpc.into()), term, option.soft_ttl()).await
     }
 
     async fn full_snapshot(
@@ -324,12 +315,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let SnapshotData::View(view) = snapshot.snapshot else {
-            // Only `get_current_snapshot` makes what is sent, and it hands out views.
+            // Outgoing snapshots come only from `get_current_snapshot`, which always returns a view.
             return Err(StreamingError::Network(NetworkError::from_string(
-                "a received snapshot is not sent on",
+                "a received snapshot cannot be forwarded",
             )));
         };
-        let mut connection = self.connect(Lane::Snapshot).await.map_err(|error| match error {
+        let mut connection = self.connect(Channel::Snapshot).await.map_err(|error| match error {
             RPCError::Unreachable(error) => StreamingError::Unreachable(error),
             other => StreamingError::Network(NetworkError::from_string(other)),
         })?;
@@ -339,10 +330,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             sent = send_snapshot(&mut connection, vote, view, &self.peers.metrics) => {
                 match &sent {
                     Ok(_) => {
-                        self.note_confirmed(term, last);
-                        self.reach.answered(Lane::Snapshot);
+                        self.record_match(term, last);
+                        self.reachability.record_success(Channel::Snapshot);
                     }
-                    Err(error) => tracing::warn!(peer = %self.reach.member, %error, "a snapshot was not sent"),
+                    Err(error) => tracing::warn!(peer = %self.reachability.member, %error, "failed to send a snapshot"),
                 }
                 sent.map_err(|error| StreamingError::Network(NetworkError::from_string(error)))
             }
@@ -359,153 +350,150 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             to: *req.to_node_id(),
             last_log_id: req.last_log_id().copied().map(Into::into),
         };
-        match self.ask(&request, option.soft_ttl()).await? {
+        match self.call(&request, option.soft_ttl()).await? {
             ResponseV1::TransferLeader => Ok(Ok(())),
-            other => Err(network(format!("unexpected answer to a leader transfer: {other:?}"))),
+            other => Err(network_error(format!("unexpected response to a leadership transfer: {other:?}"))),
         }
     }
 
-    /// A peer that came back is noticed soon, and one that stays away costs little.
+    /// Retries quickly at first so that a restarted peer is noticed soon, then backs off so that a dead peer costs little.
     fn backoff(&self) -> Option<Backoff> {
         let steps = [50, 100, 200].into_iter().chain(std::iter::repeat(400)).map(Duration::from_millis);
         Some(Backoff::new(steps))
     }
 }
 
-/// How far a replication session is.
-enum Stage<S> {
-    /// It has no connection, because there were no entries: those take the vital link which say only what is
-    /// committed. openraft has a session for each of those while it sends a snapshot.
-    Bare {
+/// The state of a replication session.
+enum SessionState<S> {
+    /// No connection has been opened because no entries have been sent. Requests that only carry the commit index use the control link. While sending a snapshot, openraft starts a session for each such request.
+    Unconnected {
         input: S,
         since: Instant,
     },
-    Connected(Session),
+    Connected(ReplicationSession),
 }
 
-/// What a replication session yields, and how it goes on.
-type Answered<S> = (Result<StreamAppendResult<TypeConfig>, RpcError>, Option<Stage<S>>);
+/// One response of a replication session, and the session's next state.
+type SessionStep<S> = (Result<StreamAppendResult<TypeConfig>, RpcError>, Option<SessionState<S>>);
 
-impl<S> Stage<S>
+impl<S> SessionState<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     fn begin(input: S) -> Self {
-        Self::Bare { input, since: Instant::now() }
+        Self::Unconnected { input, since: Instant::now() }
     }
 
-    /// The next answer; `None` when all are answered and there will be no more requests.
-    async fn next(self, peer: &Peer) -> Option<Answered<S>> {
+    /// Returns the next response, or `None` once the input has ended and every request has been answered.
+    async fn next(self, peer: &Peer) -> Option<SessionStep<S>> {
         let mut session = match self {
             Self::Connected(session) => session,
-            Self::Bare { mut input, since } => {
-                // Before the connection: openraft waits out its backoff within this, and without it would
-                // try a node that is down a thousand times a second.
+            Self::Unconnected { mut input, since } => {
+                // Wait for a request before connecting, because openraft applies its backoff inside this call. Otherwise a node that is down would be dialed a thousand times per second.
                 let Some(request) = input.next().await else {
-                    tokio::time::sleep_until(since + BARE_SESSION_MIN).await;
+                    tokio::time::sleep_until(since + EMPTY_SESSION_MIN).await;
                     return None;
                 };
                 if request.entries.is_empty() {
-                    let at = request.prev_log_id;
-                    // Not openraft's time for an answer, which is less than a heartbeat's interval: over a line that
-                    // takes longer no session would ever begin.
-                    let answer = peer.append_nothing(&request, PROGRESS_TIMEOUT).await;
-                    let answer = answer.map(|answer| answer.into_stream_result(at, at));
-                    let next = matches!(answer, Ok(Ok(_))).then_some(Self::Bare { input, since });
-                    return Some((answer, next));
+                    let prev_log_id = request.prev_log_id;
+                    // Do not use openraft's timeout, which is shorter than the heartbeat interval. On a link with a longer round trip, no session would ever start.
+                    let response = peer.append_empty(&request, PROGRESS_TIMEOUT).await;
+                    let response = response.map(|response| response.into_stream_result(prev_log_id, prev_log_id));
+                    let next = matches!(response, Ok(Ok(_))).then_some(Self::Unconnected { input, since });
+                    return Some((response, next));
                 }
                 let input = stream::iter([request]).chain(input);
-                match peer.connect(Lane::Append).await {
+                match peer.connect(Channel::Append).await {
                     Ok(connection) => {
-                        let confirmed = peer.peers.matched.of(peer.target);
-                        Session::start(Arc::clone(&peer.peers), connection, input, confirmed)
+                        let confirmed = peer.peers.matched.get(peer.target);
+                        ReplicationSession::start(Arc::clone(&peer.peers), connection, input, confirmed)
                     }
                     Err(error) => return Some((Err(error), None)),
                 }
             }
         };
-        match session.answer(peer).await {
+        match session.next_response(peer).await {
             Ok(None) => None,
-            Ok(Some(answer)) => {
-                peer.reach.answered(Lane::Append);
-                Some((Ok(answer), Some(Self::Connected(session))))
+            Ok(Some(response)) => {
+                peer.reachability.record_success(Channel::Append);
+                Some((Ok(response), Some(Self::Connected(session))))
             }
             Err(error) => {
-                peer.reach.failed(Lane::Append, &error);
+                peer.reachability.record_failure(Channel::Append, &error);
                 Some((Err(error), None))
             }
         }
     }
 }
 
-/// A pipelined replication session: its own connection, answers in the order of the requests.
-struct Session {
-    reader: FrameReader<Input>,
-    /// What was sent and not answered; closed when there will be no more. Its capacity is what bounds the pipeline.
-    unanswered: mpsc::Receiver<Sent>,
+/// A pipelined replication session on a dedicated connection. Responses arrive in request order.
+struct ReplicationSession {
+    reader: FrameReader<PeerReader>,
+    /// In-flight requests. The channel closes when no more will be sent, and its capacity limits the pipeline depth.
+    in_flight: mpsc::Receiver<SentAppend>,
     writer: AbortHandle,
-    /// What the peer had confirmed before this began.
-    confirmed: Option<Matched>,
+    /// The peer's match position before this session started.
+    confirmed: Option<MatchPosition>,
 }
 
-/// What an append request says, as far as its answer must fit it.
-struct Sent {
+/// The parts of an append request that are needed to validate its response.
+struct SentAppend {
     vote: VoteV1,
-    /// The entry before those that were sent.
-    before: Option<LogIdV1>,
-    /// The last one that was sent, or the one before when there was none.
+    /// ID of the entry that precedes the sent entries.
+    prev: Option<LogIdV1>,
+    /// ID of the last sent entry, or of the preceding entry if none were sent.
     last: Option<LogIdV1>,
 }
 
-impl Sent {
+impl SentAppend {
     fn new(request: &AppendEntriesRequest<TypeConfig>) -> Self {
-        let before = request.prev_log_id.map(Into::into);
-        let last = request.entries.last().map(|entry| entry.log_id.into()).or(before);
-        Self { vote: request.vote.into(), before, last }
+        let prev = request.prev_log_id.map(Into::into);
+        let last = request.entries.last().map(|entry| entry.log_id.into()).or(prev);
+        Self { vote: request.vote.into(), prev, last }
     }
 
-    /// openraft counts on answers that fit: what a peer confirms is committed.
-    fn check(&self, answer: &StreamAppendV1) -> io::Result<()> {
-        let fits = match answer {
+    /// Checks that `response` is consistent with the request. openraft trusts responses and commits whatever peers acknowledge.
+    fn check(&self, response: &StreamAppendV1) -> io::Result<()> {
+        let is_consistent = match response {
             StreamAppendV1::Matched(id) => *id == self.last,
-            StreamAppendV1::Conflict(id) => Some(*id) == self.before,
+            StreamAppendV1::Conflict(id) => Some(*id) == self.prev,
             StreamAppendV1::HigherVote(vote) => return check_term(*vote, self.vote.term),
         };
-        if fits {
+        if is_consistent {
             Ok(())
         } else {
-            Err(io::Error::other(format!("an answer to what was not sent: {answer:?}")))
+            Err(io::Error::other(format!("the response does not match the request: {response:?}")))
         }
     }
 }
 
-impl Drop for Session {
+impl Drop for ReplicationSession {
     fn drop(&mut self) {
         self.writer.abort();
     }
 }
 
-impl Session {
-    fn start<S>(peers: Arc<Peers>, connection: Connection, mut input: S, confirmed: Option<Matched>) -> Self
+impl ReplicationSession {
+    fn start<S>(peers: Arc<Peers>, connection: Connection, mut input: S, confirmed: Option<MatchPosition>) -> Self
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let Connection { reader, mut writer, .. } = connection;
-        let (sent, unanswered) = mpsc::channel(PIPELINE);
+        let (sent, in_flight) = mpsc::channel(PIPELINE_DEPTH);
         let write = tokio::spawn(async move {
-            let mut alive = frame::alive_interval();
+            let mut keepalive = frame::keepalive_interval();
             loop {
                 let request = tokio::select! {
                     biased;
                     request = input.next() => request,
-                    _ = alive.tick() => {
-                        // A failed write is noticed as below.
-                        drop(writer.write_all(&ALIVE).await);
+                    _ = keepalive.tick() => {
+                        // A failed write is detected by the reader, as below.
+                        drop(writer.write_all(&KEEPALIVE).await);
                         continue;
                     }
                 };
                 let Some(request) = request else { break };
-                peers.tell(&request);
+                peers.record_advertised_commit(&request);
                 let frame = match RequestV1::append_frame(0, &request) {
                     Ok(frame) => frame,
                     Err(error) => {
@@ -513,40 +501,39 @@ impl Session {
                         return;
                     }
                 };
-                // The reader notices a failed write: the answer never comes.
-                if sent.send(Sent::new(&request)).await.is_err() || writer.write_all(&frame).await.is_err() {
+                // The reader detects a failed write, because the response never arrives.
+                if sent.send(SentAppend::new(&request)).await.is_err() || writer.write_all(&frame).await.is_err() {
                     return;
                 }
             }
-            // No more requests, but the sending half stays open until every answer is in: the session
-            // ends this task when it is dropped.
+            // Keep the write half open until all responses have arrived. Dropping the session aborts this task.
             drop(sent);
             std::future::pending::<()>().await;
         });
-        Self { reader, unanswered, writer: write.abort_handle(), confirmed }
+        Self { reader, in_flight, writer: write.abort_handle(), confirmed }
     }
 
-    /// The answer to the oldest request, or `None` when all are answered and no more will come.
-    async fn answer(&mut self, peer: &Peer) -> Result<Option<StreamAppendResult<TypeConfig>>, RpcError> {
-        let Some(sent) = self.unanswered.recv().await else { return Ok(None) };
+    /// Returns the response to the oldest in-flight request, or `None` if there is none and no more will be sent.
+    async fn next_response(&mut self, peer: &Peer) -> Result<Option<StreamAppendResult<TypeConfig>>, RpcError> {
+        let Some(sent) = self.in_flight.recv().await else { return Ok(None) };
         let frame = tokio::time::timeout(PROGRESS_TIMEOUT, self.reader.next())
             .await
             .map_err(|_| RPCError::Timeout(peer.timed_out(RPCTypes::AppendEntries, PROGRESS_TIMEOUT)))?
-            .map_err(network)?
-            .ok_or_else(|| network("the peer closed the replication session"))?;
-        match codec::decode::<ResponseV1>("response", &frame.body).map_err(network)? {
+            .map_err(network_error)?
+            .ok_or_else(|| network_error("the peer closed the replication session"))?;
+        match codec::decode::<ResponseV1>("response", &frame.body).map_err(network_error)? {
             ResponseV1::StreamAppend(result) => {
-                sent.check(&result).map_err(network)?;
+                sent.check(&result).map_err(network_error)?;
                 let term = sent.vote.term;
                 match result {
-                    StreamAppendV1::Matched(last) => peer.note_confirmed(term, last.map(|id| id.index)),
+                    StreamAppendV1::Matched(last) => peer.record_match(term, last.map(|id| id.index)),
                     StreamAppendV1::Conflict(id) => peer.check_conflict(term, id.index, self.confirmed)?,
                     StreamAppendV1::HigherVote(_) => {}
                 }
                 Ok(Some(result.into()))
             }
-            ResponseV1::Failed(reason) => Err(network(reason)),
-            other => Err(network(format!("unexpected answer to an append: {other:?}"))),
+            ResponseV1::Failed(reason) => Err(network_error(reason)),
+            other => Err(network_error(format!("unexpected response to an append request: {other:?}"))),
         }
     }
 }

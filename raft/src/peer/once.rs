@@ -1,34 +1,34 @@
-//! One question on a connection of its own.
+//! A single request on a dedicated connection.
 
 use std::io;
 
 use crate::codec;
 use crate::peer::connect::Connection;
 use crate::peer::frame;
-use crate::peer::hello::{HELLO_TIMEOUT, HelloV1};
+use crate::peer::hello::{HANDSHAKE_TIMEOUT, HandshakeV1};
 use crate::peer::link::CallError;
-use crate::peer::members::Processes;
+use crate::peer::members::PeerRegistry;
 use crate::peer::message::{RequestV1, ResponseV1};
 
-/// Connects to `address`, says `hello`, asks, and gives the answer, and the version that the other node speaks.
+/// Connects to `address` with the handshake `handshake` and sends `request`. Returns the response and the peer's protocol version.
 ///
 /// # Errors
-/// [`CallError`] when there is no connection, or no answer, within [`HELLO_TIMEOUT`] each.
-pub(crate) async fn ask(
+/// Returns a [`CallError`] if connecting or the request fails. Each step is limited to [`HANDSHAKE_TIMEOUT`].
+pub(crate) async fn call(
     address: &str,
-    hello: &HelloV1,
-    processes: &Processes,
+    handshake: &HandshakeV1,
+    registry: &PeerRegistry,
     request: &RequestV1<'_>,
 ) -> Result<(ResponseV1, u16), CallError> {
-    let Connection { mut reader, mut writer, version, .. } = processes.connect(address, hello).await?;
+    let Connection { mut reader, mut writer, version, .. } = registry.connect(address, handshake).await?;
     let exchange = async {
         writer.write_all(&frame::encode("request", 0, request)?).await?;
-        let answer = reader.next().await?.ok_or(io::ErrorKind::ConnectionAborted)?;
-        io::Result::Ok((codec::decode::<ResponseV1>("response", &answer.body)?, version))
+        let response = reader.next().await?.ok_or(io::ErrorKind::ConnectionAborted)?;
+        io::Result::Ok((codec::decode::<ResponseV1>("response", &response.body)?, version))
     };
-    tokio::time::timeout(HELLO_TIMEOUT, exchange)
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
         .flatten()
-        .map_err(|error| CallError::Unanswered(error.to_string()))
+        .map_err(|error| CallError::NoResponse(error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! The ways from this node to the others, for whoever has something to ask.
+//! Outbound links from this node to its peers, shared by all callers.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,29 +8,29 @@ use openraft::raft::AppendEntriesRequest;
 
 use crate::consensus::member::Member;
 use crate::consensus::types::TypeConfig;
-use crate::peer::announced::Announced;
-use crate::peer::hello::{HelloV1, Lane};
+use crate::peer::announced::AdvertisedCommitIndex;
+use crate::peer::hello::{HandshakeV1, Channel};
 use crate::peer::link::{CallError, Link};
 use crate::peer::matched::MatchedIndexes;
-use crate::peer::members::Processes;
+use crate::peer::members::PeerRegistry;
 use crate::peer::message::{RequestV1, ResponseV1, StateHashV1};
 use crate::peer::metrics::PeerMetrics;
-use crate::peer::reach::Reach;
+use crate::peer::reach::Reachability;
 
-/// A link and the address that it goes to.
-type LinkTo = (String, Arc<Link>);
+/// A link and its target address.
+type AddressedLink = (String, Arc<Link>);
 
-/// What every connection of this node says of it, and the links that are shared.
+/// This node's identity for outbound handshakes, and the shared links to its peers.
 pub(crate) struct Peers {
     cluster_id: u128,
     pub(super) node_id: u64,
     name: String,
-    pub(crate) processes: Arc<Processes>,
-    links: Mutex<HashMap<(u64, Lane), LinkTo>>,
-    /// How the attempts of Raft to reach each member go.
-    reaches: Mutex<HashMap<u64, Arc<Reach>>>,
+    pub(crate) registry: Arc<PeerRegistry>,
+    links: Mutex<HashMap<(u64, Channel), AddressedLink>>,
+    /// The reachability of each member, as observed by Raft RPCs.
+    reachability: Mutex<HashMap<u64, Arc<Reachability>>>,
     pub(super) matched: MatchedIndexes,
-    pub(crate) announced: Announced,
+    pub(crate) advertised_commit: AdvertisedCommitIndex,
     pub(super) metrics: PeerMetrics,
 }
 
@@ -39,71 +39,71 @@ impl Peers {
         cluster_id: u128,
         node_id: u64,
         name: String,
-        processes: Arc<Processes>,
+        registry: Arc<PeerRegistry>,
         metrics: PeerMetrics,
     ) -> Arc<Self> {
         Arc::new(Self {
             cluster_id,
             node_id,
             name,
-            processes,
+            registry,
             links: Mutex::default(),
-            reaches: Mutex::default(),
+            reachability: Mutex::default(),
             matched: MatchedIndexes::default(),
-            announced: Announced::default(),
+            advertised_commit: AdvertisedCommitIndex::default(),
             metrics,
         })
     }
 
-    pub(crate) fn hello(&self, lane: Lane, to: u64) -> HelloV1 {
-        HelloV1::new(lane, self.cluster_id, self.node_id, &self.name, to)
+    pub(crate) fn handshake(&self, channel: Channel, to: u64) -> HandshakeV1 {
+        HandshakeV1::new(channel, self.cluster_id, self.node_id, &self.name, to)
     }
 
-    /// To be called before `request` is sent.
-    pub(super) fn tell(&self, request: &AppendEntriesRequest<TypeConfig>) {
+    /// Records the commit index in `request`. Must be called before `request` is sent.
+    pub(super) fn record_advertised_commit(&self, request: &AppendEntriesRequest<TypeConfig>) {
         if let Some(committed) = &request.leader_commit {
-            self.announced.note(committed.index);
+            self.advertised_commit.record(committed.index);
         }
     }
 
-    /// The shared link to a member. A changed address gets a new one.
-    pub(crate) fn link(&self, lane: Lane, to: u64, address: &str) -> Arc<Link> {
+    /// Returns the shared link to a member. Creates a new link if its address has changed.
+    pub(crate) fn link(&self, channel: Channel, to: u64, address: &str) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        match links.get(&(to, lane)) {
-            Some((at, link)) if at == address => Arc::clone(link),
+        match links.get(&(to, channel)) {
+            Some((link_address, link)) if link_address == address => Arc::clone(link),
             _ => {
-                let hello = self.hello(lane, to);
-                let link = Arc::new(Link::new(address.to_owned(), hello, Arc::clone(&self.processes)));
-                links.insert((to, lane), (address.to_owned(), Arc::clone(&link)));
+                let handshake = self.handshake(channel, to);
+                let link = Arc::new(Link::new(address.to_owned(), handshake, Arc::clone(&self.registry)));
+                links.insert((to, channel), (address.to_owned(), Arc::clone(&link)));
                 link
             }
         }
     }
 
-    /// Whether a member trusts its own data: a voter in quarantine refuses to lead.
+    /// Returns whether a member is not quarantined. A quarantined voter refuses to become leader.
     ///
     /// # Errors
-    /// When it does not answer within `timeout`.
-    pub(crate) async fn is_sound(
+    /// Fails if the member does not respond within `timeout`.
+    pub(crate) async fn is_healthy(
         &self,
         id: u64,
         address: &str,
         timeout: Duration,
     ) -> Result<bool, CallError> {
-        // Who is in quarantine says so, whatever mark it is asked for.
-        let question = RequestV1::StateHash { index: 0 };
-        let response = self.link(Lane::Vital, id, address).call(&question, timeout).await?;
+        // A quarantined node reports that status for any requested index.
+        let request = RequestV1::StateHash { index: 0 };
+        let response = self.link(Channel::Control, id, address).call(&request, timeout).await?;
         Ok(!matches!(response, ResponseV1::StateHash(StateHashV1::Quarantined { .. })))
     }
 
-    /// A member that has changed begins anew.
-    pub(super) fn reach(&self, id: u64, member: &Member) -> Arc<Reach> {
-        let mut reaches = self.reaches.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(Reach::new(member.clone()));
-        let reach = reaches.entry(id).or_insert_with(new);
-        if reach.member != *member {
-            *reach = new();
+    /// Returns the reachability tracker of a member. It is reset if the member's record has changed.
+    pub(super) fn reachability_of(&self, id: u64, member: &Member) -> Arc<Reachability> {
+        let mut trackers = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = || Arc::new(Reachability::new(member.clone()));
+        let tracker = trackers.entry(id).or_insert_with(new);
+        if tracker.member != *member {
+            *tracker = new();
         }
-        Arc::clone(reach)
+        Arc::clone(tracker)
     }
 }

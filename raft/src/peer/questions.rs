@@ -1,13 +1,10 @@
-//! What members ask each other that is not Raft's business: log lines, a diagnosis.
+//! Admin requests between members, which are unrelated to Raft. Examples are log lines and diagnostics.
 //!
-//! **Protocol.** Each frame on the lane `ask` is a question under a topic; its answer is bytes, or a reason why there is
-//! none. Neither means anything here: the node registers who answers, see [`Store::answer_members`].
+//! **Protocol.** Each frame on the admin channel is a request with a topic. The response is either bytes or an error message. Both are opaque to this module: the node registers a handler with [`Store::set_query_handler`].
 //!
-//! **Bounds.** A question has 64 KiB at most and an answer as much as a record. [`AT_ONCE`] questions of one connection are
-//! worked on at once; what comes beyond waits in the kernel. The connection is apart from all others, so that no answer,
-//! however large, delays a vote or an entry.
+//! **Limits.** A request is at most 64 KiB, and a response at most the size of a record. Up to [`CONCURRENCY_MAX`] requests per connection are handled concurrently, and the rest wait in the kernel's socket buffer. The channel has its own connection, so a large response never delays a vote or an entry.
 //!
-//! [`Store::answer_members`]: crate::store::Store::answer_members
+//! [`Store::set_query_handler`]: crate::store::Store::answer_members
 
 use std::io;
 use std::pin::pin;
@@ -22,69 +19,69 @@ use crate::peer::frame::{self, Frame, invalid};
 use crate::peer::greet::Caller;
 use crate::peer::message::{RequestV1, ResponseV1};
 
-/// Questions of one connection that are worked on at once.
-const AT_ONCE: usize = 4;
+/// Maximum number of requests handled concurrently per connection.
+const CONCURRENCY_MAX: usize = 4;
 
-/// Answers a question under a topic, or says why not.
-pub(crate) type Answerer =
+/// A handler that takes a topic and a request, and returns a response or an error message.
+pub(crate) type AdminHandler =
     Box<dyn Fn(String, Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
-/// Who answers the questions of other members.
+/// Dispatches admin requests from other members to the registered handlers.
 #[derive(Default)]
-pub(crate) struct Questions {
-    node: OnceLock<Answerer>,
-    /// For the topics of the store itself, which begin with [`OWN_TOPICS`].
-    store: OnceLock<Answerer>,
+pub(crate) struct AdminDispatcher {
+    node: OnceLock<AdminHandler>,
+    /// Handler for the store's internal topics, which start with [`INTERNAL_TOPIC_PREFIX`].
+    store: OnceLock<AdminHandler>,
 }
 
-/// What the topics of the store itself begin with.
-const OWN_TOPICS: &str = "raft/";
+/// Prefix of the store's internal topics.
+const INTERNAL_TOPIC_PREFIX: &str = "raft/";
 
-impl Questions {
-    /// From now on `answerer` answers. The first one stays.
-    pub(crate) fn register(&self, answerer: Answerer) {
-        self.node.get_or_init(|| answerer);
+impl AdminDispatcher {
+    /// Registers the node's handler. Only the first call has an effect.
+    pub(crate) fn register(&self, handler: AdminHandler) {
+        self.node.get_or_init(|| handler);
     }
 
-    /// The same for the topics of the store.
-    pub(crate) fn register_store(&self, answerer: Answerer) {
-        self.store.get_or_init(|| answerer);
+    /// Registers the handler for the store's internal topics. Only the first call has an effect.
+    pub(crate) fn register_store(&self, handler: AdminHandler) {
+        self.store.get_or_init(|| handler);
     }
 
-    /// The answer to one question.
+    /// Handles one request.
     ///
     /// # Errors
-    /// Why there is none, for people.
-    pub(crate) async fn answer(&self, topic: &str, question: Bytes) -> Result<Bytes, String> {
-        let answerer = if topic.starts_with(OWN_TOPICS) { &self.store } else { &self.node };
-        match answerer.get() {
-            Some(answerer) => answerer(topic.to_owned(), question).await,
-            None => Err("it is starting".to_owned()),
+    /// Returns a human-readable error message.
+    pub(crate) async fn handle(&self, topic: &str, request: Bytes) -> Result<Bytes, String> {
+        let handler = if topic.starts_with(INTERNAL_TOPIC_PREFIX) { &self.store } else { &self.node };
+        match handler.get() {
+            Some(handler) => handler(topic.to_owned(), request).await,
+            None => Err("the node is still starting".to_owned()),
         }
     }
 
-    /// Answers the questions of one member, each as soon as it is done.
+    /// Serves the requests of one member, sending each response as soon as it is ready.
     pub(crate) async fn serve(&self, caller: Caller) -> io::Result<()> {
         let Caller { reader, mut writer, .. } = caller;
-        let questions = stream::try_unfold(reader, |mut reader| async move {
+        let requests = stream::try_unfold(reader, |mut reader| async move {
             Ok::<_, io::Error>(reader.next().await?.map(|frame| (frame, reader)))
         });
-        let answers = questions.map_ok(|frame| self.answer_frame(frame)).try_buffer_unordered(AT_ONCE);
-        let mut answers = pin!(answers);
-        while let Some(answer) = answers.try_next().await? {
-            writer.write_all(&answer).await?;
+        let responses = requests.map_ok(|frame| self.handle_frame(frame)).try_buffer_unordered(CONCURRENCY_MAX);
+        let mut responses = pin!(responses);
+        while let Some(response) = responses.try_next().await? {
+            writer.write_all(&response).await?;
         }
         Ok(())
     }
 
-    async fn answer_frame(&self, frame: Frame) -> io::Result<Bytes> {
-        let RequestV1::Ask { topic, question } = codec::decode("request", &frame.body)? else {
-            return Err(invalid("not a question on the ask lane"));
+    async fn handle_frame(&self, frame: Frame) -> io::Result<Bytes> {
+        let RequestV1::Admin { topic, payload } = codec::decode("request", &frame.body)? else {
+            return Err(invalid("unexpected request type on the admin channel"));
         };
-        let answer = self.answer(topic, frame.body.slice_ref(question)).await;
-        let response = answer.map_or_else(ResponseV1::Failed, ResponseV1::Answer);
+        let result = self.handle(topic, frame.body.slice_ref(payload)).await;
+        let response = result.map_or_else(ResponseV1::Failed, ResponseV1::Admin);
         frame::encode("response", frame.id, &response)
-            // Longer than a record may be.
+            // The response exceeds the record size limit.
             .or_else(|error| frame::encode("response", frame.id, &ResponseV1::Failed(error.to_string())))
     }
 }

@@ -1,7 +1,6 @@
-//! Whether a peer can be reached, as the person on call wants to know it: one line when it is lost, one now and
-//! then while it stays away, and one when it is back.
+//! Logs changes in a peer's reachability: once when it becomes unreachable, periodically while it stays so, and once when it recovers.
 //!
-//! Raft tries again by itself, several times a second and on each [`Lane`]; that is not worth a line each.
+//! Raft retries several times per second on each [`Channel`], so individual failures are only logged at debug level.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,129 +10,129 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::consensus::member::Member;
-use crate::peer::hello::Lane;
-use crate::peer::reminders::REMINDER_INTERVAL;
+use crate::peer::hello::Channel;
+use crate::peer::reminders::LOG_REPEAT_INTERVAL;
 
-/// A peer is lost when a lane to it has failed for so long, and worked not once.
-const LOST_AFTER: Duration = Duration::from_secs(1);
-/// A lane that has not been tried for so long says nothing any more: this node may have stopped leading.
+/// A peer is considered unreachable once a channel to it has failed continuously for this long.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+/// A channel's failures are forgotten if it has not been used for this long, since this node may no longer be the leader.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
-/// How the attempts to reach one member go.
-pub(crate) struct Reach {
+/// Tracks the reachability of one member.
+pub(crate) struct Reachability {
     pub(crate) member: Member,
-    /// Whether `trouble` holds anything; it is looked at for every answer.
-    is_troubled: AtomicBool,
+    /// Whether `failures` is non-empty. Checked on every response, to avoid taking the lock.
+    has_failures: AtomicBool,
     /// A std mutex, never held across an await.
-    trouble: Mutex<Trouble>,
+    failures: Mutex<FailureState>,
 }
 
-/// What does not work.
+/// The channels to a peer that are currently failing.
 #[derive(Debug, Default)]
-struct Trouble {
-    failing: Vec<Failing>,
-    /// Since when the peer is lost, and when that was said last.
-    told: Option<(Instant, Instant)>,
+struct FailureState {
+    failing: Vec<FailingChannel>,
+    /// The time at which the peer became unreachable, and the time at which that was last logged.
+    reported: Option<(Instant, Instant)>,
 }
 
-/// A lane on which nothing has worked since.
+/// A channel on which every attempt has failed since `since`.
 #[derive(Debug)]
-struct Failing {
-    lane: Lane,
+struct FailingChannel {
+    channel: Channel,
     since: Instant,
     last: Instant,
 }
 
-/// What is worth a line. Times are since the first failure.
+/// A reachability change that should be logged. Durations are measured from the first failure.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
-    Lost(Duration),
-    StillLost(Duration),
-    Back(Duration),
+enum ReachabilityEvent {
+    Unreachable(Duration),
+    StillUnreachable(Duration),
+    Recovered(Duration),
 }
 
-impl Reach {
+impl Reachability {
     pub(crate) fn new(member: Member) -> Self {
-        Self { member, is_troubled: AtomicBool::new(false), trouble: Mutex::default() }
+        Self { member, has_failures: AtomicBool::new(false), failures: Mutex::default() }
     }
 
-    /// An attempt on `lane` failed.
-    pub(crate) fn failed(&self, lane: Lane, error: &dyn fmt::Display) {
-        let mut trouble = self.lock();
-        let news = trouble.failed(lane, Instant::now());
-        self.is_troubled.store(true, Ordering::Relaxed);
-        drop(trouble);
+    /// Records a failed attempt on `channel`.
+    pub(crate) fn record_failure(&self, channel: Channel, error: &dyn fmt::Display) {
+        let mut failures = self.lock();
+        let event = failures.record_failure(channel, Instant::now());
+        self.has_failures.store(true, Ordering::Relaxed);
+        drop(failures);
         let peer = &self.member;
-        match news {
-            Some(News::Lost(lasting)) => tracing::warn!(%peer, %lane, %error, ?lasting, "a peer is lost"),
-            Some(News::StillLost(lasting)) => {
-                tracing::warn!(%peer, %lane, %error, ?lasting, "a peer is still lost");
+        match event {
+            Some(ReachabilityEvent::Unreachable(duration)) => tracing::warn!(%peer, %channel, %error, ?duration, "a peer is unreachable"),
+            Some(ReachabilityEvent::StillUnreachable(duration)) => {
+                tracing::warn!(%peer, %channel, %error, ?duration, "a peer is still unreachable");
             }
-            Some(News::Back(_)) | None => tracing::debug!(%peer, %lane, %error, "cannot reach a peer"),
+            Some(ReachabilityEvent::Recovered(_)) | None => tracing::debug!(%peer, %channel, %error, "a request to a peer failed"),
         }
     }
 
-    /// The peer answered on `lane`.
-    pub(crate) fn answered(&self, lane: Lane) {
-        if !self.is_troubled.load(Ordering::Relaxed) {
+    /// Records a response from the peer on `channel`.
+    pub(crate) fn record_success(&self, channel: Channel) {
+        if !self.has_failures.load(Ordering::Relaxed) {
             return;
         }
-        let mut trouble = self.lock();
-        let news = trouble.answered(lane, Instant::now());
-        self.is_troubled.store(!trouble.is_over(), Ordering::Relaxed);
-        drop(trouble);
-        if let Some(News::Back(after)) = news {
-            tracing::info!(peer = %self.member, ?after, "a peer is back");
+        let mut failures = self.lock();
+        let event = failures.record_success(channel, Instant::now());
+        self.has_failures.store(!failures.is_clear(), Ordering::Relaxed);
+        drop(failures);
+        if let Some(ReachabilityEvent::Recovered(after)) = event {
+            tracing::info!(peer = %self.member, ?after, "a peer is reachable again");
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Trouble> {
-        // Nothing in this file panics while it holds the lock.
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, FailureState> {
+        // No code in this file panics while holding the lock.
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Trouble {
-    fn failed(&mut self, lane: Lane, now: Instant) -> Option<News> {
+impl FailureState {
+    fn record_failure(&mut self, channel: Channel, now: Instant) -> Option<ReachabilityEvent> {
         self.forget_stale(now);
-        let since = match self.failing.iter_mut().find(|failing| failing.lane == lane) {
+        let since = match self.failing.iter_mut().find(|failing| failing.channel == channel) {
             Some(failing) => {
                 failing.last = now;
                 failing.since
             }
             None => {
-                self.failing.push(Failing { lane, since: now, last: now });
+                self.failing.push(FailingChannel { channel, since: now, last: now });
                 now
             }
         };
-        match &mut self.told {
-            None if now - since >= LOST_AFTER => {
-                self.told = Some((since, now));
-                Some(News::Lost(now - since))
+        match &mut self.reported {
+            None if now - since >= UNREACHABLE_AFTER => {
+                self.reported = Some((since, now));
+                Some(ReachabilityEvent::Unreachable(now - since))
             }
-            Some((since, said)) if now - *said >= REMINDER_INTERVAL => {
-                *said = now;
-                Some(News::StillLost(now - *since))
+            Some((since, logged_at)) if now - *logged_at >= LOG_REPEAT_INTERVAL => {
+                *logged_at = now;
+                Some(ReachabilityEvent::StillUnreachable(now - *since))
             }
             _ => None,
         }
     }
 
-    fn answered(&mut self, lane: Lane, now: Instant) -> Option<News> {
+    fn record_success(&mut self, channel: Channel, now: Instant) -> Option<ReachabilityEvent> {
         self.forget_stale(now);
-        self.failing.retain(|failing| failing.lane != lane);
+        self.failing.retain(|failing| failing.channel != channel);
         if !self.failing.is_empty() {
             return None;
         }
-        self.told.take().map(|(since, _)| News::Back(now - since))
+        self.reported.take().map(|(since, _)| ReachabilityEvent::Recovered(now - since))
     }
 
     fn forget_stale(&mut self, now: Instant) {
         self.failing.retain(|failing| now - failing.last < STALE_AFTER);
     }
 
-    fn is_over(&self) -> bool {
-        self.failing.is_empty() && self.told.is_none()
+    fn is_clear(&self) -> bool {
+        self.failing.is_empty() && self.reported.is_none()
     }
 }
 
@@ -141,19 +140,19 @@ impl Trouble {
 mod tests {
     use super::*;
 
-    /// What is said of events at milliseconds from a beginning: `Err` is a failure, `Ok` an answer.
-    fn said(events: &[(u64, Result<Lane, Lane>)]) -> Vec<(u64, News)> {
-        let (begin, mut trouble) = (Instant::now(), Trouble::default());
-        let mut said = Vec::new();
+    /// Replays `events` at the given millisecond offsets and returns what would be logged. `Err` is a failure and `Ok` a response.
+    fn replay(events: &[(u64, Result<Channel, Channel>)]) -> Vec<(u64, ReachabilityEvent)> {
+        let (start, mut failures) = (Instant::now(), FailureState::default());
+        let mut logged = Vec::new();
         for (ms, event) in events {
-            let now = begin + Duration::from_millis(*ms);
-            let news = match event {
-                Ok(lane) => trouble.answered(*lane, now),
-                Err(lane) => trouble.failed(*lane, now),
+            let now = start + Duration::from_millis(*ms);
+            let change = match event {
+                Ok(channel) => failures.record_success(*channel, now),
+                Err(channel) => failures.record_failure(*channel, now),
             };
-            said.extend(news.map(|news| (*ms, news)));
+            logged.extend(change.map(|change| (*ms, change)));
         }
-        said
+        logged
     }
 
     fn ms(ms: u64) -> Duration {
@@ -161,47 +160,47 @@ mod tests {
     }
 
     #[test]
-    fn one_line_when_lost_one_now_and_then_and_one_when_back() {
-        let (vital, append) = (Lane::Vital, Lane::Append);
-        let mut events: Vec<(u64, Result<Lane, Lane>)> = Vec::new();
+    fn logs_loss_periodic_reminders_and_recovery() {
+        let (control, append) = (Channel::Control, Channel::Append);
+        let mut events: Vec<(u64, Result<Channel, Channel>)> = Vec::new();
         for tick in (0..700_000).step_by(100) {
-            events.push((tick, Err(vital)));
+            events.push((tick, Err(control)));
             events.push((tick + 50, Err(append)));
         }
-        events.push((700_000, Ok(vital)));
+        events.push((700_000, Ok(control)));
         events.push((700_100, Ok(append)));
-        events.push((700_200, Ok(vital)));
+        events.push((700_200, Ok(control)));
         assert_eq!(
-            said(&events),
+            replay(&events),
             [
-                (1000, News::Lost(ms(1000))),
-                (301_000, News::StillLost(ms(301_000))),
-                (601_000, News::StillLost(ms(601_000))),
-                (700_100, News::Back(ms(700_100))),
+                (1000, ReachabilityEvent::Unreachable(ms(1000))),
+                (301_000, ReachabilityEvent::StillUnreachable(ms(301_000))),
+                (601_000, ReachabilityEvent::StillUnreachable(ms(601_000))),
+                (700_100, ReachabilityEvent::Recovered(ms(700_100))),
             ]
         );
     }
 
     #[test]
-    fn what_fails_now_and_then_or_comes_back_soon_is_no_news() {
-        let (vital, append) = (Lane::Vital, Lane::Append);
-        assert_eq!(said(&[(0, Err(vital)), (900, Err(vital)), (950, Ok(vital)), (1100, Err(vital))]), []);
-        // Each lane for itself: one that works does not hide one that does not.
+    fn brief_or_sporadic_failures_are_not_logged() {
+        let (control, append) = (Channel::Control, Channel::Append);
+        assert_eq!(replay(&[(0, Err(control)), (900, Err(control)), (950, Ok(control)), (1100, Err(control))]), []);
+        // Channels are tracked separately, so a working one does not mask a failing one.
         let half =
-            [(0, Err(append)), (500, Ok(vital)), (1000, Err(append)), (1100, Ok(vital)), (1200, Ok(append))];
-        assert_eq!(said(&half), [(1000, News::Lost(ms(1000))), (1200, News::Back(ms(1200)))]);
-        // One vote request at each election.
-        assert_eq!(said(&[(0, Err(vital)), (60_000, Err(vital)), (120_000, Err(vital))]), []);
+            [(0, Err(append)), (500, Ok(control)), (1000, Err(append)), (1100, Ok(control)), (1200, Ok(append))];
+        assert_eq!(replay(&half), [(1000, ReachabilityEvent::Unreachable(ms(1000))), (1200, ReachabilityEvent::Recovered(ms(1200)))]);
+        // One vote request per election.
+        assert_eq!(replay(&[(0, Err(control)), (60_000, Err(control)), (120_000, Err(control))]), []);
     }
 
     #[test]
-    fn a_lane_that_is_not_used_any_more_keeps_nobody_lost() {
+    fn unused_channel_does_not_keep_peer_unreachable() {
         let events = [
-            (0, Err(Lane::Append)),
-            (1500, Err(Lane::Append)),
-            // This node leads no more, and later a vote is answered.
-            (60_000, Ok(Lane::Vital)),
+            (0, Err(Channel::Append)),
+            (1500, Err(Channel::Append)),
+            // This node is no longer the leader, and a later vote request succeeds.
+            (60_000, Ok(Channel::Control)),
         ];
-        assert_eq!(said(&events), [(1500, News::Lost(ms(1500))), (60_000, News::Back(ms(60_000)))]);
+        assert_eq!(replay(&events), [(1500, ReachabilityEvent::Unreachable(ms(1500))), (60_000, ReachabilityEvent::Recovered(ms(60_000)))]);
     }
 }

@@ -1,8 +1,6 @@
-//! Receiving a snapshot, one at a time: two would take twice the memory.
+//! Receives snapshots, one at a time, because two would need twice the memory.
 //!
-//! The newest goes first. A leader sends one at a time, so that whatever is still being received when another one
-//! begins has been given up, or comes from an earlier leader. And a sender that says nothing for seconds is given
-//! up: meanwhile nothing else is written to the disk.
+//! The newest transfer wins. A leader sends only one snapshot at a time, so any transfer still running when another starts was either abandoned or comes from an earlier leader. A transfer is also aborted if the sender is silent for several seconds, because it blocks other disk writes.
 
 use std::io::{self, Read};
 use std::pin::pin;
@@ -14,30 +12,30 @@ use tokio::sync::mpsc;
 
 use crate::codec;
 use crate::consensus::types::{TypeConfig, Vote};
-use crate::peer::frame::{self, ALIVE, FrameReader, invalid};
+use crate::peer::frame::{self, KEEPALIVE, FrameReader, invalid};
 use crate::peer::greet::Caller;
 use crate::peer::message::{RequestV1, ResponseV1, snapshot_meta};
-use crate::peer::metrics::Share;
-use crate::peer::server::Service;
-use crate::peer::stream::Input;
+use crate::peer::metrics::GaugeGuard;
+use crate::peer::server::PeerService;
+use crate::peer::stream::PeerReader;
 use crate::snapshot::data::SnapshotData;
 use crate::threads::background;
 
-/// Chunks of a snapshot that wait to be decoded.
+/// Maximum number of snapshot chunks queued for decoding.
 const CHUNKS_QUEUED: usize = 4;
 
-impl Service {
+impl PeerService {
     pub(super) async fn receive_snapshot(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let Caller { hello, mut reader, mut writer, .. } = caller;
+        let Caller { handshake: hello, mut reader, mut writer, .. } = caller;
         let response = {
             let mut installing = pin!(self.install(hello.from, &mut reader));
-            let mut alive = frame::alive_interval();
+            let mut keepalive = frame::keepalive_interval();
             loop {
                 tokio::select! {
                     installed = &mut installing => break installed,
-                    _ = alive.tick() => {
-                        // A sender that has gone is noticed by the reading side.
-                        drop(writer.write_all(&ALIVE).await);
+                    _ = keepalive.tick() => {
+                        // The read side detects a disconnected sender.
+                        drop(writer.write_all(&KEEPALIVE).await);
                     }
                 }
             }
@@ -45,7 +43,7 @@ impl Service {
         let response = match response {
             Ok(response) => ResponseV1::Snapshot { vote: response.vote.into() },
             Err(error) => {
-                tracing::warn!(%error, "a snapshot was not installed");
+                tracing::warn!(%error, "failed to install a snapshot");
                 ResponseV1::Failed(error.to_string())
             }
         };
@@ -55,51 +53,51 @@ impl Service {
     async fn install(
         &self,
         from: u64,
-        reader: &mut FrameReader<Input>,
+        reader: &mut FrameReader<PeerReader>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let begin = reader.next().await?.ok_or_else(ended)?;
+        let begin = reader.next().await?.ok_or_else(truncated_error)?;
         let RequestV1::SnapshotBegin { vote, last_log_id, membership } =
             codec::decode("request", &begin.body)?
         else {
-            return Err(invalid("a snapshot begins with SnapshotBegin"));
+            return Err(invalid("a snapshot transfer must start with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
-        let held = self.local.read_index.held_vote();
-        if vote < held {
-            // Raft would say the same when all of it was received.
-            return Ok(SnapshotResponse::new(held.into()));
+        let current_vote = self.local.read_index.held_vote();
+        if vote < current_vote {
+            // Raft would return the same response after receiving the whole snapshot.
+            return Ok(SnapshotResponse::new(current_vote.into()));
         }
         if last_log_id.is_none_or(|last| last.term > vote.term) {
-            return Err(invalid("a snapshot ends within the log of the leader that sends it"));
+            return Err(invalid("the snapshot's last log ID is missing or has a higher term than its sender"));
         }
         let meta = snapshot_meta(last_log_id, membership)?;
-        let gives_way =
-            self.receiving.begin(vote).ok_or_else(|| io::Error::other("a later leader sends one"))?;
-        let mut gives_way = pin!(gives_way);
-        let _one = tokio::select! {
-            one = self.receiving.one.lock() => one,
-            () = &mut gives_way => return Err(newer()),
+        let superseded =
+            self.snapshot_slot.begin(vote).ok_or_else(|| io::Error::other("a later leader is already sending a snapshot"))?;
+        let mut superseded = pin!(superseded);
+        let _slot_guard = tokio::select! {
+            guard = self.snapshot_slot.mutex.lock() => guard,
+            () = &mut superseded => return Err(superseded_error()),
         };
         tracing::info!(index = meta.last_log_id.map(|id| id.index), "receiving a snapshot");
 
-        // Until it is installed.
-        let mut received = self.metrics.receiving();
+        // The gauge counts these bytes until the snapshot is installed.
+        let mut received = self.metrics.track_snapshot_receive();
         let (chunks, queue) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
         let checkpoints = Arc::clone(&self.checkpoints);
-        // A slow disk fills the queue, and that slows the sender down.
-        let receive = background::run_on_input("snapshot", move || {
-            checkpoints.receive(Chunks { queue, rest: Bytes::new() })
+        // A slow disk fills the queue, which applies backpressure to the sender.
+        let receive = background::run_streaming("snapshot", move || {
+            checkpoints.receive(ChunkReader { queue, rest: Bytes::new() })
         });
         let read = tokio::select! {
             read = read_chunks(reader, chunks, &mut received) => read,
-            () = &mut gives_way => Err(newer()),
+            () = &mut superseded => Err(superseded_error()),
         };
-        // Ends soon when its input has: until then it is not another one's turn.
+        // The task ends soon after its input does. Wait for it before releasing the slot to the next transfer.
         let incoming = receive.await;
         read?;
         let incoming = incoming?;
         if incoming.view().last_applied != meta.last_log_id {
-            return Err(invalid("a snapshot is not what its beginning says"));
+            return Err(invalid("the snapshot's contents do not match the last log ID in its header"));
         }
         let snapshot = openraft::storage::Snapshot { meta, snapshot: SnapshotData::Incoming(incoming) };
         let vote = Vote::from(vote);
@@ -107,57 +105,57 @@ impl Service {
     }
 }
 
-/// Hands the chunks of a snapshot over until its end.
+/// Forwards snapshot chunks to `chunks` until the snapshot ends.
 async fn read_chunks(
-    reader: &mut FrameReader<Input>,
+    reader: &mut FrameReader<PeerReader>,
     chunks: mpsc::Sender<Bytes>,
-    received: &mut Share,
+    received: &mut GaugeGuard,
 ) -> io::Result<()> {
     loop {
-        let frame = reader.next().await?.ok_or_else(ended)?;
+        let frame = reader.next().await?.ok_or_else(truncated_error)?;
         match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
             RequestV1::SnapshotChunk { bytes } => {
                 received.add(bytes.len());
-                // What failed ended the queue; its error is the one to report.
+                // The decoder failed and closed the queue. Its error is reported instead.
                 if chunks.send(frame.body.slice_ref(bytes)).await.is_err() {
                     return Ok(());
                 }
             }
             RequestV1::SnapshotEnd => return Ok(()),
-            _ => return Err(invalid("not a part of a snapshot")),
+            _ => return Err(invalid("unexpected request during a snapshot transfer")),
         }
     }
 }
 
-fn newer() -> io::Error {
-    io::Error::other("a newer one takes its place")
+fn superseded_error() -> io::Error {
+    io::Error::other("superseded by a newer snapshot")
 }
 
-fn ended() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the snapshot ended early")
+fn truncated_error() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the snapshot transfer ended prematurely")
 }
 
-/// The chunks of a snapshot as one stream. Blocks; ends when the sending side is dropped.
-struct Chunks {
+/// A blocking reader over the received chunks. It reaches EOF when the sender is dropped.
+struct ChunkReader {
     queue: mpsc::Receiver<Bytes>,
     rest: Bytes,
 }
 
-impl Read for Chunks {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.rest.is_empty() {
             #[cfg(test)]
             if turmoil::in_simulation() {
                 self.rest = self.queue.try_recv().unwrap_or_default();
-                return if self.rest.is_empty() { Ok(0) } else { self.read(into) };
+                return if self.rest.is_empty() { Ok(0) } else { self.read(buffer) };
             }
             match self.queue.blocking_recv() {
                 Some(chunk) => self.rest = chunk,
                 None => return Ok(0),
             }
         }
-        let bytes = self.rest.len().min(into.len());
-        into[..bytes].copy_from_slice(&self.rest.split_to(bytes));
+        let bytes = self.rest.len().min(buffer.len());
+        buffer[..bytes].copy_from_slice(&self.rest.split_to(bytes));
         Ok(bytes)
     }
 }

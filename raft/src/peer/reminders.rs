@@ -1,4 +1,4 @@
-//! What goes on for long is said once, and once more now and then.
+//! Rate limiting for log messages about persistent conditions.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,29 +6,29 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// From one line about the same to the next.
-pub(crate) const REMINDER_INTERVAL: Duration = Duration::from_secs(300);
-/// Subjects that are remembered. Strangers choose some of them: beyond it nothing new is said for a while.
+/// Minimum interval between log messages with the same subject.
+pub(crate) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum number of tracked subjects. Unidentified peers can influence subjects, so new ones are suppressed beyond this limit until older ones expire.
 const SUBJECTS_MAX: usize = 64;
 
-/// When each subject was said last.
+/// Records when each subject was last logged.
 #[derive(Debug, Default)]
-pub(crate) struct Reminders(Mutex<HashMap<String, Instant>>);
+pub(crate) struct LogThrottle(Mutex<HashMap<String, Instant>>);
 
-impl Reminders {
-    /// Whether `subject` is to be said now; whoever asks then says it.
-    pub(crate) fn is_due(&self, subject: String) -> bool {
-        self.is_due_at(subject, Instant::now())
+impl LogThrottle {
+    /// Returns whether `subject` should be logged now. If so, it is recorded as logged.
+    pub(crate) fn should_log(&self, subject: String) -> bool {
+        self.should_log_at(subject, Instant::now())
     }
 
-    fn is_due_at(&self, subject: String, now: Instant) -> bool {
-        // Map operations do not panic half-way.
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        said.retain(|_, at| now - *at < REMINDER_INTERVAL);
-        if said.contains_key(&subject) || said.len() >= SUBJECTS_MAX {
+    fn should_log_at(&self, subject: String, now: Instant) -> bool {
+        // Poisoning is harmless, because map operations do not panic midway.
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged_at.retain(|_, at| now - *at < LOG_REPEAT_INTERVAL);
+        if logged_at.contains_key(&subject) || logged_at.len() >= SUBJECTS_MAX {
             return false;
         }
-        said.insert(subject, now);
+        logged_at.insert(subject, now);
         true
     }
 }
@@ -38,15 +38,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_subject_once_an_interval_and_not_without_bound() {
-        let (reminders, begin) = (Reminders::default(), Instant::now());
+    fn logs_each_subject_once_per_interval_up_to_limit() {
+        let (throttle, start) = (LogThrottle::default(), Instant::now());
         let due = |subject: usize, seconds| {
-            reminders.is_due_at(subject.to_string(), begin + Duration::from_secs(seconds))
+            throttle.should_log_at(subject.to_string(), start + Duration::from_secs(seconds))
         };
         assert!(due(1, 0) && due(2, 10));
         assert!(!due(1, 0) && !due(1, 299) && due(1, 300));
         assert!((3..=SUBJECTS_MAX).all(|subject| due(subject, 301)));
-        assert!(!due(SUBJECTS_MAX + 1, 302), "strangers fill the log");
+        assert!(!due(SUBJECTS_MAX + 1, 302), "unidentified peers must not be able to flood the log");
         assert!(due(SUBJECTS_MAX + 1, 601));
     }
 }

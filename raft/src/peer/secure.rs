@@ -1,16 +1,10 @@
-//! Who is let in to talk: TLS between peers, before anything else is read or said.
+//! Peer authentication with TLS, which completes before any other data is exchanged.
 //!
-//! **By the cluster's secret.** Every node derives the same Ed25519 key from it, and shows the public half as a raw public
-//! key (RFC 7250) in TLS 1.3. Who signs the handshake with it knows the secret. Nothing secret is on the wire, and each
-//! handshake signs new random numbers, so that nothing can be played back. Who connects sees the public half, and can try
-//! secrets against it: so a secret is long, and each try costs [`STRETCHING`] rounds.
+//! **Shared secret.** Every node derives the same Ed25519 key from the cluster's secret and presents the public key as a raw public key (RFC 7250) in TLS 1.3. Signing the handshake with that key proves knowledge of the secret. The secret is never sent, and each handshake signs fresh nonces, so it cannot be replayed. Anyone who connects sees the public key and can test guesses against it offline. Secrets must therefore be long, and each guess costs [`PBKDF2_ITERATIONS`] iterations.
 //!
-//! **By certificates** of a CA that signs for nodes alone. The name of a member must be a DNS name of its certificate: a
-//! member cannot speak for another one. See [`Proof::is_of`], and who calls it.
+//! **Certificates.** Certificates are issued by a CA that signs only for nodes. A member's name must be a DNS name in its certificate, so that one member cannot impersonate another. See [`PeerIdentity::allows_name`] and its callers.
 //!
-//! **Change without an outage.** [`PeerSecurity::replace`] counts for the connections that come; those that are there stay.
-//! Several secrets, or CAs, may be accepted at once. No session is resumed: who was let in by a secret that is gone has to
-//! prove itself anew.
+//! **Rotation without downtime.** [`PeerSecurity::replace`] applies to new connections and leaves existing ones open. Several secrets or CAs can be accepted at once. Session resumption is disabled, so a peer that authenticated with a revoked secret must authenticate again when it reconnects.
 
 use std::fmt;
 use std::io;
@@ -46,315 +40,314 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::peer::net::TcpStream;
 use crate::peer::socket;
-use crate::peer::stream::{self, Input, Output};
+use crate::peer::stream::{self, PeerReader, PeerWriter};
 
-/// Characters that a secret has at least.
+/// Minimum length of a secret, in characters.
 pub const SECRET_CHARS_MIN: usize = 32;
-/// Rounds of PBKDF2 from a secret to its key: some 30 ms, once at a start.
-const STRETCHING: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
-/// What the key is for: the same secret elsewhere gives another one.
-const PURPOSE: &[u8] = b"hearth peers, version 1";
-/// What stands before the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
+/// Number of PBKDF2 iterations to derive a key from a secret. Takes about 30 ms, once at startup.
+const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
+/// Salt for domain separation: the same secret yields a different key in any other use.
+const KEY_SALT: &[u8] = b"hearth peers, version 1";
+/// The PKCS #8 prefix that precedes the 32 bytes of an Ed25519 key (RFC 8410, section 7).
 const ED25519_PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
-/// The first byte of a TLS connection. A frame of a peer begins with 0.
+/// The first byte of a TLS connection. A plaintext peer frame starts with 0.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// Nobody is looked up by it: rustls wants a name for each connection.
-const NO_NAME: &str = "peer.invalid";
+/// Placeholder server name. rustls requires one for every connection, but it is never resolved or verified.
+const PLACEHOLDER_SERVER_NAME: &str = "peer.invalid";
 
-/// What a node proves with that it belongs to the cluster.
+/// The credentials with which a node proves that it belongs to the cluster.
 pub enum PeerCredentials {
-    /// Secrets of the cluster, [`SECRET_CHARS_MIN`] characters or more each. The first one is this node's, all are accepted.
+    /// The cluster's secrets, each at least [`SECRET_CHARS_MIN`] characters long. This node uses the first and accepts all of them.
     Secrets(Vec<String>),
-    /// A certificate for the node's name.
+    /// A certificate issued for the node's name.
     Certificate {
-        /// The certificate, and what leads from it to a root.
+        /// The certificate, followed by any intermediates.
         chain: Vec<CertificateDer<'static>>,
-        /// Its key.
+        /// The certificate's private key.
         key: PrivateKeyDer<'static>,
-        /// The CAs whose certificates make a node.
+        /// The CAs that are trusted to issue node certificates.
         roots: Vec<CertificateDer<'static>>,
     },
 }
 
-/// How peers are let in; can be replaced while they talk.
+/// Peer authentication settings. The credentials can be replaced at runtime.
 pub struct PeerSecurity {
-    sides: ArcSwap<Sides>,
-    /// For the time of a change: peers without TLS are taken, and called.
-    takes_plain: bool,
+    tls: ArcSwap<TlsEndpoints>,
+    /// Whether plaintext peer connections are also accepted and dialed, for use during a migration to TLS.
+    allow_plaintext: bool,
 }
 
 impl fmt::Debug for PeerSecurity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerSecurity").field("takes_plain", &self.takes_plain).finish_non_exhaustive()
+        f.debug_struct("PeerSecurity").field("allow_plaintext", &self.allow_plaintext).finish_non_exhaustive()
     }
 }
 
-/// The two roles of a node.
-struct Sides {
+/// The server and client TLS configurations of a node.
+struct TlsEndpoints {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
-    has_names: bool,
+    uses_certificates: bool,
 }
 
-/// What is known of the other end of a connection.
+/// The identity that the remote end of a connection has proved.
 #[derive(Debug, Clone)]
-pub(crate) enum Proof {
-    /// Nothing, or that it knows the secret, which all members do.
-    Nameless,
-    /// That it has the key of this certificate.
+pub(crate) enum PeerIdentity {
+    /// No individual identity. The peer is unauthenticated, or knows the secret that all members share.
+    Anonymous,
+    /// The peer holds the private key of this certificate.
     Certificate(CertificateDer<'static>),
 }
 
-impl Proof {
-    /// Whether the other end can be the node called `name`.
-    pub(crate) fn is_of(&self, name: &str) -> bool {
+impl PeerIdentity {
+    /// Returns whether the remote end may act as the node called `name`.
+    pub(crate) fn allows_name(&self, name: &str) -> bool {
         let Self::Certificate(certificate) = self else { return true };
         let (certificate, name) = (ParsedCertificate::try_from(certificate), ServerName::try_from(name));
         matches!((certificate, name), (Ok(certificate), Ok(name)) if verify_server_name(&certificate, &name).is_ok())
     }
 }
 
-/// A connection on which peers may talk.
-pub(crate) struct Secured {
-    pub(crate) input: Input,
-    pub(crate) output: Output,
-    pub(crate) proof: Proof,
+/// An established peer connection, after any TLS handshake.
+pub(crate) struct PeerStream {
+    pub(crate) input: PeerReader,
+    pub(crate) output: PeerWriter,
+    pub(crate) proof: PeerIdentity,
 }
 
-/// How a caller begins.
-pub(crate) enum Opening {
-    /// As this node wants it.
-    Secured(Secured),
-    /// Without TLS, where that is asked for: nothing that it says counts.
-    Exposed(Secured),
+/// The result of accepting a connection.
+pub(crate) enum AcceptOutcome {
+    /// The connection meets this node's security requirements.
+    Allowed(PeerStream),
+    /// The caller used plaintext although TLS is required. Nothing that it sends may be trusted.
+    TlsRequired(PeerStream),
 }
 
 impl PeerSecurity {
-    /// `takes_plain`: peers that do not speak TLS are taken and called as well.
+    /// Creates the settings. If `allow_plaintext` is set, plaintext peer connections are also accepted and dialed.
     ///
     /// # Errors
-    /// When a secret is too short, or a certificate, key or root cannot be used; as a phrase.
-    pub fn new(credentials: PeerCredentials, takes_plain: bool) -> Result<Arc<Self>, String> {
-        Ok(Arc::new(Self { sides: ArcSwap::from_pointee(Sides::new(credentials)?), takes_plain }))
+    /// Returns a short description if a secret is too short, or if a certificate, key or root is unusable.
+    pub fn new(credentials: PeerCredentials, allow_plaintext: bool) -> Result<Arc<Self>, String> {
+        Ok(Arc::new(Self { tls: ArcSwap::from_pointee(TlsEndpoints::new(credentials)?), allow_plaintext }))
     }
 
-    /// Whether nobody is heard who has not proven itself.
-    pub(crate) fn is_needed(&self) -> bool {
-        !self.takes_plain
+    /// Returns whether every peer must authenticate.
+    pub(crate) fn is_required(&self) -> bool {
+        !self.allow_plaintext
     }
 
-    /// From now on connections begin with `credentials`; those that are there stay.
+    /// Uses `credentials` for new connections. Existing connections stay open.
     ///
     /// # Errors
-    /// As [`PeerSecurity::new`]; nothing is changed then.
+    /// Same as [`PeerSecurity::new`]. On error, the previous credentials stay in use.
     pub fn replace(&self, credentials: PeerCredentials) -> Result<(), String> {
-        self.sides.store(Arc::new(Sides::new(credentials)?));
+        self.tls.store(Arc::new(TlsEndpoints::new(credentials)?));
         Ok(())
     }
 
-    async fn accept(&self, stream: TcpStream) -> io::Result<Secured> {
-        let sides = self.sides.load_full();
-        let stream = sides.acceptor.accept(stream).await.map_err(explained)?;
-        sides.secured(stream.into())
+    async fn accept(&self, stream: TcpStream) -> io::Result<PeerStream> {
+        let tls = self.tls.load_full();
+        let stream = tls.acceptor.accept(stream).await.map_err(explain_tls_error)?;
+        tls.wrap_stream(stream.into())
     }
 
-    async fn connect(&self, stream: TcpStream) -> io::Result<Secured> {
-        let sides = self.sides.load_full();
-        let name = ServerName::try_from(NO_NAME).map_err(io::Error::other)?;
-        let stream = sides.connector.connect(name, stream).await.map_err(explained)?;
-        sides.secured(stream.into())
+    async fn connect(&self, stream: TcpStream) -> io::Result<PeerStream> {
+        let tls = self.tls.load_full();
+        let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
+        let stream = tls.connector.connect(name, stream).await.map_err(explain_tls_error)?;
+        tls.wrap_stream(stream.into())
     }
 }
 
-/// Takes a connection that a peer has opened.
+/// Sets up an inbound peer connection, performing the TLS handshake if applicable.
 ///
 /// # Errors
-/// What the connection says, and why the caller is not let in.
-#[cfg_attr(not(test), expect(unused_mut, reason = "a simulated connection is changed by a look"))]
-pub(crate) async fn accept(mut stream: TcpStream, security: Option<&PeerSecurity>) -> io::Result<Opening> {
-    socket::prepare(&stream, socket::UNREAD_MAX)?;
-    let Some(security) = security else { return in_the_clear(stream).map(Opening::Secured) };
+/// Returns connection errors, and fails if the caller cannot be authenticated.
+#[cfg_attr(not(test), expect(unused_mut, reason = "peeking at a simulated connection requires mutable access"))]
+pub(crate) async fn accept(mut stream: TcpStream, security: Option<&PeerSecurity>) -> io::Result<AcceptOutcome> {
+    socket::prepare(&stream, socket::SEND_TIMEOUT)?;
+    let Some(security) = security else { return plaintext_stream(stream).map(AcceptOutcome::Allowed) };
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     match first == [TLS_HANDSHAKE] {
-        true => security.accept(stream).await.map(Opening::Secured),
-        false if security.takes_plain => in_the_clear(stream).map(Opening::Secured),
-        false => in_the_clear(stream).map(Opening::Exposed),
+        true => security.accept(stream).await.map(AcceptOutcome::Allowed),
+        false if security.allow_plaintext => plaintext_stream(stream).map(AcceptOutcome::Allowed),
+        false => plaintext_stream(stream).map(AcceptOutcome::TlsRequired),
     }
 }
 
-/// Connects to `address`, resolving it anew. The connection ends when what was sent stays unread for `unread_max`.
+/// Resolves `address` and connects to it. The connection is closed if sent data stays unread for `send_timeout`.
 ///
 /// # Errors
-/// What the connection says, and why this node is not let in.
+/// Returns connection errors, and fails if TLS authentication fails.
 pub(crate) async fn connect(
     address: &str,
     security: Option<&PeerSecurity>,
-    unread_max: Duration,
-) -> io::Result<Secured> {
-    let reach = async || {
+    send_timeout: Duration,
+) -> io::Result<PeerStream> {
+    let dial = async || {
         let stream = TcpStream::connect(address).await?;
-        socket::prepare(&stream, unread_max)?;
+        socket::prepare(&stream, send_timeout)?;
         io::Result::Ok(stream)
     };
-    let Some(security) = security else { return in_the_clear(reach().await?) };
-    match security.connect(reach().await?).await {
-        Err(_) if security.takes_plain => in_the_clear(reach().await?),
+    let Some(security) = security else { return plaintext_stream(dial().await?) };
+    match security.connect(dial().await?).await {
+        Err(_) if security.allow_plaintext => plaintext_stream(dial().await?),
         connected => connected,
     }
 }
 
-fn in_the_clear(stream: TcpStream) -> io::Result<Secured> {
+fn plaintext_stream(stream: TcpStream) -> io::Result<PeerStream> {
     let (input, output) = stream::plain(stream)?;
-    Ok(Secured { input, output, proof: Proof::Nameless })
+    Ok(PeerStream { input, output, proof: PeerIdentity::Anonymous })
 }
 
-/// What TLS says, as the person on call needs it: most of it means that two nodes do not have the same.
-pub(crate) fn explained(error: io::Error) -> io::Error {
+/// Adds an actionable explanation to a TLS error. Most such errors mean that two nodes have mismatched credentials.
+pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
     let cause = match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::AlertReceived(_)) => {
-            "it does not take this node's security.peer_secret, or its certificate"
+            "the peer rejected this node's security.peer_secret or certificate"
         }
         Some(Error::InvalidCertificate(
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        )) => "its certificate has ended: renew it",
+        )) => "the peer's certificate has expired. Renew it",
         Some(Error::InvalidCertificate(_)) => {
-            "it has another security.peer_secret, or a certificate of another CA than security.peer_ca"
+            "the peer has a different security.peer_secret, or a certificate that was not issued by security.peer_ca"
         }
         Some(Error::NoCertificatesPresented | Error::PeerIncompatible(_)) => {
-            "one of the two has a security.peer_secret, the other a certificate"
+            "one node uses security.peer_secret and the other uses a certificate. Configure the same method on both"
         }
         Some(Error::InvalidMessage(_)) => {
-            "it does not speak TLS: every node needs security.peer_secret, or a certificate"
+            "the peer does not use TLS. Configure security.peer_secret or a certificate on every node"
         }
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "it ends the TLS handshake: does it have security.peer_secret, or a certificate?"
+            "the peer closed the connection during the TLS handshake. Check that it has security.peer_secret or a certificate"
         }
         _ => return error,
     };
     io::Error::new(error.kind(), format!("{cause} ({error})"))
 }
 
-impl Sides {
+impl TlsEndpoints {
     fn new(credentials: PeerCredentials) -> Result<Self, String> {
         let text = |error: Error| error.to_string();
         match credentials {
             PeerCredentials::Secrets(secrets) => {
-                let keys: Vec<_> = secrets.iter().map(|secret| key_of(secret)).collect::<Result<_, _>>()?;
-                Self::by_secret(&keys).map_err(text)
+                let keys: Vec<_> = secrets.iter().map(|secret| derive_key(secret)).collect::<Result<_, _>>()?;
+                Self::from_secret_keys(&keys).map_err(text)
             }
             PeerCredentials::Certificate { chain, key, roots } => {
                 let mut store = RootCertStore::empty();
                 for root in roots {
                     store.add(root).map_err(|error| format!("security.peer_ca: {error}"))?;
                 }
-                Self::by_certificate(chain, key, Arc::new(store))
+                Self::from_certificate(chain, key, Arc::new(store))
             }
         }
     }
 
-    fn by_secret(keys: &[Arc<CertifiedKey>]) -> Result<Self, Error> {
-        let own = keys.first().cloned().ok_or_else(|| Error::General("there is no secret".to_owned()))?;
+    fn from_secret_keys(keys: &[Arc<CertifiedKey>]) -> Result<Self, Error> {
+        let local_key = keys.first().cloned().ok_or_else(|| Error::General("no secret is configured".to_owned()))?;
         let provider = provider();
         let known = keys.iter().flat_map(|key| &key.cert).map(|key| key.to_vec()).collect();
         let verifier =
-            Arc::new(KnowsSecret { known, algorithms: provider.signature_verification_algorithms });
+            Arc::new(SharedSecretVerifier { known, algorithms: provider.signature_verification_algorithms });
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::clone(&verifier) as _)
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&own))));
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&local_key))));
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(own)));
-        Ok(Self::of(server, client, false))
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(local_key)));
+        Ok(Self::from_configs(server, client, false))
     }
 
-    fn by_certificate(
+    fn from_certificate(
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         roots: Arc<RootCertStore>,
     ) -> Result<Self, String> {
         let provider = provider();
-        // Who connects is not told by whom nodes are certified.
-        let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+        // Do not disclose the node CA to connecting clients.
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
             .clear_root_hint_subjects()
             .build()
             .map_err(|error| format!("security.peer_ca: {error}"))?;
         let algorithms = provider.signature_verification_algorithms;
-        let callees = Arc::new(SignedForNodes { roots, algorithms });
-        let unfit = |error: Error| format!("security.peer_cert and security.peer_key: {error}");
+        let server_verifier = Arc::new(NodeCaVerifier { roots, algorithms });
+        let invalid_certificate = |error: Error| format!("security.peer_cert and security.peer_key: {error}");
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .and_then(|builder| {
-                builder.with_client_cert_verifier(callers).with_single_cert(chain.clone(), key.clone_key())
+                builder.with_client_cert_verifier(client_verifier).with_single_cert(chain.clone(), key.clone_key())
             })
-            .map_err(unfit)?;
+            .map_err(invalid_certificate)?;
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .and_then(|builder| {
-                let builder = builder.dangerous().with_custom_certificate_verifier(callees);
+                let builder = builder.dangerous().with_custom_certificate_verifier(server_verifier);
                 builder.with_client_auth_cert(chain, key)
             })
-            .map_err(unfit)?;
-        Ok(Self::of(server, client, true))
+            .map_err(invalid_certificate)?;
+        Ok(Self::from_configs(server, client, true))
     }
 
-    fn of(mut server: ServerConfig, mut client: ClientConfig, has_names: bool) -> Self {
+    fn from_configs(mut server: ServerConfig, mut client: ClientConfig, uses_certificates: bool) -> Self {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         let (acceptor, connector) = (Arc::new(server).into(), Arc::new(client).into());
-        Self { acceptor, connector, has_names }
+        Self { acceptor, connector, uses_certificates }
     }
 
-    fn secured(&self, stream: TlsStream<TcpStream>) -> io::Result<Secured> {
+    fn wrap_stream(&self, stream: TlsStream<TcpStream>) -> io::Result<PeerStream> {
         let certificates = stream.get_ref().1.peer_certificates();
-        let certificate = certificates.and_then(<[_]>::first).filter(|_| self.has_names);
+        let certificate = certificates.and_then(<[_]>::first).filter(|_| self.uses_certificates);
         let proof =
-            certificate.map_or(Proof::Nameless, |shown| Proof::Certificate(shown.clone().into_owned()));
+            certificate.map_or(PeerIdentity::Anonymous, |presented| PeerIdentity::Certificate(presented.clone().into_owned()));
         let (input, output) = stream::encrypted(stream)?;
-        Ok(Secured { input, output, proof })
+        Ok(PeerStream { input, output, proof })
     }
 }
 
-/// The one that is small and soon built. What keeps what is recorded today from computers of a later time, a key exchange
-/// with ML-KEM, only aws-lc has.
-#[allow(deprecated, reason = "rustls 0.23.49 has it as deprecated for that alone")]
+/// Returns the ring provider, which is small and builds quickly. Only aws-lc offers the post-quantum ML-KEM key exchange, which would protect recorded traffic from future decryption.
+#[allow(deprecated, reason = "rustls 0.23.49 deprecates the ring provider only because it has no ML-KEM")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The key of a secret, with the public half in place of a certificate.
-fn key_of(secret: &str) -> Result<Arc<CertifiedKey>, String> {
+/// Derives the signing key for a secret. The public key takes the place of a certificate.
+fn derive_key(secret: &str) -> Result<Arc<CertifiedKey>, String> {
     let chars = secret.chars().count();
     if chars < SECRET_CHARS_MIN {
-        return Err(format!("a secret of {chars} characters, fewer than {SECRET_CHARS_MIN}"));
+        return Err(format!("the secret has {chars} characters, but at least {SECRET_CHARS_MIN} are required"));
     }
     let mut pkcs8 = [0; ED25519_PKCS8.len() + 32];
-    let (head, seed) = pkcs8.split_at_mut(ED25519_PKCS8.len());
-    head.copy_from_slice(&ED25519_PKCS8);
-    ring::pbkdf2::derive(ring::pbkdf2::PBKDF2_HMAC_SHA256, STRETCHING, PURPOSE, secret.as_bytes(), seed);
+    let (prefix, seed) = pkcs8.split_at_mut(ED25519_PKCS8.len());
+    prefix.copy_from_slice(&ED25519_PKCS8);
+    ring::pbkdf2::derive(ring::pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ITERATIONS, KEY_SALT, secret.as_bytes(), seed);
     let key = any_eddsa_type(&PrivatePkcs8KeyDer::from(&pkcs8[..])).map_err(|error| error.to_string())?;
-    let public = key.public_key().ok_or("the key has no public half")?.to_vec();
+    let public = key.public_key().ok_or("the derived key has no public key")?.to_vec();
     Ok(Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key)))
 }
 
-/// Takes who has the key of one of the secrets.
+/// Accepts any peer that holds the key derived from one of the secrets.
 #[derive(Debug)]
-struct KnowsSecret {
-    /// Public keys.
+struct SharedSecretVerifier {
+    /// The accepted public keys.
     known: Vec<Vec<u8>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl KnowsSecret {
-    fn check(&self, shown: &[u8]) -> Result<(), Error> {
-        match self.known.iter().any(|known| known == shown) {
+impl SharedSecretVerifier {
+    fn check(&self, presented: &[u8]) -> Result<(), Error> {
+        match self.known.iter().any(|known| known == presented) {
             true => Ok(()),
             false => Err(CertificateError::UnknownIssuer.into()),
         }
@@ -371,12 +364,12 @@ impl KnowsSecret {
     }
 }
 
-/// Raw public keys are used with TLS 1.3 alone.
+/// Rejects TLS 1.2, because raw public keys are only used with TLS 1.3.
 fn no_tls12<T>() -> Result<T, Error> {
-    Err(Error::General("TLS 1.2 between peers".to_owned()))
+    Err(Error::General("TLS 1.2 is not supported between peers".to_owned()))
 }
 
-impl ServerCertVerifier for KnowsSecret {
+impl ServerCertVerifier for SharedSecretVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -415,7 +408,7 @@ impl ServerCertVerifier for KnowsSecret {
     }
 }
 
-impl ClientCertVerifier for KnowsSecret {
+impl ClientCertVerifier for SharedSecretVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -456,14 +449,14 @@ impl ClientCertVerifier for KnowsSecret {
     }
 }
 
-/// Takes every node: which one it is, is seen when it is known which one was meant.
+/// Accepts any certificate issued by a node CA. The name is verified later, once the expected member is known.
 #[derive(Debug)]
-struct SignedForNodes {
+struct NodeCaVerifier {
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for SignedForNodes {
+impl ServerCertVerifier for NodeCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! Whose turn it is to send this node a snapshot.
+//! Arbitrates between concurrent incoming snapshot transfers.
 
 use std::future::Future;
 
@@ -6,41 +6,40 @@ use tokio::sync::watch;
 
 use crate::consensus::ids::VoteV1;
 
-/// Whose turn it is.
-pub(crate) struct Receiving {
-    /// Held while one is received. Held across awaits.
-    pub(crate) one: tokio::sync::Mutex<()>,
-    newest: watch::Sender<Turn>,
+/// Allows one incoming snapshot transfer at a time, preferring the newest.
+pub(crate) struct SnapshotSlot {
+    /// Held, across awaits, while a snapshot is being received.
+    pub(crate) mutex: tokio::sync::Mutex<()>,
+    newest: watch::Sender<Transfer>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Turn {
+struct Transfer {
     number: u64,
-    /// Of the leader that sends it.
+    /// The vote of the sending leader.
     vote: VoteV1,
 }
 
-impl Receiving {
+impl SnapshotSlot {
     pub(crate) fn new() -> Self {
-        let none = Turn { number: 0, vote: VoteV1 { term: 0, node_id: 0, committed: false } };
-        Self { one: tokio::sync::Mutex::new(()), newest: watch::Sender::new(none) }
+        let none = Transfer { number: 0, vote: VoteV1 { term: 0, node_id: 0, committed: false } };
+        Self { mutex: tokio::sync::Mutex::new(()), newest: watch::Sender::new(none) }
     }
 
-    /// What is being received for the same or an earlier leader gives way. What is returned resolves when this one
-    /// has to; `None` when a later leader has begun.
+    /// Registers a new transfer, superseding any from the same or an earlier leader. Returns a future that resolves when this transfer is itself superseded, or `None` if a later leader has already started one.
     pub(crate) fn begin(&self, vote: VoteV1) -> Option<impl Future<Output = ()> + use<>> {
-        let mut begun = None;
+        let mut started = None;
         self.newest.send_if_modified(|newest| {
             if vote < newest.vote {
                 return false;
             }
-            *newest = Turn { number: newest.number + 1, vote };
-            begun = Some(*newest);
+            *newest = Transfer { number: newest.number + 1, vote };
+            started = Some(*newest);
             true
         });
-        let (own, mut newest) = (begun?, self.newest.subscribe());
+        let (own, mut newest) = (started?, self.newest.subscribe());
         Some(async move {
-            // The sender is gone only with the store.
+            // The sender is only dropped together with the store.
             drop(newest.wait_for(|newest| *newest != own).await);
         })
     }

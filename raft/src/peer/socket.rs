@@ -8,22 +8,19 @@ use socket2::{SockRef, TcpKeepalive};
 use crate::peer::net::TcpStream;
 use crate::sys;
 
-/// Sent bytes that stay unacknowledged this long break the connection. A host that vanished sends no
-/// reset; without this the kernel would retry for a quarter of an hour.
-pub(crate) const UNREAD_MAX: Duration = Duration::from_secs(5);
-/// The same for a snapshot. Under full load the thread that decodes it gets little of a processor, and begun anew it would get
-/// no further.
-pub(crate) const SNAPSHOT_UNREAD_MAX: Duration = Duration::from_secs(60);
-/// The same for a connection on which nothing is sent.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+/// Time after which unacknowledged data closes the connection. A host that has disappeared sends no reset, so the kernel would otherwise retry for 15 minutes.
+pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Send timeout for snapshot connections. Under full load the peer's decoder thread gets little CPU time, and a restarted transfer would get no further.
+pub(crate) const SNAPSHOT_SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// TCP keepalive time and interval, which detect a dead peer on an idle connection.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Small frames leave at once, and a dead peer is noticed. So is one that is well, and reads nothing for `unread_max`: the kernel
-/// does not tell them apart (tcp(7), `TCP_USER_TIMEOUT`).
-pub(crate) fn prepare(stream: &TcpStream, unread_max: Duration) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables dead peer detection. A healthy peer that reads nothing for `send_timeout` is also disconnected, because the kernel cannot distinguish the two (tcp(7), `TCP_USER_TIMEOUT`).
+pub(crate) fn prepare(stream: &TcpStream, send_timeout: Duration) -> io::Result<()> {
     #[cfg(test)]
     let Some(stream) = stream.socket() else { return Ok(()) };
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    sys::set_unacknowledged_timeout(&socket, unread_max)?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))
+    sys::set_unacknowledged_timeout(&socket, send_timeout)?;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE))
 }

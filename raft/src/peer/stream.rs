@@ -1,4 +1,4 @@
-//! The two directions of a connection between peers, in the clear or over TLS.
+//! The read and write halves of a peer connection, in plaintext or over TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,48 +10,48 @@ use tokio_rustls::TlsStream;
 
 use crate::peer::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
-/// What the other end sends.
+/// The read half of a peer connection.
 #[derive(Debug)]
-pub(crate) enum Input {
+pub(crate) enum PeerReader {
     Plain(OwnedReadHalf),
     Tls(ReadHalf<TlsStream<TcpStream>>),
 }
 
-/// What this end sends.
+/// The write half of a peer connection.
 #[derive(Debug)]
-pub(crate) struct Output {
-    /// Where it goes.
+pub(crate) struct PeerWriter {
+    /// The remote address.
     pub(crate) address: SocketAddr,
-    half: Writing,
+    half: WriterKind,
 }
 
 #[derive(Debug)]
-enum Writing {
+enum WriterKind {
     Plain(OwnedWriteHalf),
     Tls(WriteHalf<TlsStream<TcpStream>>),
 }
 
-/// A connection in the clear.
+/// Splits a plaintext connection.
 ///
 /// # Errors
-/// When it has ended already.
-pub(crate) fn plain(stream: TcpStream) -> io::Result<(Input, Output)> {
+/// Fails if the connection is already closed.
+pub(crate) fn plain(stream: TcpStream) -> io::Result<(PeerReader, PeerWriter)> {
     let address = stream.peer_addr()?;
     let (input, output) = stream.into_split();
-    Ok((Input::Plain(input), Output { address, half: Writing::Plain(output) }))
+    Ok((PeerReader::Plain(input), PeerWriter { address, half: WriterKind::Plain(output) }))
 }
 
-/// A connection over TLS, once the handshake is done.
+/// Splits a TLS connection whose handshake has completed.
 ///
 /// # Errors
-/// As [`plain`].
-pub(crate) fn encrypted(stream: TlsStream<TcpStream>) -> io::Result<(Input, Output)> {
+/// Same as [`plain`].
+pub(crate) fn encrypted(stream: TlsStream<TcpStream>) -> io::Result<(PeerReader, PeerWriter)> {
     let address = stream.get_ref().0.peer_addr()?;
     let (input, output) = tokio::io::split(stream);
-    Ok((Input::Tls(input), Output { address, half: Writing::Tls(output) }))
+    Ok((PeerReader::Tls(input), PeerWriter { address, half: WriterKind::Tls(output) }))
 }
 
-impl AsyncRead for Input {
+impl AsyncRead for PeerReader {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -60,7 +60,7 @@ impl AsyncRead for Input {
         match self.get_mut() {
             Self::Plain(half) => Pin::new(half).poll_read(cx, buffer),
             Self::Tls(half) => match ready!(Pin::new(half).poll_read(cx, buffer)) {
-                // A process that is killed does not say good-bye. Whether something is missing is seen by the frames.
+                // A killed process sends no TLS `close_notify`. The framing detects truncated data.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
                 read => Poll::Ready(read),
             },
@@ -68,17 +68,17 @@ impl AsyncRead for Input {
     }
 }
 
-impl Output {
-    /// Hands all of `bytes` to the kernel. When it is given up half-way, the connection is of no use any more.
+impl PeerWriter {
+    /// Writes all of `bytes` to the socket. Not cancel safe: the connection is unusable after a partial write.
     ///
     /// # Errors
-    /// What the connection says.
+    /// Returns any connection error.
     pub(crate) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.half {
-            Writing::Plain(half) => half.write_all(bytes).await,
-            Writing::Tls(half) => {
+            WriterKind::Plain(half) => half.write_all(bytes).await,
+            WriterKind::Tls(half) => {
                 half.write_all(bytes).await?;
-                // What the kernel did not take at once waits in the TLS layer.
+                // The TLS layer buffers data that the kernel did not accept immediately.
                 half.flush().await
             }
         }

@@ -1,4 +1,4 @@
-//! Why there is no way back.
+//! Errors from restore, recover and rejoin operations.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use crate::disk::data_dir::DataDirError;
 use crate::snapshot::backup::BackupError;
 use crate::store::errors::OpenError;
 
-/// Why there is no way back. Each message is one line; nothing was changed.
+/// The reason why a recovery operation failed. Each message is a single line, and nothing has been changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The backup cannot be used.
@@ -15,33 +15,33 @@ pub enum RecoveryError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// What the node has cannot be read.
+    /// The node's stored data cannot be read.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Something is in the way of a backup.
+    /// The directory to restore into is not empty.
     #[error("data_dir {path} is not empty: it contains {found:?}. Restore into a new or empty directory")]
     NotEmpty {
-        /// The directory.
+        /// The data directory.
         path: String,
-        /// One of the names in it.
+        /// The name of one of its entries.
         found: String,
     },
-    /// There is nothing to recover.
-    #[error("data_dir {path} has no identity.json: it is no node's, or has lost it")]
+    /// There is no node data to recover.
+    #[error("data_dir {path} has no identity.json. Either it is not a node's data directory or the file was lost")]
     NoNode {
-        /// The directory.
+        /// The data directory.
         path: String,
     },
-    /// A damaged node gets no place in its cluster.
+    /// A damaged node could not obtain a new member ID from its cluster.
     #[error(
-        "{damage}; rejoin: no leader with a majority gives this node a place ({reason}). Nothing in {path} was changed: it may be the last copy, see `hearth cluster recover`"
+        "{damage}; cannot rejoin: no leader with a quorum admitted this node ({reason}). Nothing in {path} was changed, because it may be the last copy of the data. See `hearth cluster recover`"
     )]
-    NobodyElse {
-        /// Its directory.
+    ClusterUnavailable {
+        /// The data directory.
         path: String,
-        /// What is damaged.
+        /// Description of the damage.
         damage: String,
-        /// What the others said.
+        /// The last response or error from the other members.
         reason: String,
     },
     /// The leader rejected a request to rejoin.
@@ -52,27 +52,27 @@ pub enum RecoveryError {
         /// The leader's reason.
         reason: String,
     },
-    /// The new revisions cannot be derived from the time.
+    /// New revisions cannot be derived from the current time.
     #[error(
         "the system clock shows a date before 2026, so revisions could repeat. Set the clock and try again"
     )]
     ClockNotSet,
     /// The state does not fit on the disk.
-    #[error("data_dir {path}: {free_bytes} bytes are free, and the data needs about {needed_bytes}")]
-    NoRoom {
-        /// The directory.
+    #[error("not enough disk space in data_dir {path}: {free_bytes} bytes are free, but about {needed_bytes} are needed")]
+    InsufficientSpace {
+        /// The data directory.
         path: String,
-        /// What is free.
+        /// Free space, in bytes.
         free_bytes: u64,
-        /// What it takes.
+        /// Estimated space required, in bytes.
         needed_bytes: u64,
     },
     /// The disk cannot be read or written.
     #[error("data_dir {path}: {source}")]
     Io {
-        /// The directory.
+        /// The data directory.
         path: String,
-        /// What the file system says.
+        /// The underlying file system error.
         source: io::Error,
     },
 }

@@ -1,4 +1,4 @@
-//! Creates a single-member cluster from the state of another. Restore and recovery both end here.
+//! Creates a single-member cluster from the state of another cluster. Shared by restore and recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,7 +11,7 @@ use smol_str::SmolStr;
 
 use crate::checkpoint;
 use crate::command::level::LEVEL_LATEST;
-use crate::command::op::OWN_KEYS;
+use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::command::reply::Reply;
 use crate::consensus::ids::{LogIdV1, VoteV1};
 use crate::consensus::member::Member;
@@ -20,8 +20,8 @@ use crate::disk::data_dir::{DataDir, ID_MIN, IDENTITY, Identity, LOG, STATE};
 use crate::disk::marker;
 use crate::log::{LogOptions, LogStore};
 use crate::recovery::error::RecoveryError;
-use crate::recovery::renewal::Renewal;
-use crate::state::auth::TOKENS;
+use crate::recovery::renewal::StagingDir;
+use crate::state::auth::TOKEN_PREFIX;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::locks::lock_of_key;
@@ -29,7 +29,7 @@ use crate::time::clock::wall_clock_ms;
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year 2305.
 const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
-/// 2026-01-01T00:00:00Z. A system clock that shows an earlier time was never set.
+/// 2026-01-01T00:00:00Z. A system clock that shows an earlier time is assumed to be unset.
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 
 /// The policy for the API tokens of the old cluster.
@@ -41,7 +41,7 @@ pub enum TokenPolicy {
     Keep,
 }
 
-/// The contents of a state, by what a new cluster does with them.
+/// Counts of the items that a new cluster keeps or drops from the source state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// Number of keys that are kept.
@@ -67,11 +67,11 @@ pub struct Inventory {
 pub struct NewCluster {
     /// The ID of the new cluster.
     pub cluster_id: u128,
-    /// The name of its only member.
+    /// The name of the only member.
     pub name: String,
-    /// Its first revision.
+    /// The first revision of the new cluster.
     pub revision: u64,
-    /// The last revision of the state that it was created from.
+    /// The last revision of the source state.
     pub source_revision: u64,
     /// Counts of the kept and dropped items.
     pub inventory: Inventory,
@@ -79,14 +79,13 @@ pub struct NewCluster {
     /// older backup later could repeat revisions.
     pub is_clock_behind: bool,
     /// The directory that holds the previous contents of the data directory.
-    pub aside: Option<PathBuf>,
+    pub previous_data: Option<PathBuf>,
 }
 
-/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only member.
-/// Blocks on disk I/O.
+/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only member. Blocks on disk I/O.
 ///
 /// # Errors
-/// The system clock is not set, or the disk is full or fails. The directory is then unchanged.
+/// Fails if the system clock is not set, or if the disk is full or returns an error. The directory is then unchanged.
 pub(crate) async fn create(
     dir: Arc<DataDir>,
     member: Member,
@@ -100,11 +99,11 @@ pub(crate) async fn create(
     let (revision, is_clock_behind) = first_revision(source_revision, now_ms);
     state.clock_ms = state.clock_ms.max(now_ms);
     let inventory = drop_transient(&mut state, tokens);
-    check_room(&dir, &state)?;
+    check_free_space(&dir, &state)?;
     let (path, name) = (dir.path().display().to_string(), member.name.clone());
     let written = write(dir, member, state, revision).await;
-    let (cluster_id, aside) = written.map_err(|source| RecoveryError::Io { path, source })?;
-    Ok(NewCluster { cluster_id, name, revision, source_revision, inventory, is_clock_behind, aside })
+    let (cluster_id, previous_data) = written.map_err(|source| RecoveryError::Io { path, source })?;
+    Ok(NewCluster { cluster_id, name, revision, source_revision, inventory, is_clock_behind, previous_data })
 }
 
 /// Returns the first revision of a new cluster, and whether the clock is behind the old revisions.
@@ -113,7 +112,7 @@ fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
     if now_us > source_revision { (now_us, false) } else { (source_revision + now_us, true) }
 }
 
-/// Removes everything that the old cluster may have ended or revoked since `state` was current.
+/// Removes everything that the old cluster may have expired or revoked since `state` was current.
 fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
     let sessions: BTreeSet<u64> = state.sessions_after(0).map(|session| session.id).collect();
     let mut inventory = Inventory {
@@ -123,14 +122,14 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
     };
     let (mut dropped, mut locks) = (Vec::<SmolStr>::new(), BTreeSet::new());
     for (key, record) in &state.keys {
-        if let Some(id) = key.strip_prefix(TOKENS) {
+        if let Some(id) = key.strip_prefix(TOKEN_PREFIX) {
             // A token in the layout of an unreleased build decodes without a name, and cannot be used.
             if tokens == TokenPolicy::Keep && state.token(id).is_some_and(|token| !token.name.is_empty()) {
                 inventory.kept_tokens += 1;
                 continue;
             }
             inventory.dropped_tokens += 1;
-        } else if key.starts_with(OWN_KEYS) {
+        } else if key.starts_with(INTERNAL_KEY_PREFIX) {
             locks.extend(lock_of_key(key));
         } else if record.session().is_some() {
             inventory.session_keys += 1;
@@ -146,30 +145,30 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
     for key in dropped {
         state.remove(&mut Changes::default(), &key, Change::Deleted);
     }
-    // A retry under its idempotency key would be told that it still has the lock or session.
-    for response in state.answers.clone().iter() {
+    // Otherwise, a retry with the same idempotency key would report that the client still has the lock or session.
+    for response in state.cached_responses.clone().iter() {
         if sessions.contains(&response.revision()) || matches!(response.reply(), Ok(Reply::Lock { .. })) {
-            state.forget_answer(response.key());
+            state.remove_cached_response(response.key());
         }
     }
     inventory
 }
 
-/// Refuses a disk on which the state has no room.
-fn check_room(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
+/// Checks that the disk has enough free space for `state`.
+fn check_free_space(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
     let path = || dir.path().display().to_string();
     let disk = rustix::fs::statvfs(dir.path())
         .map_err(|error| RecoveryError::Io { path: path(), source: error.into() })?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    // Rows and their keys take a little more than the data, and an empty log has a file already.
+    // The checkpoint is somewhat larger than the data, and even an empty log has one segment.
     let needed_bytes = state.data_bytes + state.data_bytes / 2 + LogOptions::default().segment_bytes;
     match free_bytes < needed_bytes {
-        true => Err(RecoveryError::NoRoom { path: path(), free_bytes, needed_bytes }),
+        true => Err(RecoveryError::InsufficientSpace { path: path(), free_bytes, needed_bytes }),
         false => Ok(()),
     }
 }
 
-/// Writes the node, and returns the cluster ID and the location of the previous data.
+/// Writes the node's files. Returns the cluster ID and the location of the previous data.
 async fn write(
     dir: Arc<DataDir>,
     member: Member,
@@ -183,26 +182,26 @@ async fn write(
     state.last_applied = Some(last.into());
     state.membership = Arc::new(StoredMembership::new(Some(last.into()), membership));
 
-    let renewal = Renewal::begin(dir)?;
-    write_log(&renewal.path().join(LOG), VoteV1 { term: last.term, node_id, committed: false }).await?;
-    let state_dir = renewal.path().join(STATE);
+    let staging = StagingDir::create(dir)?;
+    write_log(&staging.path().join(LOG), VoteV1 { term: last.term, node_id, committed: false }).await?;
+    let state_dir = staging.path().join(STATE);
     std::fs::create_dir(&state_dir)?;
-    checkpoint::write_first(&state_dir, &state)?;
-    // 0 stands for no cluster.
+    checkpoint::write_initial(&state_dir, &state)?;
+    // Cluster ID 0 means "no cluster".
     let cluster_id = rand::random::<u128>().max(1);
     let identity = Identity {
         cluster_id,
         node_id,
         name: member.name.clone(),
         initial_members: vec![(node_id, member)],
-        to_found: Vec::new(),
+        pending_members: Vec::new(),
         level: LEVEL_LATEST,
     };
-    marker::write_atomically(&renewal.path().join(IDENTITY), identity.to_json().as_bytes())?;
-    Ok((cluster_id, renewal.commit()?))
+    marker::write_atomically(&staging.path().join(IDENTITY), identity.to_json().as_bytes())?;
+    Ok((cluster_id, staging.commit()?))
 }
 
-/// An empty log. Its vote keeps the first leader's term above that of the state's last entry.
+/// Writes an empty log. The saved vote keeps the first leader's term above the term of the last applied entry.
 async fn write_log(dir: &Path, vote: VoteV1) -> io::Result<()> {
     std::fs::create_dir(dir)?;
     LogStore::create(dir)?;
@@ -215,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_new_cluster_starts_above_all_earlier_ones() {
+    fn first_revision_exceeds_all_earlier_clusters() {
         let now_ms = CLOCK_MIN_MS;
         let (first, _) = first_revision(500, now_ms);
         // The first restored cluster has written 900,000 entries a second for ten seconds.

@@ -1,12 +1,8 @@
-//! A node whose data is damaged or lost joins its cluster as its own replacement.
+//! Lets a node with corrupt or lost data rejoin its cluster as its own replacement.
 //!
-//! **Order.** First the cluster makes a place for it, which only a leader with a majority can. So there are others who have
-//! all that was acknowledged, and a cluster that has lost its majority refuses by itself. Only then the damaged data goes
-//! aside, and the place is written down in its stead. From there on any start goes on joining, see
-//! [`crate::membership`].
+//! **Order of steps.** First, the cluster reserves a member ID for the node. Only a leader with a quorum can do that, which proves that other members hold every acknowledged write and makes rejoining fail if the quorum is lost. Only then is the corrupt data moved aside and the reserved ID persisted. From that point on, every restart continues the join; see [`crate::membership`].
 //!
-//! A node that was removed comes back in the same way, as a new member. Rejoining ignores the `replace`
-//! setting, which describes the first join, and the leader never lets it replace a member that responds.
+//! A removed node returns in the same way, as a new member. Rejoining ignores the `replace` setting, which applies only to the first join, and the leader never lets the node replace a member that is responding.
 
 use std::io;
 use std::path::Path;
@@ -18,72 +14,73 @@ use prometheus::Registry;
 use crate::command::level::LEVEL_LATEST;
 use crate::disk::data_dir::{CLOCK, DataDir, DataDirError, IDENTITY, Identity, QUARANTINE, read_identity};
 use crate::disk::marker;
-use crate::membership::join::Join;
-use crate::membership::joining::Joining;
-use crate::peer::members::{Places, Processes};
+use crate::membership::join::JoinRequest;
+use crate::membership::joining::JoinClient;
+use crate::peer::members::{NodeAddresses, PeerRegistry};
 use crate::recovery::error::RecoveryError;
-use crate::recovery::renewal::{self, Renewal};
+use crate::recovery::renewal::{self, StagingDir};
 use crate::state::metrics::StateMetrics;
 use crate::state::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::{at_rest, shortened, superseded};
-use crate::time::note::Note;
+use crate::time::note::ClockAnchor;
 
-/// How long the cluster may take to make a place: a new leader may have to be elected first.
-const PLACE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the cluster may take to say that it has removed this node. Without an answer it counts as a member.
+/// Timeout for reserving a member ID. Allows time for a leader election.
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for asking the cluster whether this node was removed. Without a response, the node assumes that it is still a member.
 const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// To be called before [`crate::store::Store::open`] with the same options. Does nothing when the data is intact and the cluster
-/// has not removed this node. Else it keeps what there is aside, and leaves a place in the cluster that the store takes when it is opened.
+/// Prepares a node to rejoin its cluster. Call it before [`crate::store::Store::open`], with the same options.
+///
+/// Does nothing if the data is intact and the node has not been removed. Otherwise, moves the existing data aside and persists a reserved member ID, which the store uses to join when it is opened.
 ///
 /// # Errors
-/// [`RecoveryError::NobodyElse`] when no leader makes a place; nothing is changed then. What the disk says.
+/// Returns [`RecoveryError::ClusterUnavailable`], without changing anything, if no leader reserves a member ID. Also fails on I/O errors.
 pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let data_dir = &options.data_dir;
-    renewal::settle(data_dir)?;
+    renewal::finish_interrupted(data_dir)?;
     if let Some(replace) = &options.replace {
         tracing::info!(
             replace,
             "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
         );
     }
-    let in_own_place = || Some(options.name.clone());
+    let replace_self = || Some(options.name.clone());
     let (known, damage, replaces) = match read_identity(data_dir) {
         Ok(Some(identity)) if identity.name != options.name => {
-            // Refused in its own words.
+            // `open` reports the name mismatch.
             DataDir::open(data_dir, &options.name)?;
             return Ok(());
         }
         Ok(Some(_)) if superseded::check(data_dir).is_err() => {
-            (None, format!("{}: an existing cluster supersedes this one", data_dir.display()), in_own_place())
+            (None, format!("{}: an existing cluster supersedes this one", data_dir.display()), replace_self())
         }
-        Ok(Some(identity)) => match damage(data_dir, &identity).await? {
-            Some(damage) => (Some(identity), damage, in_own_place()),
+        Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {
+            Some(damage) => (Some(identity), damage, replace_self()),
             None if is_removed(options, &identity).await? => {
                 let removed = "the cluster has removed this node".to_owned();
-                // Another member may have its name by now, and is not to go.
+                // Another member may have taken this name since, and must not be replaced.
                 (Some(identity), removed, None)
             }
             None => {
-                tracing::info!("rejoin: the data is intact, and this node starts as always");
+                tracing::info!("rejoin: the data is intact, starting normally");
                 return Ok(());
             }
         },
-        Ok(None) => (None, format!("{}: there is no {IDENTITY}", data_dir.display()), in_own_place()),
-        Err(error @ DataDirError::Damaged { .. }) => (None, error.to_string(), in_own_place()),
+        Ok(None) => (None, format!("{}: {IDENTITY} is missing", data_dir.display()), replace_self()),
+        Err(error @ DataDirError::Damaged { .. }) => (None, error.to_string(), replace_self()),
         Err(error) => return Err(error.into()),
     };
-    tracing::warn!(damage, replaces, "rejoin: this node asks for a new place");
+    tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
 
-    // Creates what is missing.
+    // `open` creates the directory if it is missing.
     let dir = match &known {
         None if !data_dir.exists() => DataDir::open(data_dir, &options.name)?.0,
         _ => DataDir::lock(data_dir)?,
     };
     let dir = Arc::new(dir);
-    let joining = joining(options, Arc::clone(&dir), known.as_ref(), replaces);
+    let joining = prepare_join(options, Arc::clone(&dir), known.as_ref(), replaces);
     let path = || data_dir.display().to_string();
     let rejected = |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
     if joining.addresses.is_empty() {
@@ -91,47 +88,47 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             "no other member is known. Add --join with the peer address of a running member",
         ));
     }
-    let place = match joining.find_place(PLACE_TIMEOUT).await {
-        Ok(Ok(place)) => place,
-        Ok(Err(refusal)) => return Err(rejected(&refusal.to_string())),
-        Err(reason) => return Err(RecoveryError::NobodyElse { path: path(), damage, reason }),
+    let reserved = match joining.request_reservation(RESERVE_TIMEOUT).await {
+        Ok(Ok(reserved)) => reserved,
+        Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
+        Err(reason) => return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason }),
     };
-    if known.is_some_and(|known| known.cluster_id != place.cluster_id) {
+    if known.is_some_and(|known| known.cluster_id != reserved.cluster_id) {
         return Err(rejected(
             "another cluster responded. Correct join and initial_cluster, or, if the cluster was restored or \
              recovered, delete the contents of data_dir and restart",
         ));
     }
     let written = || -> io::Result<_> {
-        let renewal = Renewal::begin(dir)?;
-        marker::write_atomically(&renewal.path().join(IDENTITY), place.to_json().as_bytes())?;
-        renewal.commit()
+        let staging = StagingDir::create(dir)?;
+        marker::write_atomically(&staging.path().join(IDENTITY), reserved.to_json().as_bytes())?;
+        staging.commit()
     };
     let aside = written().map_err(|source| RecoveryError::Io { path: path(), source })?;
     let aside = aside.map(|aside| aside.display().to_string());
     tracing::warn!(
-        id = place.node_id,
+        id = reserved.node_id,
         aside,
-        "rejoin: this node has a place, and its old data is kept aside"
+        "rejoin: reserved a new member ID and moved the old data aside"
     );
     Ok(())
 }
 
-/// What is damaged of a node that knows who it is.
+/// Checks the data of a node with a valid identity. Returns a description of the corruption, if any.
 ///
 /// # Errors
-/// When that cannot be told: the disk cannot be read, or another process uses the directory.
-async fn damage(data_dir: &Path, identity: &Identity) -> Result<Option<String>, RecoveryError> {
+/// Fails if the disk cannot be read or another process is using the directory.
+async fn find_corruption(data_dir: &Path, identity: &Identity) -> Result<Option<String>, RecoveryError> {
     if !identity.has_joined() {
         return Ok(None);
     }
     let dir = Arc::new(DataDir::open(data_dir, &identity.name)?.0);
-    // What is at rest may be whole, and yet not what the others have.
+    // The on-disk state may be intact and still differ from that of the other members.
     match shortened::check(data_dir) {
         Err(OpenError::Damaged(error)) => return Ok(Some(error.to_string())),
         checked => checked?,
     }
-    match quarantine::noted(&data_dir.join(QUARANTINE)) {
+    match quarantine::read_marker(&data_dir.join(QUARANTINE)) {
         Ok(None) => {}
         Ok(Some(difference)) => return Ok(Some(difference.to_string())),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(Some(error.to_string())),
@@ -140,53 +137,53 @@ async fn damage(data_dir: &Path, identity: &Identity) -> Result<Option<String>, 
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
     let opened = at_rest::open(dir, &registry, &metrics).await;
-    let noted = Note::read(&data_dir.join(CLOCK));
-    match (opened, noted) {
+    let anchor = ClockAnchor::read(&data_dir.join(CLOCK));
+    match (opened, anchor) {
         (Err(OpenError::Damaged(error)), _) => Ok(Some(error.to_string())),
         (Err(error), _) => Err(error.into()),
         (Ok(_), Err(error)) if error.kind() == io::ErrorKind::InvalidData => Ok(Some(error.to_string())),
         (Ok(_), Err(error)) => Err(OpenError::Storage(error).into()),
-        (Ok(at_rest), Ok(_)) => {
-            at_rest.checkpoints.close();
+        (Ok(on_disk), Ok(_)) => {
+            on_disk.checkpoints.close();
             Ok(None)
         }
     }
 }
 
-/// Whether the cluster says that this node is no member any more.
+/// Returns whether the cluster reports that this node has been removed.
 ///
 /// # Errors
-/// When another process uses the directory.
+/// Fails if another process is using the directory.
 async fn is_removed(options: &StoreOptions, identity: &Identity) -> Result<bool, RecoveryError> {
     if !identity.has_joined() {
         return Ok(false);
     }
     let dir = Arc::new(DataDir::lock(&options.data_dir)?);
-    let joining = joining(options, dir, Some(identity), None);
+    let joining = prepare_join(options, dir, Some(identity), None);
     Ok(joining.is_removed(identity, REMOVED_TIMEOUT).await)
 }
 
-/// This node as one that asks the members that it knows for a place, in which it replaces the member `replaces`.
-fn joining(
+/// Prepares a request to the known members to reserve a member ID, optionally replacing the member `replaces`.
+fn prepare_join(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     known: Option<&Identity>,
     replaces: Option<String>,
-) -> Joining {
+) -> JoinClient {
     let known = known.iter().flat_map(|identity| &identity.initial_members).map(|(_, member)| member);
     let others = options.initial_cluster.iter().chain(known).filter(|member| member.name != options.name);
     let mut addresses = options.join.clone();
     addresses.extend(others.map(|member| member.peer.clone()));
     let (peer, http) = (options.peer_advertise.clone(), options.http_advertise.clone());
-    let join = Join {
+    let join = JoinRequest {
         name: options.name.clone(),
         peer: peer.clone(),
         http: http.clone(),
         role: options.members.role,
         replaces,
-        place: None,
+        reserved_id: None,
         level: LEVEL_LATEST,
     };
-    let processes = Processes::new(Places { peer, http }, options.peer_security.clone());
-    Joining { dir, join, addresses, place: None, processes }
+    let processes = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
+    JoinClient { dir, request: join, addresses, reservation: None, processes }
 }

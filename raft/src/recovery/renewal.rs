@@ -1,15 +1,13 @@
-//! Replacing all that a node has in its data directory: at any moment there is the old or the new, or what the next
-//! start makes the new of.
+//! Atomically replaces the contents of a data directory. After a crash, the directory holds the old data, the new data, or an intermediate state that the next start turns into the new data.
 //!
 //! ```text
-//! DIR/new.part/       is being written, and does not count
-//! DIR/new-TIME/       is complete: now the old goes aside
-//! DIR/placing-TIME/   the old is aside: now this goes to its place
-//! DIR/aside-TIME/     the old, for people: nothing reads it, and nothing removes it
+//! DIR/new.part/       is being written and is not yet committed
+//! DIR/new-TIME/       is committed; the old data is being moved aside
+//! DIR/placing-TIME/   the old data is aside; the new data is being moved into place
+//! DIR/aside-TIME/     the old data, kept for the operator; never read or deleted
 //! ```
 //!
-//! Each step is a few renames, any of which can be repeated. All of it is inside the directory, because that may be a
-//! volume, which cannot be renamed. So it takes no room but that of the new, either.
+//! Each step consists of a few renames and can be repeated safely. Everything happens inside the data directory, because it may be a mount point that cannot be renamed. The only extra space needed is that of the new data.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,91 +16,90 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::disk::data_dir::{
-    CLOCK, DataDir, DataDirError, IDENTITY, LOG, QUARANTINE, SHORTENED, STATE, SUPERSEDED, read_identity,
+    CLOCK, DataDir, DataDirError, IDENTITY, LOG, QUARANTINE, LOG_REGRESSION, STATE, SUPERSEDED, read_identity,
 };
 
-/// All that makes a node. The identity goes first and comes last.
-const PARTS: [&str; 8] = [IDENTITY, LOG, "log-newest", STATE, CLOCK, QUARANTINE, SHORTENED, SUPERSEDED];
-pub(crate) const UNFINISHED: &str = "new.part";
-const NEW: &str = "new-";
-const PLACING: &str = "placing-";
-const ASIDE: &str = "aside-";
+/// The files that make up a node. The identity is moved out first and moved in last.
+const NODE_FILES: [&str; 8] = [IDENTITY, LOG, "log-newest", STATE, CLOCK, QUARANTINE, LOG_REGRESSION, SUPERSEDED];
+pub(crate) const STAGING_DIR: &str = "new.part";
+const NEW_PREFIX: &str = "new-";
+const PLACING_PREFIX: &str = "placing-";
+const ASIDE_PREFIX: &str = "aside-";
 
-/// What is being written to take the place of a node's data. Dropped, it is removed.
-pub(crate) struct Renewal {
+/// A directory in which the replacement for a node's data is written. Removed on drop unless committed.
+pub(crate) struct StagingDir {
     dir: Arc<DataDir>,
     path: PathBuf,
 }
 
-impl Renewal {
-    /// Begins with nothing, in place of what a killed process may have left.
+impl StagingDir {
+    /// Creates an empty staging directory, removing any that a killed process left behind.
     ///
     /// # Errors
-    /// What the file system says.
-    pub(crate) fn begin(dir: Arc<DataDir>) -> io::Result<Self> {
-        let path = dir.path().join(UNFINISHED);
+    /// Fails on I/O errors.
+    pub(crate) fn create(dir: Arc<DataDir>) -> io::Result<Self> {
+        let path = dir.path().join(STAGING_DIR);
         remove(&path)?;
         fs::create_dir(&path)?;
         Ok(Self { dir, path })
     }
 
-    /// Where to write.
+    /// Returns the path of the staging directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Puts what was written, durably, in the place of what there is. Answers where that is now, if there was any.
+    /// Durably replaces the node's data with the staged data. Returns the new location of the old data, if there was any.
     ///
     /// # Errors
-    /// What the file system says. If that comes when the new counts already, the next start goes on.
+    /// Fails on I/O errors. If the error occurs after the commit point, the next start completes the replacement.
     pub(crate) fn commit(self) -> io::Result<Option<PathBuf>> {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
         sync(&self.path)?;
-        fs::rename(&self.path, self.dir.path().join(format!("{NEW}{time}")))?;
+        fs::rename(&self.path, self.dir.path().join(format!("{NEW_PREFIX}{time}")))?;
         sync(self.dir.path())?;
-        place(self.dir.path())?;
-        let aside = self.dir.path().join(format!("{ASIDE}{time}"));
+        complete_pending(self.dir.path())?;
+        let aside = self.dir.path().join(format!("{ASIDE_PREFIX}{time}"));
         Ok(aside.exists().then_some(aside))
     }
 }
 
-impl Drop for Renewal {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.path) {
-            // The next one does it.
-            tracing::warn!(%error, path = %self.path.display(), "what was begun was not removed");
+            // The next attempt removes it.
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove the staging directory");
         }
     }
 }
 
-/// To be called before a node looks at its data directory `dir`: completes a renewal that was cut short after it
-/// counted, and removes one that was cut short before.
+/// Completes a replacement that was interrupted after its commit point, and discards one that was interrupted earlier. Call it before a node reads its data directory `dir`.
 ///
 /// # Errors
-/// [`DataDirError::Unfinished`] when there is nothing but such a beginning: a node would begin with nothing.
-pub(crate) fn settle(dir: &Path) -> Result<(), DataDirError> {
-    let in_dir = |source| DataDirError::Io { path: dir.display().to_string(), source };
-    let unfinished = dir.join(UNFINISHED);
-    let pending = underway(dir).map_err(in_dir)?.map(|(path, _)| path);
+/// Returns [`DataDirError::IncompleteRestore`] if the directory contains only uncommitted staged data, because the node would otherwise start empty.
+pub(crate) fn finish_interrupted(dir: &Path) -> Result<(), DataDirError> {
+    let io_error = |source| DataDirError::Io { path: dir.display().to_string(), source };
+    let unfinished = dir.join(STAGING_DIR);
+    let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
     if pending.is_none() && !unfinished.exists() {
         return Ok(());
     }
-    // An outdated directory must stay untouched. Other errors may be the damage that the renewal repairs.
+    // An outdated directory must stay untouched. Other errors may be the corruption that the replacement repairs.
     for path in std::iter::once(dir).chain(pending.as_deref()) {
         if let Err(outdated @ DataDirError::Outdated { .. }) = read_identity(path) {
             return Err(outdated);
         }
     }
     let _lock = DataDir::lock(dir)?;
-    place(dir).map_err(in_dir)?;
-    match PARTS.iter().any(|part| dir.join(part).exists()) {
-        true => remove(&unfinished).map_err(in_dir),
-        false => Err(DataDirError::Unfinished { path: dir.display().to_string() }),
+    complete_pending(dir).map_err(io_error)?;
+    match NODE_FILES.iter().any(|part| dir.join(part).exists()) {
+        true => remove(&unfinished).map_err(io_error),
+        false => Err(DataDirError::IncompleteRestore { path: dir.display().to_string() }),
     }
 }
 
-/// The renewal that counts and is not complete: its directory, and when it was.
-fn underway(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
+/// Returns the directory and timestamp of a committed replacement that has not been completed.
+fn find_pending(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         entries => entries?,
@@ -110,20 +107,20 @@ fn underway(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if let Some(time) = name.strip_prefix(NEW).or_else(|| name.strip_prefix(PLACING)) {
+        if let Some(time) = name.strip_prefix(NEW_PREFIX).or_else(|| name.strip_prefix(PLACING_PREFIX)) {
             return Ok(Some((entry.path(), time.to_owned())));
         }
     }
     Ok(None)
 }
 
-/// Does what is left to do of a renewal that counts.
-fn place(dir: &Path) -> io::Result<()> {
-    let Some((new, time)) = underway(dir)? else { return Ok(()) };
-    let placing = dir.join(format!("{PLACING}{time}"));
+/// Performs the remaining steps of a committed replacement.
+fn complete_pending(dir: &Path) -> io::Result<()> {
+    let Some((new, time)) = find_pending(dir)? else { return Ok(()) };
+    let placing = dir.join(format!("{PLACING_PREFIX}{time}"));
     if new != placing {
-        let aside = dir.join(format!("{ASIDE}{time}"));
-        for part in PARTS.iter().filter(|part| dir.join(part).exists()) {
+        let aside = dir.join(format!("{ASIDE_PREFIX}{time}"));
+        for part in NODE_FILES.iter().filter(|part| dir.join(part).exists()) {
             fs::create_dir_all(&aside)?;
             fs::rename(dir.join(part), aside.join(part))?;
         }
@@ -134,9 +131,9 @@ fn place(dir: &Path) -> io::Result<()> {
         fs::rename(&new, &placing)?;
         sync(dir)?;
     }
-    for part in PARTS.iter().rev().filter(|part| placing.join(part).exists()) {
+    for part in NODE_FILES.iter().rev().filter(|part| placing.join(part).exists()) {
         fs::rename(placing.join(part), dir.join(part))?;
-        // A node with an identity has all the rest.
+        // Sync after each rename, so that the identity appears only once all other files are in place.
         sync(dir)?;
     }
     fs::remove_dir_all(&placing)?;
@@ -161,68 +158,68 @@ mod tests {
     use super::*;
 
     fn fill(dir: &Path, content: &str) {
-        for part in PARTS {
+        for part in NODE_FILES {
             fs::write(dir.join(part), content).unwrap();
         }
     }
 
     fn content(dir: &Path) -> Vec<String> {
-        PARTS.iter().map(|part| fs::read_to_string(dir.join(part)).unwrap_or_default()).collect()
+        NODE_FILES.iter().map(|part| fs::read_to_string(dir.join(part)).unwrap_or_default()).collect()
     }
 
-    /// Everything is new, and what was there is aside.
+    /// Returns the expected contents after a replacement: the new files, and the old files that were moved aside.
     fn all_new() -> (Vec<String>, Vec<String>) {
-        (vec!["new".into(); PARTS.len()], vec!["old".into(); PARTS.len()])
+        (vec!["new".into(); NODE_FILES.len()], vec!["old".into(); NODE_FILES.len()])
     }
 
     #[test]
-    fn the_new_takes_the_place_of_the_old_which_is_kept() {
+    fn commit_replaces_data_and_keeps_old_copy() {
         let dir = TempDir::new().unwrap();
         fill(dir.path(), "old");
         fs::write(dir.path().join("backup"), "not a part").unwrap();
         let lock = Arc::new(DataDir::lock(dir.path()).unwrap());
-        drop(Renewal::begin(Arc::clone(&lock)).unwrap());
-        assert_eq!(content(dir.path()), ["old"; PARTS.len()], "given up");
-        let renewal = Renewal::begin(lock).unwrap();
-        fill(renewal.path(), "new");
-        let aside = renewal.commit().unwrap().unwrap();
+        drop(StagingDir::create(Arc::clone(&lock)).unwrap());
+        assert_eq!(content(dir.path()), ["old"; NODE_FILES.len()], "an abandoned replacement changed the data");
+        let staging = StagingDir::create(lock).unwrap();
+        fill(staging.path(), "new");
+        let aside = staging.commit().unwrap().unwrap();
         assert_eq!((content(dir.path()), content(&aside)), all_new());
-        let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-        left.retain(|name| !PARTS.contains(&name.to_str().unwrap()));
-        left.sort();
-        assert_eq!(left, ["LOCK", aside.file_name().unwrap().to_str().unwrap(), "backup"]);
+        let mut remaining: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
+        remaining.retain(|name| !NODE_FILES.contains(&name.to_str().unwrap()));
+        remaining.sort();
+        assert_eq!(remaining, ["LOCK", aside.file_name().unwrap().to_str().unwrap(), "backup"]);
     }
 
-    /// Cut short after each rename there is, it is completed; cut short before it counts, it leaves nothing.
+    /// A crash after any rename is completed on restart. A crash before the commit point leaves the old data.
     #[test]
-    fn a_crash_at_any_point_leaves_one_of_both() {
-        for done in 0..=2 * PARTS.len() {
+    fn crash_at_any_point_leaves_old_or_new_data() {
+        for done in 0..=2 * NODE_FILES.len() {
             let dir = TempDir::new().unwrap();
             let (dir, aside) = (dir.path(), dir.path().join("aside-T"));
-            let new = if done < PARTS.len() { dir.join("new-T") } else { dir.join("placing-T") };
+            let new = if done < NODE_FILES.len() { dir.join("new-T") } else { dir.join("placing-T") };
             fs::create_dir_all(&new).unwrap();
             fs::create_dir_all(&aside).unwrap();
             fill(dir, "old");
             fill(&new, "new");
-            for part in PARTS.iter().take(done) {
+            for part in NODE_FILES.iter().take(done) {
                 fs::rename(dir.join(part), aside.join(part)).unwrap();
             }
-            for part in PARTS.iter().rev().take(done.saturating_sub(PARTS.len())) {
+            for part in NODE_FILES.iter().rev().take(done.saturating_sub(NODE_FILES.len())) {
                 fs::rename(new.join(part), dir.join(part)).unwrap();
             }
-            settle(dir).unwrap();
+            finish_interrupted(dir).unwrap();
             assert_eq!((content(dir), content(&aside)), all_new());
-            assert!(!new.exists() && underway(dir).unwrap().is_none());
+            assert!(!new.exists() && find_pending(dir).unwrap().is_none());
         }
 
         let dir = TempDir::new().unwrap();
-        let unfinished = dir.path().join(UNFINISHED);
+        let unfinished = dir.path().join(STAGING_DIR);
         fs::create_dir(&unfinished).unwrap();
-        let refused = settle(dir.path()).unwrap_err().to_string();
-        assert!(refused.contains("was not completed"), "{refused}");
+        let error = finish_interrupted(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("was not completed"), "{error}");
         fill(dir.path(), "old");
-        settle(dir.path()).unwrap();
-        assert!(!unfinished.exists() && content(dir.path()) == ["old"; PARTS.len()]);
-        settle(&dir.path().join("nowhere")).unwrap();
+        finish_interrupted(dir.path()).unwrap();
+        assert!(!unfinished.exists() && content(dir.path()) == ["old"; NODE_FILES.len()]);
+        finish_interrupted(&dir.path().join("nowhere")).unwrap();
     }
 }

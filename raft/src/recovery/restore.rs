@@ -5,22 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::consensus::member::Member;
-use crate::disk::data_dir::{BOOTSTRAP, DataDir, DataDirError, LOCK, LOG, STATE, is_of_the_volume};
+use crate::disk::data_dir::{BOOTSTRAP, DataDir, DataDirError, LOCK, LOG, STATE, is_system_entry};
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
-use crate::recovery::renewal::UNFINISHED;
+use crate::recovery::renewal::STAGING_DIR;
 use crate::snapshot::backup::BackupReader;
 use crate::store::at_rest;
 use crate::store::errors::OpenError;
 
-/// Files that a node creates while it waits for a cluster, and that an interrupted restore leaves.
-const BLANK_FILES: [&str; 7] = [LOCK, LOG, "log-newest", STATE, "ballast", BOOTSTRAP, UNFINISHED];
+/// Files that a node creates while it waits for a cluster, or that an interrupted restore leaves behind.
+const EMPTY_NODE_FILES: [&str; 7] = [LOCK, LOG, "log-newest", STATE, "ballast", BOOTSTRAP, STAGING_DIR];
 
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on I/O.
 ///
 /// # Errors
-/// The directory is not empty, the backup is invalid, or the disk fails. The whole backup is verified
-/// before anything is written.
+/// Fails if the directory is not empty, the backup is invalid, or the disk returns an error. The entire backup is verified before anything is written.
 pub async fn restore(
     backup: BackupReader<impl Read>,
     data_dir: &Path,
@@ -30,39 +29,39 @@ pub async fn restore(
     check_empty(data_dir)?;
     let state = backup.read()?;
     let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
-    // Again, now that the directory is locked.
+    // Check again, now that the directory is locked.
     check_empty(data_dir)?;
-    remove_blank_store(&dir).await?;
+    remove_empty_store(&dir).await?;
     new_cluster::create(dir, member, state, tokens).await
 }
 
 fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
     let path = || dir.display().to_string();
-    let in_dir = |source| RecoveryError::Io { path: path(), source };
+    let io_error = |source| RecoveryError::Io { path: path(), source };
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(in_dir)?,
+        entries => entries.map_err(io_error)?,
     };
     for entry in entries {
-        let found = entry.map_err(in_dir)?.file_name().to_string_lossy().into_owned();
-        if !is_of_the_volume(&found) && !BLANK_FILES.contains(&found.as_str()) {
+        let found = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
+        if !is_system_entry(&found) && !EMPTY_NODE_FILES.contains(&found.as_str()) {
             return Err(RecoveryError::NotEmpty { path: path(), found });
         }
     }
     Ok(())
 }
 
-/// Removes the log and state of a node that never joined a cluster, and rejects any others.
-async fn remove_blank_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
-    let (path, shown) = (|name: &str| dir.path().join(name), || dir.path().display().to_string());
+/// Removes the log and state of a node that never joined a cluster. Fails if they contain data.
+async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
+    let (path, dir_name) = (|name: &str| dir.path().join(name), || dir.path().display().to_string());
     let Some(found) = [LOG, STATE].into_iter().find(|name| path(name).exists()) else { return Ok(()) };
     match at_rest::create(Arc::clone(dir)).await {
         Err(OpenError::DataDir(DataDirError::IdentityMissing { .. }) | OpenError::Damaged(_)) => {
-            return Err(RecoveryError::NotEmpty { path: shown(), found: found.to_owned() });
+            return Err(RecoveryError::NotEmpty { path: dir_name(), found: found.to_owned() });
         }
         created => created?,
     }
     std::fs::remove_file(path("log-newest"))
         .and_then(|()| [LOG, STATE].into_iter().try_for_each(|name| std::fs::remove_dir_all(path(name))))
-        .map_err(|source| RecoveryError::Io { path: shown(), source })
+        .map_err(|source| RecoveryError::Io { path: dir_name(), source })
 }

@@ -1,20 +1,13 @@
-//! Which sessions live, as the leader knows it.
+//! The leader's view of which sessions are alive.
 //!
-//! **Idea.** That a session was opened and that it has ended stands in the log ([`crate::state`]'s `sessions`). Between the
-//! two its client says now and then that it is there, and that goes to the leader's memory alone: no entry, no disk, and one
-//! question to the others for all clients that speak at the same time. The leader has the end of a session written when its
-//! client was silent for the whole time to live.
+//! **Design.** Opening and closing a session are log entries (see `sessions` in [`crate::state`]). In between, the client sends periodic renewals, which the leader records only in memory. They need no log entry and no disk write, and concurrent renewals share one leadership confirmation. The leader proposes a session's expiry once its client has been silent for the full TTL.
 //!
-//! **What a client may rely on.** When it was told that its session was renewed, the session lives for its whole time to live
-//! from the moment at which it asked, whatever happens to the leader:
-//! - A renewal counts only when its node still led after it was noted, by a majority of votes, as for a read index. So a later
-//!   leader was elected behind that moment.
-//! - Every leader gives all sessions their whole time anew, from when it knows them all.
-//! - No time passes for sessions while the leader's process is stopped, its disk hangs, or a majority does not answer it;
-//!   after the latter two they have their whole time anew.
-//! - A session whose end is proposed is not renewed any more.
+//! **Guarantee.** After a successful renewal, the session lives for its full TTL from the moment the client sent the request, whatever happens to the leader:
+//! - A renewal succeeds only if a majority confirms the node's leadership after the renewal was recorded, as for a read index. Any later leader was therefore elected after that moment.
+//! - A new leader resets every session to its full TTL, counted from when it knows all sessions.
+//! - The session clock stops while the leader's process is paused, its disk is stalled, or it cannot reach a majority. After the latter two, all sessions are reset to their full TTL.
+//! - A session cannot be renewed once its expiry has been proposed.
 //!
-//! **What it costs others.** Keys and locks of a client that died are free after its time to live and some 300 ms, and up to
-//! an election later when the leader died as well.
+//! **Cost.** The keys and locks of a dead client are released after its TTL plus about 300 ms, and up to one election later if the leader also failed.
 
 pub(crate) mod table;

@@ -1,4 +1,4 @@
-//! What is drawn in a simulation: from its seed, by whoever comes next.
+//! The simulation's seeded random number generator, shared by all code on the thread.
 
 use std::cell::RefCell;
 
@@ -6,27 +6,27 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
 thread_local! {
-    /// `None` on threads that no simulation runs on.
+    /// `None` on threads that are not running a simulation.
     static RANDOM: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Has everything that is drawn on this thread follow from `seed`, from here on.
-pub(super) fn begin(seed: u64) {
+/// Seeds all subsequent randomness on this thread.
+pub(super) fn set_seed(seed: u64) {
     RANDOM.set(Some(StdRng::seed_from_u64(seed)));
 }
 
-/// A number from 0 on, below `bound`.
-pub(crate) fn below(bound: u64) -> u64 {
+/// Returns a random number in `0..bound`.
+pub(crate) fn random_below(bound: u64) -> u64 {
     RANDOM.with_borrow_mut(|random| random.as_mut().unwrap().random_range(0..bound))
 }
 
-/// Whether something happens that does so `percent` times in a hundred.
-pub(super) fn happens(percent: u64) -> bool {
-    below(100) < percent
+/// Returns `true` with a probability of `percent` percent.
+pub(super) fn with_probability(percent: u64) -> bool {
+    random_below(100) < percent
 }
 
-/// A generator of its own.
-pub(super) fn generator() -> StdRng {
+/// Returns a new generator, seeded from the simulation's generator if there is one.
+pub(super) fn fork_rng() -> StdRng {
     let seed = RANDOM.with_borrow_mut(|random| random.as_mut().map(Rng::next_u64));
     StdRng::seed_from_u64(seed.unwrap_or_else(rand::random))
 }
@@ -42,29 +42,28 @@ fn seeded_bytes(length: usize) -> Option<Vec<u8>> {
     bytes.ok().flatten()
 }
 
-/// Takes the place of the C library's. The standard library asks it for the keys of its maps, and tokio makes of these what its
-/// `select!` draws from. Others look for the real one by its name, and find it.
+/// Overrides the C library's `getrandom`. The standard library calls it to seed hash maps, and tokio derives the randomness of `select!` from those seeds. Code that looks the symbol up dynamically still gets the real function.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "a function of the C library")]
+#[allow(unsafe_code, reason = "overrides a C library function")]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
     match seeded_bytes(length) {
-        // SAFETY: as the caller of the function promises, there is room for so many bytes.
+        // SAFETY: the caller provides `length` writable bytes.
         Some(bytes) => unsafe {
             buffer.copy_from_nonoverlapping(bytes.as_ptr(), length);
             isize::try_from(length).unwrap_or(isize::MAX)
         },
-        // SAFETY: the same, and what the function does itself.
+        // SAFETY: the caller provides `length` writable bytes, and the real function makes the same system call.
         None => unsafe {
-            let drawn = libc::syscall(libc::SYS_getrandom, buffer, length, flags);
-            isize::try_from(drawn).unwrap_or(-1)
+            let written = libc::syscall(libc::SYS_getrandom, buffer, length, flags);
+            isize::try_from(written).unwrap_or(-1)
         },
     }
 }
 
 /// Overrides the function that seeds the standard library's hash maps on macOS.
 #[cfg(target_os = "macos")]
-#[allow(unsafe_code, reason = "a function of the C library")]
+#[allow(unsafe_code, reason = "overrides a C library function")]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn CCRandomGenerateBytes(buffer: *mut u8, length: usize) -> libc::CCRNGStatus {
     // SAFETY: the caller provides `length` writable bytes.

@@ -1,98 +1,98 @@
-//! What happens to the nodes.
+//! Injects power losses and network partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use turmoil::Sim;
 
-use crate::simulation::chance::{below, happens};
+use crate::simulation::chance::{random_below, with_probability};
 use crate::simulation::world::{NODES, World};
 
-/// How two nodes are kept apart.
+/// A type of network partition between two nodes.
 #[derive(Debug, Clone, Copy)]
-enum Cut {
-    /// What is sent is lost.
+enum PartitionKind {
+    /// Messages are dropped in both directions.
     Both,
-    /// Only what the first sends.
+    /// Only messages from the first node are dropped.
     OneWay,
-    /// What is sent arrives when it is over.
+    /// Messages are delayed until the partition heals.
     Held,
 }
 
-/// What is going on, and until when.
+/// The active faults and the times at which they end.
 #[derive(Default)]
 pub(super) struct Faults {
     next: Duration,
-    without_power: BTreeMap<&'static str, Duration>,
-    cut: BTreeMap<(&'static str, &'static str), (Cut, Duration)>,
+    powered_off: BTreeMap<&'static str, Duration>,
+    partitions: BTreeMap<(&'static str, &'static str), (PartitionKind, Duration)>,
 }
 
-fn ms(from: u64, to: u64) -> Duration {
-    Duration::from_millis(from + below(to - from))
+fn random_ms(from: u64, to: u64) -> Duration {
+    Duration::from_millis(from + random_below(to - from))
 }
 
 impl Faults {
-    /// Ends what is due, and begins something now and then.
-    pub(super) fn go_on(&mut self, sim: &mut Sim<'_>, world: &World) {
+    /// Ends faults that are due, and occasionally starts a new one.
+    pub(super) fn step(&mut self, sim: &mut Sim<'_>, world: &World) {
         let now = sim.elapsed();
-        self.end_before(now, sim, world);
+        self.heal_due(now, sim, world);
         if now < self.next {
             return;
         }
-        self.next = now + ms(50, 2000);
-        match below(6) {
-            // All of them, and back in any order.
+        self.next = now + random_ms(50, 2000);
+        match random_below(6) {
+            // All nodes lose power and restart in random order.
             0 => {
                 for name in NODES {
-                    self.cut_power(name, now + ms(1, 3000), sim, world);
+                    self.cut_power(name, now + random_ms(1, 3000), sim, world);
                 }
             }
             1 | 2 => {
-                let name = NODES[usize::try_from(below(3)).unwrap()];
-                self.cut_power(name, now + ms(1, 3000), sim, world);
+                let name = NODES[usize::try_from(random_below(3)).unwrap()];
+                self.cut_power(name, now + random_ms(1, 3000), sim, world);
             }
             _ => {
-                let one = usize::try_from(below(3)).unwrap();
-                let pair = (NODES[one], NODES[(one + 1 + usize::from(happens(50))) % 3]);
-                if !self.cut.contains_key(&pair) && !self.cut.contains_key(&(pair.1, pair.0)) {
-                    let cut = [Cut::Both, Cut::OneWay, Cut::Held][usize::try_from(below(3)).unwrap()];
-                    world.note(now, format_args!("{} and {} are apart: {cut:?}", pair.0, pair.1));
-                    match cut {
-                        Cut::Both => sim.partition(pair.0, pair.1),
-                        Cut::OneWay => sim.partition_oneway(pair.0, pair.1),
-                        Cut::Held => sim.hold(pair.0, pair.1),
+                let first = usize::try_from(random_below(3)).unwrap();
+                let pair = (NODES[first], NODES[(first + 1 + usize::from(with_probability(50))) % 3]);
+                if !self.partitions.contains_key(&pair) && !self.partitions.contains_key(&(pair.1, pair.0)) {
+                    let kind = [PartitionKind::Both, PartitionKind::OneWay, PartitionKind::Held][usize::try_from(random_below(3)).unwrap()];
+                    world.record_event(now, format_args!("{} and {} are partitioned: {kind:?}", pair.0, pair.1));
+                    match kind {
+                        PartitionKind::Both => sim.partition(pair.0, pair.1),
+                        PartitionKind::OneWay => sim.partition_oneway(pair.0, pair.1),
+                        PartitionKind::Held => sim.hold(pair.0, pair.1),
                     }
                     // Some partitions outlast the time for which a watch may be stale.
-                    self.cut
-                        .insert(pair, (cut, now + if happens(25) { ms(5000, 8000) } else { ms(10, 4000) }));
+                    self.partitions
+                        .insert(pair, (kind, now + if with_probability(25) { random_ms(5000, 8000) } else { random_ms(10, 4000) }));
                 }
             }
         }
     }
 
-    /// Ends everything.
-    pub(super) fn end(&mut self, sim: &mut Sim<'_>, world: &World) {
-        self.end_before(Duration::MAX, sim, world);
+    /// Ends all faults.
+    pub(super) fn heal_all(&mut self, sim: &mut Sim<'_>, world: &World) {
+        self.heal_due(Duration::MAX, sim, world);
     }
 
     fn cut_power(&mut self, name: &'static str, until: Duration, sim: &mut Sim<'_>, world: &World) {
-        if self.without_power.insert(name, until).is_none() {
-            world.note(sim.elapsed(), format_args!("{name} loses its power"));
+        if self.powered_off.insert(name, until).is_none() {
+            world.record_event(sim.elapsed(), format_args!("{name} loses power"));
             sim.crash(name);
         }
     }
 
-    fn end_before(&mut self, now: Duration, sim: &mut Sim<'_>, world: &World) {
-        for (name, _) in self.without_power.extract_if(.., |_, until| *until <= now) {
-            world.note(sim.elapsed(), format_args!("{name} has power"));
+    fn heal_due(&mut self, now: Duration, sim: &mut Sim<'_>, world: &World) {
+        for (name, _) in self.powered_off.extract_if(.., |_, until| *until <= now) {
+            world.record_event(sim.elapsed(), format_args!("{name} restarts"));
             sim.bounce(name);
         }
-        for ((one, other), (cut, _)) in self.cut.extract_if(.., |_, (_, until)| *until <= now) {
-            world.note(sim.elapsed(), format_args!("{one} and {other} are together"));
-            match cut {
-                Cut::Both => sim.repair(one, other),
-                Cut::OneWay => sim.repair_oneway(one, other),
-                Cut::Held => sim.release(one, other),
+        for ((first, second), (kind, _)) in self.partitions.extract_if(.., |_, (_, until)| *until <= now) {
+            world.record_event(sim.elapsed(), format_args!("{first} and {second} are reconnected"));
+            match kind {
+                PartitionKind::Both => sim.repair(first, second),
+                PartitionKind::OneWay => sim.repair_oneway(first, second),
+                PartitionKind::Held => sim.release(first, second),
             }
         }
     }

@@ -1,35 +1,35 @@
-//! What clients did, and what they were told.
+//! The history of client operations and their results.
 
 use std::time::Duration;
 
-/// They always hold the same.
-pub(super) const TOGETHER: [&str; 3] = ["together/a", "together/b", "together/c"];
+/// Counters that are always incremented in one transaction, and so must always be equal.
+pub(super) const LINKED_COUNTERS: [&str; 3] = ["together/a", "together/b", "together/c"];
 
-/// Why a write was not acknowledged.
+/// The reason a write was not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum WriteFailure {
     NotApplied,
-    /// Nobody knows whether it was.
+    /// The write may or may not have been applied.
     Unknown,
 }
 
-/// What a client did, and was told. Each value is written once.
+/// A client operation and its result. Every written value is unique.
 #[derive(Debug, Clone)]
-pub(super) enum What {
-    /// Gives the revision.
-    Put { key: String, value: String, result: Result<u64, Refusal> },
-    /// A key that goes away by itself after so long.
-    PutFor { key: String, time: Duration, result: Result<u64, Refusal> },
-    /// A linearizable read at `revision`: the key's own revision, and its value.
+pub(super) enum ClientOp {
+    /// A put. A successful result is its revision.
+    Put { key: String, value: String, result: Result<u64, WriteFailure> },
+    /// A put with a TTL.
+    PutWithTtl { key: String, ttl: Duration, result: Result<u64, WriteFailure> },
+    /// A linearizable read at `revision`. `found` holds the key's revision and value.
     Read { key: String, revision: u64, found: Option<(u64, String)> },
-    /// Added 1 to a counter for the `done`th time, which made `sum`; sent as often as it took.
-    Counted { counter: String, done: i64, sum: i64, revision: u64 },
-    /// Is about to add 1 to each of [`TOGETHER`], in a transaction that is sent once.
-    SentTogether,
-    /// Has renewed a session, or found that it has ended, when its time was up at `until` at the earliest.
-    Renewed { session: u64, until: Duration, lives: bool },
-    /// Gives the sums, and the revision.
-    AddedTogether { result: Result<([i64; 3], u64), Refusal> },
+    /// The `done`th increment of a counter, retried as needed, which returned `sum`.
+    Incremented { counter: String, done: i64, sum: i64, revision: u64 },
+    /// Recorded before sending a transaction, without retries, that increments each of [`LINKED_COUNTERS`].
+    LinkedAddSent,
+    /// A session renewal, which reports whether the session is alive. `until` is the earliest time at which it may expire.
+    Renewed { session: u64, until: Duration, is_alive: bool },
+    /// The result of incrementing the linked counters: their new values and the revision.
+    LinkedAdd { result: Result<([i64; 3], u64), WriteFailure> },
     /// Cancelled a wait. `granted` is the state of its queue entry afterwards, while the session was still open.
     AbandonedWait { token: u64, was_granted: bool, cancelled: bool, granted: Option<bool> },
     /// Revoked an API token.
@@ -40,47 +40,47 @@ pub(super) enum What {
     Watching { position: u64 },
 }
 
-impl What {
-    /// The highest revision that the client knows of by that; 0 when it knows of none.
+impl ClientOp {
+    /// Returns the highest revision that this operation revealed to the client, or 0 if none.
     pub(super) fn revision(&self) -> u64 {
         match self {
-            Self::Put { result, .. } | Self::PutFor { result, .. } => result.unwrap_or(0),
+            Self::Put { result, .. } | Self::PutWithTtl { result, .. } => result.unwrap_or(0),
             Self::Read { revision, .. }
-            | Self::Counted { revision, .. }
+            | Self::Incremented { revision, .. }
             | Self::Revoked { revision, .. }
             | Self::UsedToken { revision, .. } => *revision,
-            Self::SentTogether
+            Self::LinkedAddSent
             | Self::Renewed { .. }
             | Self::AbandonedWait { .. }
             | Self::Watching { .. } => 0,
-            Self::AddedTogether { result } => result.map_or(0, |(_, revision)| revision),
+            Self::LinkedAdd { result } => result.map_or(0, |(_, revision)| revision),
         }
     }
 }
 
-/// An operation that has ended.
+/// A completed operation.
 #[derive(Debug, Clone)]
-pub(super) struct Done {
-    pub(super) begun: Duration,
+pub(super) struct HistoryEntry {
+    pub(super) started: Duration,
     pub(super) ended: Duration,
-    /// The highest revision that any client had been told of when it began.
-    pub(super) known: u64,
-    pub(super) what: What,
+    /// The highest revision acknowledged to any client when the operation started.
+    pub(super) known_revision: u64,
+    pub(super) op: ClientOp,
 }
 
-/// A counter that one client counts with.
+/// A client's progress in incrementing its counter.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
+pub(super) struct CounterProgress {
     pub(super) done: i64,
-    /// When the next one was sent first, if it was.
-    pub(super) open_since: Option<Duration>,
+    /// Time at which the pending increment was first sent, if there is one.
+    pub(super) pending_since: Option<Duration>,
 }
 
-/// A session of one client.
+/// A client's session.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lease {
     pub(super) session: u64,
-    pub(super) time: Duration,
-    /// When it was renewed last, at the earliest.
+    pub(super) ttl: Duration,
+    /// A lower bound on the time of the last renewal.
     pub(super) renewed: Duration,
 }

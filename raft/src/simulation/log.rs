@@ -1,4 +1,4 @@
-//! What the nodes of a simulation log, with the simulation's time and the name of the node.
+//! Prints the logs of simulated nodes, prefixed with the simulated time and the node name.
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
@@ -9,19 +9,19 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
-    /// The spans of turmoil's that this thread is in: they name the node.
+    /// The turmoil spans that this thread has entered. They identify the current node.
     static NODES: RefCell<Vec<(u64, String)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Prints everything from `Level::DEBUG` on.
+/// A subscriber that prints all events at `Level::DEBUG` or above.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct LogSubscriber {
     spans: AtomicU64,
 }
 
-struct Text(String);
+struct FieldFormatter(String);
 
-impl Visit for Text {
+impl Visit for FieldFormatter {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         match field.name() {
             "message" => write!(self.0, " {value:?}").unwrap(),
@@ -30,7 +30,7 @@ impl Visit for Text {
     }
 }
 
-impl Subscriber for Log {
+impl Subscriber for LogSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_ours = metadata.target().starts_with("hearth") || metadata.target().starts_with("openraft");
         *metadata.level() <= Level::DEBUG && is_ours || metadata.is_span() && metadata.name() == "node"
@@ -38,7 +38,7 @@ impl Subscriber for Log {
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {
         let id = self.spans.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut text = Text(String::new());
+        let mut text = FieldFormatter(String::new());
         span.record(&mut text);
         NODES.with_borrow_mut(|nodes| nodes.push((id, text.0)));
         Id::from_u64(id)
@@ -49,16 +49,16 @@ impl Subscriber for Log {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = Text(String::new());
+        let mut text = FieldFormatter(String::new());
         event.record(&mut text);
-        let at = turmoil::sim_elapsed().unwrap_or_default().as_millis();
+        let elapsed_ms = turmoil::sim_elapsed().unwrap_or_default().as_millis();
         let node = NODES.with_borrow(|nodes| nodes.last().map(|(_, name)| name.clone())).unwrap_or_default();
-        println!("{at:>6}{node} {} {}:{}", event.metadata().level(), event.metadata().target(), text.0);
+        println!("{elapsed_ms:>6}{node} {} {}:{}", event.metadata().level(), event.metadata().target(), text.0);
     }
 
     fn enter(&self, _: &Id) {}
 
     fn exit(&self, id: &Id) {
-        NODES.with_borrow_mut(|nodes| nodes.retain(|(there, _)| *there != id.into_u64()));
+        NODES.with_borrow_mut(|nodes| nodes.retain(|(span_id, _)| *span_id != id.into_u64()));
     }
 }

@@ -7,66 +7,66 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::simulation::chance::{below, happens};
+use crate::simulation::chance::{random_below, with_probability};
 use crate::simulation::clients::now;
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::world::World;
 use crate::state::tests::{context_of, create_token, put};
-use crate::state::watch::Watched;
+use crate::state::watch::WatchOutcome;
 use crate::store::Store;
 
 const LOCK: &str = "job";
 
 /// Runs one client of each kind until the faults end.
 pub(super) async fn run(node: &str, store: &Store, world: &World) {
-    let report = |what| world.done(node, &Done { begun: now(), ended: now(), known: 0, what });
+    let report = |what| world.record_operation(node, &HistoryEntry { started: now(), ended: now(), known_revision: 0, op: what });
     tokio::join!(
         repeat(world, async || abandon_wait(store).await.map(report)),
         repeat(world, async || share_token(node, store, world).await.map(report)),
         repeat(world, async || {
             let mut watcher = store.watch("k", None).await.ok()?;
-            while !world.is_over.get() {
+            while !world.faults_ended.get() {
                 let heartbeat = Instant::now() + Duration::from_millis(250);
                 while let Ok(watched) = timeout_at(heartbeat, watcher.changed()).await {
-                    (watched == Watched::Events).then_some(())?;
+                    (watched == WatchOutcome::Events).then_some(())?;
                 }
-                report(What::Watching { position: watcher.position().revision() });
+                report(ClientOp::Watching { position: watcher.position().revision() });
             }
             Some(())
         }),
     );
 }
 
-/// Repeats `step`, which gives up at its first error.
+/// Repeats `step` until the faults end. Each run of `step` stops at its first error.
 async fn repeat(world: &World, step: impl AsyncFn() -> Option<()>) {
-    while !world.is_over.get() {
-        sleep(Duration::from_millis(below(300))).await;
+    while !world.faults_ended.get() {
+        sleep(Duration::from_millis(random_below(300))).await;
         step().await;
     }
 }
 
 /// Requests the lock, sometimes twice, and cancels the first request whether or not it was granted.
-async fn abandon_wait(store: &Store) -> Option<What> {
-    let session = store.write(&Op::OpenSession { ttl_ms: 1000, about: Bytes::new() }).await.ok()?.revision;
+async fn abandon_wait(store: &Store) -> Option<ClientOp> {
+    let session = store.write(&Op::OpenSession { ttl_ms: 1000, metadata: Bytes::new() }).await.ok()?.revision;
     let acquire = Op::AcquireLock { lock: LOCK.into(), session, permits: 1, value: Bytes::new(), wait: true };
     let token = store.write(&acquire).await.ok()?.revision;
-    if happens(30) {
+    if with_probability(30) {
         store.write(&acquire).await.ok()?;
     }
-    sleep(Duration::from_millis(below(300))).await;
-    let was_granted = store.own_view().holds_lock(LOCK, token) == Some(true);
+    sleep(Duration::from_millis(random_below(300))).await;
+    let was_granted = store.unchecked_view().holds_lock(LOCK, token) == Some(true);
     let cancel = Op::CancelWait { lock: LOCK.into(), session, revision: token };
     let cancelled = matches!(store.write(&cancel).await.ok()?.reply, Reply::Deleted { .. });
     let view = store.linearizable_view().await.ok()?;
     view.session(session)?;
     store.write(&Op::EndSession { session, expired: false }).await.ok()?;
-    Some(What::AbandonedWait { token, was_granted, cancelled, granted: view.holds_lock(LOCK, token) })
+    Some(ClientOp::AbandonedWait { token, was_granted, cancelled, granted: view.holds_lock(LOCK, token) })
 }
 
 /// Replaces, revokes or uses the token that the clients of all nodes share.
-async fn share_token(node: &str, store: &Store, world: &World) -> Option<What> {
+async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientOp> {
     let id = world.token.borrow().clone();
-    match below(4) {
+    match random_below(4) {
         0 => {
             let id = format!("{node}@{}", now().as_nanos());
             store.write(&create_token(&id, 0)).await.ok()?;
@@ -75,11 +75,11 @@ async fn share_token(node: &str, store: &Store, world: &World) -> Option<What> {
         }
         1 => {
             let revision = store.write(&Op::RevokeToken { name_or_id: id.clone() }).await.ok()?.revision;
-            Some(What::Revoked { id, revision })
+            Some(ClientOp::Revoked { id, revision })
         }
         _ => {
             let revision = store.write_with(&context_of(&id), &put("secured", b"")).await.ok()?.revision;
-            Some(What::UsedToken { id, revision })
+            Some(ClientOp::UsedToken { id, revision })
         }
     }
 }

@@ -1,18 +1,12 @@
-//! Whole clusters in one thread, with time and a network that exist in memory alone.
+//! Deterministic simulation of entire clusters on one thread, with simulated time and network.
 //!
-//! **Idea.** [turmoil](https://docs.rs/turmoil) runs each node in a runtime of its own, whose time it moves on, and delivers
-//! what they send to each other. So a minute of a cluster passes in a second, any moment can be hit, and a seed names what
-//! has happened. Clients use the stores of the nodes while these lose their power and their lines, and the
-//! [`invariants`] look at everything.
+//! **Design.** [turmoil](https://docs.rs/turmoil) runs each node in its own runtime, advances its clock and delivers its messages. A minute of cluster time passes in about a second, faults can strike at any point, and a seed reproduces a run. Clients use the nodes' stores while the nodes suffer power loss and network faults, and the [`invariants`] check everything that happens.
 //!
-//! **What is real:** the whole store, from [`Store::open`](crate::store::Store::open) on: founding, peers and their
-//! connections, openraft, log, state machine, read index, clocks, sessions.
+//! **Real components:** the entire store, starting from [`Store::open`](crate::store::Store::open): bootstrap, peer connections, openraft, the log, the state machine, read index, clocks and sessions.
 //!
-//! **What is not.** There are no threads: work in the background is done at once, between two moments. The log's disk takes
-//! its time, and loses what was not synced; the state at rest is written in one moment, because sled has threads of its
-//! own. Power losses there are what `chaos power-loss` is for. The connections between nodes have no TLS.
+//! **Simplifications.** There are no threads, so background work completes instantly between two steps. The log's disk has latency and loses unsynced data. Checkpoints are written in a single step, because sled has its own threads. `chaos power-loss` covers power loss during a checkpoint. Peer connections do not use TLS.
 //!
-//! `HEARTH_SIMULATIONS` says how many seeds are tried, and `HEARTH_TEST_SEED` the first of them. To see what the nodes of one log:
+//! `HEARTH_SIMULATIONS` sets the number of seeds to try, and `HEARTH_TEST_SEED` sets the first one. To see the node logs for one seed:
 //!
 //! ```text
 //! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 cargo test --workspace --lib no_seed_breaks -- --nocapture
@@ -44,22 +38,22 @@ use crate::simulation::faults::Faults;
 use crate::simulation::world::{NODES, World};
 use crate::store::Store;
 
-/// For how long things happen to the nodes.
-const FAULTS_TIME: Duration = Duration::from_secs(20);
-/// For how long they may take behind that until all of them answer.
-const REST_MAX: Duration = Duration::from_secs(60);
-/// How often the nodes are looked into.
-const LOOK_INTERVAL_MS: u128 = 5;
+/// Duration of the fault injection phase.
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(20);
+/// Maximum time after the fault phase for all nodes to respond again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between inspections of the nodes' internal state.
+const INSPECT_INTERVAL_MS: u128 = 5;
 
-/// The nodes before anything has happened. Their disks go with what is returned last.
-fn begin<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) {
-    chance::begin(seed);
+/// Creates a simulation whose nodes have not run yet. Dropping the returned directory deletes their disks.
+fn new_simulation<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) {
+    chance::set_seed(seed);
     let disks = TempDir::new().unwrap();
     let world = Rc::new(world);
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
-        .simulation_duration(2 * (FAULTS_TIME + REST_MAX))
+        .simulation_duration(2 * (FAULT_PHASE_DURATION + RECOVERY_TIMEOUT))
         .min_message_latency(Duration::ZERO)
         .max_message_latency(Duration::from_millis(5))
         .tcp_capacity(4096)
@@ -71,30 +65,30 @@ fn begin<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) {
     (sim, world, disks)
 }
 
-/// Everything that happened, in order; or what must not happen, and what was before it.
+/// Runs one simulation. Returns its trace, or the invariant violation and the events that preceded it.
 fn run(seed: u64) -> Result<Vec<String>, String> {
-    let (mut sim, world, _disks) = begin(seed, World::new());
+    let (mut sim, world, _disks) = new_simulation(seed, World::new());
     let mut faults = Faults::default();
-    let is_sound = || world.violation.borrow().is_none();
-    while is_sound() && world.rested.borrow().len() < NODES.len() {
+    let no_violation = || world.violation.borrow().is_none();
+    while no_violation() && world.final_views.borrow().len() < NODES.len() {
         let now = sim.elapsed();
-        if now < FAULTS_TIME {
-            faults.go_on(&mut sim, &world);
-        } else if !world.is_over.replace(true) {
-            faults.end(&mut sim, &world);
-        } else if now > FAULTS_TIME + REST_MAX {
-            let rested = world.rested.borrow().keys().copied().collect::<Vec<_>>();
-            world.violated(format!("only {rested:?} answer {REST_MAX:?} after all faults have ended"));
+        if now < FAULT_PHASE_DURATION {
+            faults.step(&mut sim, &world);
+        } else if !world.faults_ended.replace(true) {
+            faults.heal_all(&mut sim, &world);
+        } else if now > FAULT_PHASE_DURATION + RECOVERY_TIMEOUT {
+            let recovered = world.final_views.borrow().keys().copied().collect::<Vec<_>>();
+            world.report_violation(format!("only {recovered:?} responded within {RECOVERY_TIMEOUT:?} after the last fault"));
         }
         if let Err(error) = sim.step() {
-            world.violated(format!("a node ended: {error}"));
+            world.report_violation(format!("a node exited: {error}"));
         }
-        if now.as_millis().is_multiple_of(LOOK_INTERVAL_MS) {
-            world.look(now);
+        if now.as_millis().is_multiple_of(INSPECT_INTERVAL_MS) {
+            world.inspect_nodes(now);
         }
     }
-    if is_sound() {
-        for view in world.rested.borrow().values() {
+    if no_violation() {
+        for view in world.final_views.borrow().values() {
             world.check(|invariant| invariant.end(view));
         }
     }
@@ -102,22 +96,22 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
     match world.violation.take() {
         None => Ok(trace),
         Some(violation) => {
-            let last = trace.len().saturating_sub(60);
-            Err(format!("HEARTH_TEST_SEED={seed}: {violation}\n{}", trace[last..].join("\n")))
+            let tail_start = trace.len().saturating_sub(60);
+            Err(format!("HEARTH_TEST_SEED={seed}: {violation}\n{}", trace[tail_start..].join("\n")))
         }
     }
 }
 
-/// TCP repairs that, or breaks. Should a connection ever go on without its answers, it must not keep a node from reading for good.
+/// TCP normally retransmits or breaks the connection. If a connection ever stays open but loses its responses, it must not block the node's reads forever.
 #[test]
-fn a_connection_that_only_swallows_questions_is_given_up() {
-    let (mut sim, world, _disks) = begin(seed(), World::new());
+fn abandons_connection_that_loses_responses() {
+    let (mut sim, world, _disks) = new_simulation(seed(), World::new());
     let reads = |world: &World, node| {
         let trace = world.trace.borrow();
         let reads = trace.iter().filter(|line| line.contains(&format!(" {node}.")) && line.contains("Read"));
         reads.count()
     };
-    let go_on = |sim: &mut Sim<'_>, world: &World, time: Duration| {
+    let advance = |sim: &mut Sim<'_>, world: &World, time: Duration| {
         let until = sim.elapsed() + time;
         while sim.elapsed() < until {
             sim.step().unwrap();
@@ -126,29 +120,29 @@ fn a_connection_that_only_swallows_questions_is_given_up() {
     };
     let leader = || {
         let stores = world.stores.borrow();
-        let leads = |store: &Weak<Store>| store.upgrade().is_some_and(|store| store.inside().leads);
-        stores.iter().find(|(_, store)| leads(store)).map(|(name, _)| *name)
+        let is_leader = |store: &Weak<Store>| store.upgrade().is_some_and(|store| store.internals().is_leader);
+        stores.iter().find(|(_, store)| is_leader(store)).map(|(name, _)| *name)
     };
     while leader().is_none() {
-        go_on(&mut sim, &world, Duration::from_millis(100));
+        advance(&mut sim, &world, Duration::from_millis(100));
     }
     let leader = leader().unwrap();
     let follower = NODES[usize::from(leader == NODES[0])];
-    go_on(&mut sim, &world, Duration::from_secs(1));
+    advance(&mut sim, &world, Duration::from_secs(1));
     sim.partition_oneway(leader, follower);
-    go_on(&mut sim, &world, Duration::from_millis(200));
+    advance(&mut sim, &world, Duration::from_millis(200));
     sim.repair_oneway(leader, follower);
-    go_on(&mut sim, &world, Duration::from_secs(15));
+    advance(&mut sim, &world, Duration::from_secs(15));
     let before = reads(&world, follower);
-    go_on(&mut sim, &world, Duration::from_secs(5));
-    let more = reads(&world, follower) - before;
-    assert!(more > 10, "{more} reads through {follower}, {before} before that");
+    advance(&mut sim, &world, Duration::from_secs(5));
+    let new_reads = reads(&world, follower) - before;
+    assert!(new_reads > 10, "{new_reads} reads through {follower}, {before} before that");
 }
 
 /// Random faults rarely isolate a running node for longer than a watch may be stale.
 #[test]
-fn an_isolated_node_breaks_no_invariant() {
-    let (mut sim, world, _disks) = begin(seed(), World::new());
+fn isolated_node_breaks_no_invariant() {
+    let (mut sim, world, _disks) = new_simulation(seed(), World::new());
     let watching = format!(" {} Watching", NODES[2]);
     while !world.trace.borrow().iter().any(|line| line.contains(&watching)) {
         sim.step().unwrap();
@@ -162,14 +156,14 @@ fn an_isolated_node_breaks_no_invariant() {
     assert_eq!(world.violation.take(), None);
 }
 
-/// The seed that a child process simulates.
+/// Environment variable with the seed that a child process simulates.
 const SEED: &str = "HEARTH_SIMULATION";
 /// If this variable is set, the child process prints the logs of the nodes.
 const LOG: &str = "HEARTH_SIMULATION_LOG";
 
 fn print_trace(seed: u64) {
     if std::env::var_os(LOG).is_some() {
-        tracing::subscriber::set_global_default(log::Log::default()).unwrap();
+        tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
     }
     match run(seed) {
         Ok(trace) => println!("{}", trace.join("\n")),
@@ -179,12 +173,12 @@ fn print_trace(seed: u64) {
 
 /// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
 /// because tokio's random choices depend on how many runtimes the process has created.
-fn simulated(seed: u64) -> (String, bool) {
-    alone("simulation::no_seed_breaks_an_invariant", SEED, &seed.to_string())
+fn simulate_in_child(seed: u64) -> (String, bool) {
+    run_test_in_child("simulation::no_seed_breaks_an_invariant", SEED, &seed.to_string())
 }
 
-/// What `test` prints in a process of its own, where `variable` is `value`, and whether it succeeds.
-fn alone(test: &str, variable: &str, value: &str) -> (String, bool) {
+/// Runs `test` in a child process with `variable` set to `value`. Returns its output and whether it passed.
+fn run_test_in_child(test: &str, variable: &str, value: &str) -> (String, bool) {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
         .env(variable, value)
@@ -217,7 +211,7 @@ fn simulate_each_seed_in_a_child() {
                     if number >= count {
                         return;
                     }
-                    match simulated(first.wrapping_add(number)) {
+                    match simulate_in_child(first.wrapping_add(number)) {
                         (trace, true) => _ = events.fetch_add(trace.lines().count(), Ordering::Relaxed),
                         (violation, false) => failed.lock().unwrap().push(violation),
                     }
@@ -231,13 +225,13 @@ fn simulate_each_seed_in_a_child() {
 }
 
 #[test]
-fn the_same_seed_brings_the_same() {
+fn same_seed_produces_same_trace() {
     let seed = seed();
     let without_times = |text: String| {
         text.lines().filter(|line| !line.contains("finished in")).collect::<Vec<_>>().join("\n")
     };
-    let traces = [seed, seed].map(|seed| without_times(simulated(seed).0));
-    let differs = traces[0].lines().zip(traces[1].lines()).find(|(one, other)| one != other);
-    assert!(traces[0] == traces[1], "they differ first at {differs:?}");
+    let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
+    let first_difference = traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
+    assert!(traces[0] == traces[1], "the traces first differ at {first_difference:?}");
     assert!(traces[0].lines().count() > 100, "{}", traces[0]);
 }

@@ -1,4 +1,4 @@
-//! TCP as the other modules know it: real, or of the simulation that the caller is in.
+//! TCP types that use either the real network or, inside a simulation, the simulated one.
 
 use std::io;
 use std::net::SocketAddr;
@@ -67,7 +67,7 @@ impl TcpStream {
         }
     }
 
-    /// The socket, whose options can be set.
+    /// Returns the real socket, if any, so that its options can be set.
     pub fn socket(&self) -> Option<&real::TcpStream> {
         match self {
             Self::Real(stream) => Some(stream),
@@ -103,7 +103,7 @@ impl TcpStream {
     }
 }
 
-/// Passes on what one of two does.
+/// Implements an I/O trait by delegating to the real or the simulated variant.
 macro_rules! either {
     (AsyncRead for $type:ty) => {
         impl AsyncRead for $type {

@@ -1,4 +1,4 @@
-//! A node of the simulation: its store, and those who use it.
+//! A simulated node: its store and its clients.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -18,27 +18,27 @@ use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 
 const PORT: u16 = 7000;
-/// Until a node that could not start tries again.
-const START_PAUSE: Duration = Duration::from_millis(300);
+/// Delay before a node retries a failed start.
+const RESTART_DELAY: Duration = Duration::from_millis(300);
 
-/// Runs until its power goes.
+/// Runs a node until it loses power.
 pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> turmoil::Result {
     loop {
         let listener = TcpListener::bind(&format!("0.0.0.0:{PORT}")).await?;
         match Store::open(options(name, &disk), listener, &Registry::new()).await {
             Ok(store) => {
                 let store = Arc::new(store);
-                world.note(clients::now(), format_args!("{name} is open"));
+                world.record_event(clients::now(), format_args!("{name} opened its store"));
                 world.stores.borrow_mut().insert(name, Arc::downgrade(&store));
                 tokio::select! {
-                    reason = store.failed() => world.violated(format!("{name} cannot go on: {reason}")),
+                    reason = store.failed() => world.report_violation(format!("{name} failed: {reason}")),
                     never = use_store(name, &store, &world) => match never {},
                 }
             }
-            Err(error @ OpenError::Damaged(_)) => world.violated(format!("{name} does not start: {error}")),
-            Err(error) => world.note(clients::now(), format_args!("{name} does not start: {error}")),
+            Err(error @ OpenError::Damaged(_)) => world.report_violation(format!("{name} failed to start: {error}")),
+            Err(error) => world.record_event(clients::now(), format_args!("{name} failed to start: {error}")),
         }
-        tokio::time::sleep(START_PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         disk_free_min: 0,
         stall_timeout: Duration::from_secs(2),
         proposals_max: 1000,
-        // Often enough that nodes come back to a log that was purged.
+        // Checkpoint often enough that restarted nodes find the leader's log purged.
         checkpoint_entries: 100,
         checkpoint_bytes: 1 << 20,
         checkpoint_interval: Duration::from_secs(5),

@@ -1,4 +1,4 @@
-//! openraft's runtime with a seed: how long a node waits before it stands for election is drawn.
+//! A seeded runtime for openraft, which makes its randomized election timeouts deterministic.
 
 use std::future::Future;
 use std::io;
@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 
 use crate::simulation::chance;
 
-/// Tokio's, but for what is drawn.
+/// The Tokio runtime with a seeded random number generator.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
@@ -61,7 +61,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> StdRng {
-        chance::generator()
+        chance::fork_rng()
     }
 
     fn new(threads: usize) -> Self {

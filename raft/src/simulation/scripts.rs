@@ -1,18 +1,18 @@
-//! What a cluster does, as scripts to read: each is beside the module that it is about, with what comes of each command.
+//! Golden scripts that describe cluster behaviour. Each script is stored next to the module that it tests and includes the expected output of each command.
 //!
-//! | command | |
+//! | command | effect |
 //! |---|---|
-//! | `elect` | waits for all nodes that have power, and for a leader; the nodes are `leader`, `follower` and `other` from then on |
-//! | `put NODE KEY=VALUE… [once=ID]` | writes through that node, one key after the other, or under an idempotency key |
-//! | `many NODE COUNT` | as many writes at the same time, and what became of the log's disk meanwhile |
-//! | `get NODE KEY` | a linearizable read |
-//! | `look NODE KEY` | what that node has applied |
-//! | `log NODE` | where its log begins |
-//! | `apart NODE NODE`, `together NODE NODE` | holds back what they send to each other, and lets it through |
-//! | `off NODE…`, `on NODE…` | takes the power, and gives it back |
-//! | `wait TIME` | |
+//! | `elect` | waits for all powered nodes and for a leader, then names the nodes `leader`, `follower` and `other` |
+//! | `put NODE KEY=VALUE… [once=ID]` | writes the keys sequentially through the node, optionally with an idempotency key |
+//! | `many NODE COUNT` | performs concurrent writes and reports the number of log fsyncs |
+//! | `get NODE KEY` | performs a linearizable read |
+//! | `local NODE KEY` | reads from the node's applied state |
+//! | `log NODE` | reports whether the node's log has been purged |
+//! | `hold NODE NODE`, `release NODE NODE` | holds or releases the messages between two nodes |
+//! | `off NODE…`, `on NODE…` | cuts or restores power |
+//! | `wait TIME` | advances the simulated time |
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` writes what comes of them now.
+//! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` regenerates the expected output.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -29,41 +29,41 @@ use turmoil::Sim;
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::consensus::outcome::Written;
-use crate::simulation::begin;
-use crate::simulation::world::{Ask, NODES, World};
+use crate::consensus::outcome::CommittedWrite;
+use crate::simulation::new_simulation;
+use crate::simulation::world::{StoreTask, NODES, World};
 use crate::store::Store;
 use crate::store::errors::WriteError;
 
-/// For how long a command may take: longer than a request.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Until all know who leads.
-const SETTLING: Duration = Duration::from_millis(500);
+/// Timeout for a command. It exceeds the request timeout.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for all nodes to learn of a new leader.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 struct Script {
     sim: Sim<'static>,
     world: Rc<World>,
     _disks: TempDir,
-    /// `leader`, `follower` and `other`.
+    /// Names of the nodes in the roles `leader`, `follower` and `other`.
     roles: [&'static str; 3],
     off: BTreeSet<&'static str>,
 }
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 impl Script {
     fn new() -> Self {
-        let (sim, world, disks) = begin(1, World { is_scripted: true, ..World::new() });
+        let (sim, world, disks) = new_simulation(1, World { is_scripted: true, ..World::new() });
         Self { sim, world, _disks: disks, roles: NODES, off: BTreeSet::new() }
     }
 
-    fn node(&self, role: Option<&str>) -> Outcome<&'static str> {
-        let role = role.ok_or("which node?")?;
-        let place = ["leader", "follower", "other"].iter().position(|known| *known == role);
-        Ok(self.roles[place.ok_or_else(|| format!("{role}: leader, follower or other"))?])
+    fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
+        let role = role.ok_or("missing node argument")?;
+        let index = ["leader", "follower", "other"].iter().position(|known| *known == role);
+        Ok(self.roles[index.ok_or_else(|| format!("unknown node {role}: expected leader, follower or other"))?])
     }
 
-    fn wait(&mut self, time: Duration) -> Outcome<()> {
+    fn wait(&mut self, time: Duration) -> ScriptResult<()> {
         let until = self.sim.elapsed() + time;
         while self.sim.elapsed() < until {
             self.sim.step().map_err(|error| error.to_string())?;
@@ -71,46 +71,46 @@ impl Script {
         Ok(())
     }
 
-    fn elect(&mut self) -> Outcome<()> {
+    fn elect(&mut self) -> ScriptResult<()> {
         loop {
             self.wait(Duration::from_millis(10))?;
             let stores = self.world.stores.borrow();
-            let running = stores.iter().filter_map(|(name, store)| Some((*name, store.upgrade()?.inside())));
-            let running: Vec<_> = running.collect();
-            if running.len() + self.off.len() < NODES.len() {
+            let states = stores.iter().filter_map(|(name, store)| Some((*name, store.upgrade()?.internals())));
+            let states: Vec<_> = states.collect();
+            if states.len() + self.off.len() < NODES.len() {
                 continue;
             }
-            let newest = running.into_iter().max_by_key(|(_, inside)| (inside.term, inside.leads));
-            if let Some((leader, _)) = newest.filter(|(_, inside)| inside.leads) {
+            let newest = states.into_iter().max_by_key(|(_, state)| (state.term, state.is_leader));
+            if let Some((leader, _)) = newest.filter(|(_, state)| state.is_leader) {
                 let mut others = NODES.into_iter().filter(|name| *name != leader);
                 self.roles = [leader, others.next().unwrap(), others.next().unwrap()];
                 break;
             }
         }
-        self.wait(SETTLING)
+        self.wait(SETTLE_TIME)
     }
 
-    /// Has `ask` answered by a node's store.
-    fn ask<T: 'static, F: Future<Output = T> + 'static>(
+    /// Runs `task` against a node's store and returns its result.
+    fn run_on_node<T: 'static, F: Future<Output = T> + 'static>(
         &mut self,
         node: &'static str,
-        ask: impl FnOnce(Arc<Store>) -> F + 'static,
-    ) -> Outcome<T> {
-        let answer = Rc::new(RefCell::new(None));
-        let place = Rc::clone(&answer);
-        let ask: Ask =
-            Box::new(move |store| Box::pin(async move { *place.borrow_mut() = Some(ask(store).await) }));
-        self.world.asks.borrow_mut().entry(node).or_default().push(ask);
-        let until = self.sim.elapsed() + ANSWER_MAX;
-        while answer.borrow().is_none() && self.sim.elapsed() < until {
+        task: impl FnOnce(Arc<Store>) -> F + 'static,
+    ) -> ScriptResult<T> {
+        let result = Rc::new(RefCell::new(None));
+        let slot = Rc::clone(&result);
+        let task: StoreTask =
+            Box::new(move |store| Box::pin(async move { *slot.borrow_mut() = Some(task(store).await) }));
+        self.world.script_tasks.borrow_mut().entry(node).or_default().push(task);
+        let until = self.sim.elapsed() + COMMAND_TIMEOUT;
+        while result.borrow().is_none() && self.sim.elapsed() < until {
             self.wait(Duration::from_millis(1))?;
         }
-        answer.take().ok_or_else(|| "the node does not answer: has it power?".into())
+        result.take().ok_or_else(|| "the node did not respond. Check that it is powered on".into())
     }
 
-    fn inside<T>(&self, node: &'static str, look: impl FnOnce(&Store) -> T) -> Outcome<T> {
+    fn inspect<T>(&self, node: &'static str, read: impl FnOnce(&Store) -> T) -> ScriptResult<T> {
         let store = self.world.stores.borrow().get(node).and_then(std::sync::Weak::upgrade);
-        Ok(look(&*store.ok_or("the node has no power")?))
+        Ok(read(&*store.ok_or("the node is powered off")?))
     }
 }
 
@@ -118,14 +118,14 @@ fn put(key: &str, value: &str) -> Op {
     Op::Put { key: key.into(), value: value.to_owned().into(), content_type: String::new() }
 }
 
-fn told(written: Result<Written, WriteError>) -> String {
+fn describe_write(written: Result<CommittedWrite, WriteError>) -> String {
     match written {
-        Ok(Written { reply: Reply::KeyReused, .. }) => {
-            "refused: the idempotency key was used for another write".into()
+        Ok(CommittedWrite { reply: Reply::KeyReused, .. }) => {
+            "rejected: the idempotency key was used for another write".into()
         }
-        Ok(Written { replayed: true, .. }) => "was written before".into(),
+        Ok(CommittedWrite { replayed: true, .. }) => "replayed".into(),
         Ok(_) => "written".into(),
-        Err(WriteError::OutcomeUnknown { .. }) => "nobody knows whether it is written".into(),
+        Err(WriteError::OutcomeUnknown { .. }) => "outcome unknown".into(),
         Err(error) => format!("not written: {error}"),
     }
 }
@@ -133,9 +133,9 @@ fn told(written: Result<Written, WriteError>) -> String {
 impl Runner for Script {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let mut arguments = command.consume_args();
-        let mut answers = Vec::new();
+        let mut output = Vec::new();
         match command.name.as_str() {
             "elect" => self.elect()?,
             "put" => {
@@ -143,11 +143,11 @@ impl Runner for Script {
                 let once = arguments.take_key("once").map(str::to_owned);
                 while let Some((key, value)) = arguments.next_key() {
                     let (op, once) = (put(key, value), once.clone());
-                    answers.push(told(self.ask(node, move |store| async move {
+                    output.push(describe_write(self.run_on_node(node, move |store| async move {
                         match once {
                             Some(id) => {
                                 store
-                                    .write_once(
+                                    .write_idempotent(
                                         &Default::default(),
                                         &op,
                                         &id.parse().unwrap(),
@@ -162,9 +162,9 @@ impl Runner for Script {
             }
             "many" => {
                 let node = self.node(arguments.next_pos())?;
-                let count: usize = arguments.next_pos().ok_or("how many?")?.parse()?;
-                let before = self.inside(node, Store::log_groups)?;
-                let written = self.ask(node, move |store| async move {
+                let count: usize = arguments.next_pos().ok_or("missing count argument")?.parse()?;
+                let before = self.inspect(node, Store::log_sync_count)?;
+                let written = self.run_on_node(node, move |store| async move {
                     let ops: Vec<Op> = (0..count).map(|number| put(&format!("many/{number}"), "x")).collect();
                     join_all(ops.iter().map(|op| store.write(op)))
                         .await
@@ -172,35 +172,35 @@ impl Runner for Script {
                         .filter(Result::is_ok)
                         .count()
                 })?;
-                let groups = self.inside(node, Store::log_groups)? - before;
-                answers.push(format!("{written} written, and the log synced {groups} times"));
+                let groups = self.inspect(node, Store::log_sync_count)? - before;
+                output.push(format!("{written} written, log fsyncs: {groups}"));
             }
             "get" => {
                 let (node, key) =
-                    (self.node(arguments.next_pos())?, arguments.next_pos().ok_or("which key?")?.to_owned());
-                answers.push(self.ask(node, move |store| async move {
+                    (self.node(arguments.next_pos())?, arguments.next_pos().ok_or("missing key argument")?.to_owned());
+                output.push(self.run_on_node(node, move |store| async move {
                     match store.linearizable_view().await {
                         Ok(view) => value(&view, &key),
-                        Err(error) => format!("no answer: {error}"),
+                        Err(error) => format!("read failed: {error}"),
                     }
                 })?);
             }
-            "look" => {
+            "local" => {
                 let (node, key) =
-                    (self.node(arguments.next_pos())?, arguments.next_pos().ok_or("which key?")?);
-                answers.push(self.inside(node, |store| value(&store.own_view(), key))?);
+                    (self.node(arguments.next_pos())?, arguments.next_pos().ok_or("missing key argument")?);
+                output.push(self.inspect(node, |store| value(&store.unchecked_view(), key))?);
             }
             "log" => {
                 let node = self.node(arguments.next_pos())?;
-                answers.push(match self.inside(node, Store::inside)?.purged {
-                    0 => "whole".to_owned(),
-                    _ => "its beginning is purged".to_owned(),
+                output.push(match self.inspect(node, Store::internals)?.purged {
+                    0 => "not purged".to_owned(),
+                    _ => "purged".to_owned(),
                 });
             }
-            "apart" | "together" => {
+            "hold" | "release" => {
                 let pair = (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
                 match command.name.as_str() {
-                    "apart" => self.sim.hold(pair.0, pair.1),
+                    "hold" => self.sim.hold(pair.0, pair.1),
                     _ => self.sim.release(pair.0, pair.1),
                 }
             }
@@ -215,16 +215,16 @@ impl Runner for Script {
                     }
                 }
             }
-            "wait" => self.wait(humantime::parse_duration(arguments.next_pos().ok_or("how long?")?)?)?,
-            other => return Err(format!("no command {other}").into()),
+            "wait" => self.wait(humantime::parse_duration(arguments.next_pos().ok_or("missing duration argument")?)?)?,
+            other => return Err(format!("unknown command {other}").into()),
         }
         arguments.reject_next()?;
-        Ok(answers.join("\n"))
+        Ok(output.join("\n"))
     }
 }
 
 fn value(view: &crate::state::contents::View, key: &str) -> String {
-    view.keys.get(key).map_or("nothing".into(), |record| String::from_utf8_lossy(record.value()).into_owned())
+    view.keys.get(key).map_or("not found".into(), |record| String::from_utf8_lossy(record.value()).into_owned())
 }
 
 /// The path of the script that a child process runs.
@@ -248,7 +248,7 @@ fn run_each_in_a_child() {
         .map(|script| source.join(script))
         .filter_map(|script: PathBuf| {
             let output =
-                super::alone("simulation::scripts::golden_scripts", SCRIPT, script.to_str().unwrap());
+                super::run_test_in_child("simulation::scripts::golden_scripts", SCRIPT, script.to_str().unwrap());
             (!output.1).then_some(output.0)
         })
         .collect();

@@ -1,4 +1,4 @@
-//! What the nodes, their clients and the invariants share.
+//! State shared by the nodes, their clients and the invariants.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,36 +8,36 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::simulation::history::{Done, Lease, Tally};
+use crate::simulation::history::{HistoryEntry, Lease, CounterProgress};
 use crate::simulation::invariants::{self, Invariant};
 use crate::state::contents::View;
 use crate::store::Store;
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// What a script wants of a node's store.
-pub(super) type Ask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
+/// A task that a script runs against a node's store.
+pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
 
-/// What the nodes, their clients and the invariants share.
+/// State shared by the nodes, their clients and the invariants.
 pub(super) struct World {
     pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
     pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
-    /// The highest revision that a client was told of.
+    /// Highest revision acknowledged to any client.
     pub(super) acknowledged: Cell<u64>,
-    /// Counters of clients, by name: they outlive the node that a client speaks to.
-    pub(super) tallies: RefCell<BTreeMap<String, Tally>>,
-    /// Sessions of clients, by name.
+    /// Counters of the clients, by name. They survive restarts of the client's node.
+    pub(super) tallies: RefCell<BTreeMap<String, CounterProgress>>,
+    /// Sessions of the clients, by name.
     pub(super) leases: RefCell<BTreeMap<String, Lease>>,
-    /// Keys that go away by themselves.
-    pub(super) short_lived: RefCell<Vec<String>>,
+    /// Keys that have a TTL.
+    pub(super) expiring_keys: RefCell<Vec<String>>,
     /// The ID of the newest token.
     pub(super) token: RefCell<String>,
-    pub(super) is_over: Cell<bool>,
-    /// Whether a script says what clients do, and what it wants of each node.
+    pub(super) faults_ended: Cell<bool>,
+    /// Whether a script drives the nodes, through `script_tasks`, instead of random clients.
     pub(super) is_scripted: bool,
-    pub(super) asks: RefCell<BTreeMap<&'static str, Vec<Ask>>>,
-    /// What each node had in the end.
-    pub(super) rested: RefCell<BTreeMap<&'static str, View>>,
+    pub(super) script_tasks: RefCell<BTreeMap<&'static str, Vec<StoreTask>>>,
+    /// Final state of each node.
+    pub(super) final_views: RefCell<BTreeMap<&'static str, View>>,
     pub(super) trace: RefCell<Vec<String>>,
     pub(super) violation: RefCell<Option<String>>,
 }
@@ -50,58 +50,58 @@ impl World {
             acknowledged: Cell::new(0),
             tallies: RefCell::default(),
             leases: RefCell::default(),
-            short_lived: RefCell::default(),
+            expiring_keys: RefCell::default(),
             token: RefCell::default(),
-            is_over: Cell::new(false),
+            faults_ended: Cell::new(false),
             is_scripted: false,
-            asks: RefCell::default(),
-            rested: RefCell::default(),
+            script_tasks: RefCell::default(),
+            final_views: RefCell::default(),
             trace: RefCell::default(),
             violation: RefCell::default(),
         }
     }
 
-    pub(super) fn note(&self, at: Duration, what: impl std::fmt::Display) {
-        self.trace.borrow_mut().push(format!("{:>6} {what}", at.as_millis()));
+    pub(super) fn record_event(&self, at: Duration, event: impl std::fmt::Display) {
+        self.trace.borrow_mut().push(format!("{:>6} {event}", at.as_millis()));
     }
 
-    pub(super) fn violated(&self, what: String) {
-        self.violation.borrow_mut().get_or_insert(what);
+    pub(super) fn report_violation(&self, violation: String) {
+        self.violation.borrow_mut().get_or_insert(violation);
     }
 
     pub(super) fn check(&self, mut holds: impl FnMut(&mut dyn Invariant) -> Result<(), String>) {
         for invariant in self.invariants.borrow_mut().iter_mut() {
             if let Err(violation) = holds(&mut **invariant) {
-                self.violated(violation);
+                self.report_violation(violation);
             }
         }
     }
 
-    /// An operation of a client has ended.
-    pub(super) fn done(&self, client: &str, done: &Done) {
-        self.note(done.ended, format_args!("{client} {:?}", done.what));
+    /// Records a completed client operation and checks the invariants against it.
+    pub(super) fn record_operation(&self, client: &str, done: &HistoryEntry) {
+        self.record_event(done.ended, format_args!("{client} {:?}", done.op));
         self.check(|invariant| invariant.done(done));
-        self.acknowledged.set(self.acknowledged.get().max(done.what.revision()));
+        self.acknowledged.set(self.acknowledged.get().max(done.op.revision()));
     }
 
-    /// Looks into all nodes that run.
-    pub(super) fn look(&self, now: Duration) {
+    /// Checks the invariants against the internal state of every running node.
+    pub(super) fn inspect_nodes(&self, now: Duration) {
         for (name, store) in self.stores.borrow().iter() {
             if let Some(store) = store.upgrade() {
-                let inside = store.inside();
-                self.check(|invariant| invariant.look(name, &inside, now));
+                let state = store.internals();
+                self.check(|invariant| invariant.look(name, &state, now));
             }
         }
         self.check(|invariant| invariant.looked(self.acknowledged.get()));
     }
 }
 
-/// Does what a script wants of this node.
+/// Runs the tasks that a script submits to this node.
 pub(super) async fn serve(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
     loop {
-        let ask = world.asks.borrow_mut().get_mut(name).and_then(Vec::pop);
-        match ask {
-            Some(ask) => ask(Arc::clone(store)).await,
+        let task = world.script_tasks.borrow_mut().get_mut(name).and_then(Vec::pop);
+        match task {
+            Some(task) => task(Arc::clone(store)).await,
             None => tokio::time::sleep(Duration::from_millis(1)).await,
         }
     }

@@ -1,49 +1,46 @@
-//! Filling a map with keys that come in ascending order, as they lie at rest and in a snapshot.
+//! Bulk loading of a map from keys in ascending order, which is their order in checkpoints and snapshots.
 //!
-//! `imbl` cuts a full node in half when another key comes. In ascending order nothing ever comes to the first
-//! half again, so that every node but the last stays half empty: with a million keys that is 38 MiB of nothing.
-//! So every other key is held back until the node that it belongs to was cut, and then fills it to the brim.
+//! `imbl` splits a full node in half when another key is inserted. With ascending keys, the first half never receives another key, so every node but the last stays half empty. With a million keys, that wastes 38 MiB. To avoid this, every second key is deferred until its node has been split, and then fills that node.
 
 use std::collections::VecDeque;
 
 use imbl::OrdMap;
 
-/// Keys held back: more than twice the 16 keys of a node of `imbl`, so that the node was cut by then.
-const HELD: usize = 40;
+/// Number of deferred keys. It is more than twice the 16 keys of an `imbl` node, so a key's node has been split by the time the key is inserted.
+const DEFERRED_KEYS: usize = 40;
 
-/// What is held back of a map that is being filled. Keys in another order get there as well, but each may
-/// come only once.
+/// The deferred entries of a map that is being bulk loaded. Keys may arrive in any order, but each at most once.
 #[derive(Debug)]
-pub(super) struct Ascending<K, V> {
-    held: VecDeque<(K, V)>,
-    hold_next: bool,
+pub(super) struct BulkLoader<K, V> {
+    deferred: VecDeque<(K, V)>,
+    defer_next: bool,
 }
 
-impl<K, V> Default for Ascending<K, V> {
+impl<K, V> Default for BulkLoader<K, V> {
     fn default() -> Self {
-        Self { held: VecDeque::with_capacity(HELD + 1), hold_next: false }
+        Self { deferred: VecDeque::with_capacity(DEFERRED_KEYS + 1), defer_next: false }
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Ascending<K, V> {
-    /// `map` gets the pair now or later, at the latest in [`Ascending::settle`].
+impl<K: Ord + Clone, V: Clone> BulkLoader<K, V> {
+    /// Inserts the entry into `map`, either now or by [`BulkLoader::flush`] at the latest.
     pub(super) fn insert(&mut self, map: &mut OrdMap<K, V>, key: K, value: V) {
-        self.hold_next = !self.hold_next;
-        if self.hold_next {
+        self.defer_next = !self.defer_next;
+        if self.defer_next {
             map.insert(key, value);
             return;
         }
-        self.held.push_back((key, value));
-        if self.held.len() > HELD
-            && let Some((key, value)) = self.held.pop_front()
+        self.deferred.push_back((key, value));
+        if self.deferred.len() > DEFERRED_KEYS
+            && let Some((key, value)) = self.deferred.pop_front()
         {
             map.insert(key, value);
         }
     }
 
-    /// `map` gets what is still held back.
-    pub(super) fn settle(&mut self, map: &mut OrdMap<K, V>) {
-        map.extend(self.held.drain(..));
+    /// Inserts all deferred entries into `map`.
+    pub(super) fn flush(&mut self, map: &mut OrdMap<K, V>) {
+        map.extend(self.deferred.drain(..));
     }
 }
 
@@ -54,7 +51,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it is cloned, which `imbl` does once for every node that it cuts.
+    /// A key that counts its clones. `imbl` clones one key per node split.
     #[derive(Debug)]
     struct Key(u32, Arc<AtomicUsize>);
 
@@ -86,38 +83,38 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_full() {
+    fn fills_nodes_densely() {
         const KEYS: u32 = 100_000;
         const NODE_KEYS: usize = 16;
-        let cut = Arc::new(AtomicUsize::new(0));
-        let keys = || (0..KEYS).map(|key| Key(key, Arc::clone(&cut)));
+        let splits = Arc::new(AtomicUsize::new(0));
+        let keys = || (0..KEYS).map(|key| Key(key, Arc::clone(&splits)));
 
         let mut plain = OrdMap::new();
         for key in keys() {
             plain.insert(key, ());
         }
-        let nodes_plain = cut.swap(0, Ordering::Relaxed);
-        assert!(nodes_plain > KEYS as usize / NODE_KEYS * 19 / 10, "half of each is empty: {nodes_plain}");
+        let nodes_plain = splits.swap(0, Ordering::Relaxed);
+        assert!(nodes_plain > KEYS as usize / NODE_KEYS * 19 / 10, "expected half-empty nodes, found {nodes_plain} nodes");
 
-        let (mut map, mut ascending) = (OrdMap::new(), Ascending::default());
+        let (mut map, mut loader) = (OrdMap::new(), BulkLoader::default());
         for key in keys() {
-            ascending.insert(&mut map, key, ());
+            loader.insert(&mut map, key, ());
         }
-        ascending.settle(&mut map);
-        let nodes = cut.swap(0, Ordering::Relaxed);
-        assert!(nodes < KEYS as usize / NODE_KEYS * 11 / 10, "a tenth is empty at most: {nodes}");
+        loader.flush(&mut map);
+        let nodes = splits.swap(0, Ordering::Relaxed);
+        assert!(nodes < KEYS as usize / NODE_KEYS * 11 / 10, "expected at most 10 % empty space, found {nodes} nodes");
         assert!(map.keys().eq(plain.keys()));
     }
 
     #[test]
-    fn every_key_gets_there_in_whichever_order() {
+    fn inserts_every_key_in_any_order() {
         for keys in 0..200_u32 {
-            let (mut map, mut ascending) = (OrdMap::new(), Ascending::default());
-            // 7919 is a prime: each of the numbers once, all over the place.
+            let (mut map, mut loader) = (OrdMap::new(), BulkLoader::default());
+            // 7919 is prime, so this is a permutation of the keys.
             for key in (0..keys).map(|key| (key * 7919) % keys) {
-                ascending.insert(&mut map, key, key);
+                loader.insert(&mut map, key, key);
             }
-            ascending.settle(&mut map);
+            loader.flush(&mut map);
             assert!(map.into_iter().eq((0..keys).map(|key| (key, key))), "{keys} keys");
         }
     }

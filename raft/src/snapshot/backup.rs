@@ -1,23 +1,19 @@
-//! A copy of the whole store in one file.
+//! Backups: a copy of the entire store in one file.
 //!
-//! **Idea.** A view is frozen, which costs nothing, and written item by item by a thread of low priority that rests as
-//! long as it works. It takes no memory but for what is overwritten meanwhile, and no request waits for it.
+//! **Design.** A view of the state is frozen, which is free, and written item by item on a low-priority thread that is throttled to a 50 % duty cycle. A backup needs extra memory only for data that is overwritten in the meantime, and it blocks no request.
 //!
-//! **Layout.** Two lines of text, so that `head -2` tells what a file is; the items of the state, see
-//! `contents`; and one more line.
+//! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of the state (see `contents`) and a checksum line.
 //!
 //! ```text
-//! hearth-backup 1                             the format
+//! hearth-backup 1                             format version
 //! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
 //! …                                           items
-//! xxh3 2d06800538d394c20000000000000000       XXH3, 128 bits, of all bytes before the line end in front of this line
+//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of all bytes before the preceding newline
 //! ```
 //!
-//! The first and the last line are the same in every format: any version can tell whether a file is whole. `hearth`
-//! checks that by itself (`client-cli/src/backup.rs`), without this crate.
+//! The first and last lines have the same form in every format version, so any release can check that a file is intact. `hearth` does so without this crate (`client-cli/src/backup.rs`).
 //!
-//! **What is in it.** Keys with their revisions and times to live, ages, and the answers under idempotency keys. Not
-//! the members: a restored cluster is a new one.
+//! **Contents.** Keys with their revisions and TTLs, age lists, and the cached responses for idempotency keys. The membership is not included, because a restored cluster is a new cluster.
 
 mod contents;
 
@@ -33,97 +29,97 @@ use crate::consensus::ids::LogIdV1;
 use crate::state::contents::{State, View};
 use crate::threads::background;
 
-/// The first line, without the format.
-const TITLE: &str = "hearth-backup ";
-/// The newest format that this version reads, and the one that it writes.
+/// Prefix of the first line, which is followed by the format version.
+const MAGIC: &str = "hearth-backup ";
+/// Format version that this release writes, and the newest that it reads.
 const FORMAT: u32 = 1;
-/// Either of the first two lines is shorter.
+/// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
-/// What the last line begins with, behind a line end.
-const SUM_TITLE: &str = "\nxxh3 ";
-/// The last line, with both line ends.
-const SUM_BYTES: usize = SUM_TITLE.len() + 32 + 1;
+/// Prefix of the last line, including the preceding newline.
+const CHECKSUM_PREFIX: &str = "\nxxh3 ";
+/// Length of the last line, including both newlines.
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 32 + 1;
 
-/// Which state of which cluster a backup holds.
+/// Metadata that identifies the cluster and the state in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
-    /// The version of Hearth that wrote it.
+    /// Version of Hearth that wrote the backup.
     pub hearth: String,
-    /// The cluster, in hexadecimal.
+    /// Cluster ID in hexadecimal.
     pub cluster_id: String,
-    /// The node that wrote it.
+    /// Name of the node that wrote the backup.
     pub node: String,
-    /// Log index of the last entry that is in it.
+    /// Log index of the last entry included.
     pub revision: u64,
-    /// The term of that entry.
+    /// Term of the last entry included.
     pub term: u64,
-    /// The cluster's clock when it was begun, in milliseconds since the Unix epoch.
+    /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
-    /// Keys in it.
+    /// Number of keys.
     pub keys: u64,
-    /// Names that have ages.
+    /// Number of age lists.
     pub names: u64,
-    /// Answers under idempotency keys.
+    /// Number of cached responses for idempotency keys.
     pub answers: u64,
-    /// Bytes of keys, values, content types, names and ages.
+    /// Total size of keys, values, content types, names and ages, in bytes.
     pub data_bytes: u64,
-    /// The hash of the state, in hexadecimal: that of every node at this revision.
+    /// State hash in hexadecimal. It is the same on every node at this revision.
     pub state_hash: String,
 }
 
-/// Why a file cannot be used as a backup, or one not be written. Each message is one line that names the file.
+/// An error reading or writing a backup. Each message is a single line that names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file system refuses.
+    /// An I/O operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// Path of the file.
         path: String,
-        /// What the file system says.
+        /// Underlying error.
         source: io::Error,
     },
-    /// It is something else.
+    /// The file is not a Hearth backup.
     #[error("{path} is not a Hearth backup")]
-    Foreign {
-        /// The file.
+    NotABackup {
+        /// Path of the file.
         path: String,
     },
-    /// A later version wrote it.
+    /// The backup was written by a newer release.
     #[error(
-        "{path} has the backup format {found}, and this version reads up to {FORMAT}: use a newer Hearth"
+        "{path} has backup format {found}, but this release supports only formats up to {FORMAT}. Use a newer Hearth"
     )]
-    Newer {
-        /// The file.
+    UnsupportedFormat {
+        /// Path of the file.
         path: String,
-        /// Its format.
+        /// Format version of the backup.
         found: u32,
     },
-    /// Its end is missing.
+    /// The end of the backup is missing.
     #[error("{path} is truncated: the final checksum is missing. Use another copy or an older backup")]
     Truncated {
-        /// The file.
+        /// Path of the file.
         path: String,
     },
-    /// It is not what was written.
+    /// The backup is corrupt.
     #[error("{path} is damaged: {reason}. Use another copy or an older backup")]
     Damaged {
-        /// The file.
+        /// Path of the file.
         path: String,
-        /// What is wrong, and where.
+        /// Description and location of the corruption.
         reason: String,
     },
 }
 
-/// A frozen state that is to be written to a backup.
+/// A frozen view of the state, ready to be written as a backup.
 #[derive(Debug)]
 pub struct Backup {
-    /// What it will hold.
+    /// Metadata of the backup.
     pub header: BackupHeader,
     view: View,
 }
 
 impl Backup {
-    /// Of `view`, as the node `node` of the cluster `cluster_id` has it at `clock_ms` of the cluster's clock.
+    /// Creates a backup of `view`, taken on `node` of the cluster `cluster_id` at the cluster clock time `clock_ms`.
     pub(crate) fn new(view: View, cluster_id: u128, node: &str, clock_ms: u64) -> Self {
         let header = BackupHeader {
             hearth: env!("CARGO_PKG_VERSION").to_owned(),
@@ -134,60 +130,60 @@ impl Backup {
             clock_ms,
             keys: view.keys.len() as u64,
             names: view.ages.len() as u64,
-            answers: view.answers.len() as u64,
+            answers: view.cached_responses.len() as u64,
             data_bytes: view.data_bytes,
             state_hash: format!("{:016x}", view.hash),
         };
         Self { header, view }
     }
 
-    /// Writes it to `out` on a thread of low priority. What is returned resolves when all is written.
+    /// Writes the backup to `out` on a low-priority thread. The future resolves once everything is written.
     ///
     /// # Errors
-    /// Those of `out`, which ends it.
+    /// Returns the first error from `out`.
     pub fn write(self, mut out: impl Write + Send + 'static) -> impl Future<Output = io::Result<()>> + Send {
-        background::run("backup", move || self.write_now(&mut out))
+        background::run("backup", move || self.write_blocking(&mut out))
     }
 
-    /// Writes it to a new file at `path`, reads it again, and gives it its name only then; durably. As [`Backup::write`].
+    /// Durably saves the backup to `path`. It is written to a temporary file, verified and only then renamed. Like [`Backup::write`], this runs on a low-priority thread.
     ///
     /// # Errors
-    /// [`BackupError`]; there is no such file then.
+    /// Returns a [`BackupError`] if any step fails. The temporary file is then removed.
     pub async fn save(self, path: PathBuf) -> Result<(), BackupError> {
-        let shown = path.clone();
+        let error_path = path.clone();
         let saved = background::run("backup", move || {
-            let unfinished = with_ending(&path, ".part");
-            let saved = self.save_now(&unfinished, &path);
+            let temp_path = with_suffix(&path, ".part");
+            let saved = self.save_blocking(&temp_path, &path);
             if saved.is_err() {
-                // It is of no use, and may be what filled the disk.
-                drop(fs::remove_file(&unfinished));
+                // The partial file is useless and may have filled the disk.
+                drop(fs::remove_file(&temp_path));
             }
             Ok(saved)
         });
-        saved.await.map_err(in_file(&shown))?
+        saved.await.map_err(io_error_for(&error_path))?
     }
 
-    fn save_now(&self, unfinished: &Path, path: &Path) -> Result<(), BackupError> {
-        let written = File::create(unfinished).and_then(|mut file| {
-            self.write_now(&mut file)?;
+    fn save_blocking(&self, temp_path: &Path, path: &Path) -> Result<(), BackupError> {
+        let written = File::create(temp_path).and_then(|mut file| {
+            self.write_blocking(&mut file)?;
             file.sync_all()
         });
-        written.map_err(in_file(unfinished))?;
-        BackupReader::open(unfinished)?.check()?;
-        let named = fs::rename(unfinished, path).and_then(|()| match path.parent() {
+        written.map_err(io_error_for(temp_path))?;
+        BackupReader::open(temp_path)?.check()?;
+        let renamed = fs::rename(temp_path, path).and_then(|()| match path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
             _ => File::open(".")?.sync_all(),
         });
-        named.map_err(in_file(path))
+        renamed.map_err(io_error_for(path))
     }
 
-    fn write_now(&self, out: &mut impl Write) -> io::Result<()> {
-        let mut out = Summed::new(out);
+    fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
+        let mut out = ChecksumStream::new(out);
         let header = serde_json::to_string(&self.header)?;
-        out.write_all(format!("{TITLE}{FORMAT}\n{header}\n").as_bytes())?;
+        out.write_all(format!("{MAGIC}{FORMAT}\n{header}\n").as_bytes())?;
         contents::write(&self.view, &mut out)?;
-        let Summed { inner: out, sum, .. } = out;
-        out.write_all(last_line(&sum).as_bytes())?;
+        let ChecksumStream { inner: out, hasher, .. } = out;
+        out.write_all(checksum_line(&hasher).as_bytes())?;
         out.flush()
     }
 }
@@ -196,38 +192,38 @@ impl Backup {
 pub struct BackupReader<R> {
     /// The path or URL, for errors.
     source: String,
-    /// The backup's description of itself. It is verified only when the rest has been read.
+    /// Metadata of the backup. It is not verified until the rest has been read.
     pub header: BackupHeader,
-    input: Summed<BufReader<R>>,
+    input: ChecksumStream<BufReader<R>>,
 }
 
 impl BackupReader<File> {
     /// Opens the file at `path` and reads its header.
     ///
     /// # Errors
-    /// As [`BackupReader::new`].
+    /// See [`BackupReader::new`].
     pub fn open(path: &Path) -> Result<Self, BackupError> {
-        Self::new(File::open(path).map_err(in_file(path))?, path.display().to_string())
+        Self::new(File::open(path).map_err(io_error_for(path))?, path.display().to_string())
     }
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads the header from `input`. Errors call the backup `source`.
+    /// Reads the header from `input`. `source` identifies the backup in errors.
     ///
     /// # Errors
     /// The input fails, is not a backup, or has a newer format.
     pub fn new(input: R, source: String) -> Result<Self, BackupError> {
-        let mut input = Summed::new(BufReader::with_capacity(1 << 18, input));
-        let title = input.read_line().map_err(|error| input.explain(&source, error))?;
+        let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
+        let first_line = input.read_line().map_err(|error| input.classify_error(&source, error))?;
         let format =
-            str::from_utf8(&title).ok().and_then(|line| line.strip_prefix(TITLE)?.trim_end().parse().ok());
+            str::from_utf8(&first_line).ok().and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
         match format {
             Some(FORMAT) => {}
-            Some(found) => return Err(BackupError::Newer { path: source, found }),
-            None => return Err(BackupError::Foreign { path: source }),
+            Some(found) => return Err(BackupError::UnsupportedFormat { path: source, found }),
+            None => return Err(BackupError::NotABackup { path: source }),
         }
         let header = input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
-        let header = header.map_err(|error| input.explain(&source, error))?;
+        let header = header.map_err(|error| input.classify_error(&source, error))?;
         Ok(Self { source, header, input })
     }
 
@@ -246,46 +242,46 @@ impl<R: Read> BackupReader<R> {
 
     fn read_with<T>(
         self,
-        read_items: impl FnOnce(&mut Summed<BufReader<R>>) -> io::Result<T>,
+        read_items: impl FnOnce(&mut ChecksumStream<BufReader<R>>) -> io::Result<T>,
     ) -> Result<T, BackupError> {
         let Self { source, mut input, .. } = self;
         let result = read_items(&mut input).and_then(|items| {
-            let (expected, mut found) = (last_line(&input.sum), [0; SUM_BYTES]);
+            let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
             input.read_exact(&mut found)?;
             if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum does not match"));
             }
             Ok(items)
         });
-        result.map_err(|error| input.explain(&source, error))
+        result.map_err(|error| input.classify_error(&source, error))
     }
 }
 
-/// Takes the checksum of what is written to it, or read from it.
-struct Summed<T> {
+/// A reader or writer that computes a checksum of all data passing through it.
+struct ChecksumStream<T> {
     inner: T,
-    sum: Xxh3,
+    hasher: Xxh3,
     /// Whether a read reached the end of the input.
     is_at_end: bool,
 }
 
-impl<T> Summed<T> {
+impl<T> ChecksumStream<T> {
     fn new(inner: T) -> Self {
-        Self { inner, sum: Xxh3::new(), is_at_end: false }
+        Self { inner, hasher: Xxh3::new(), is_at_end: false }
     }
 }
 
-impl<R: BufRead> Summed<R> {
+impl<R: BufRead> ChecksumStream<R> {
     fn read_line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
         (&mut self.inner).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
-        self.sum.update(&line);
+        self.hasher.update(&line);
         self.is_at_end = !line.ends_with(b"\n") && (line.len() as u64) < LINE_BYTES_MAX;
         Ok(line)
     }
 
     /// Classifies an error that occurred while reading `source`.
-    fn explain(&self, source: &str, error: io::Error) -> BackupError {
+    fn classify_error(&self, source: &str, error: io::Error) -> BackupError {
         let path = source.to_owned();
         match error.kind() {
             _ if self.is_at_end => BackupError::Truncated { path },
@@ -297,10 +293,10 @@ impl<R: BufRead> Summed<R> {
     }
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for ChecksumStream<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
-        self.sum.update(&bytes[..written]);
+        self.hasher.update(&bytes[..written]);
         Ok(written)
     }
 
@@ -309,28 +305,28 @@ impl<W: Write> Write for Summed<W> {
     }
 }
 
-impl<R: Read> Read for Summed<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(into)?;
-        self.sum.update(&into[..read]);
-        self.is_at_end = read == 0 && !into.is_empty();
+impl<R: Read> Read for ChecksumStream<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..read]);
+        self.is_at_end = read == 0 && !buffer.is_empty();
         Ok(read)
     }
 }
 
-/// The last line of a file with this checksum, and the line end in front of it.
-fn last_line(sum: &Xxh3) -> String {
-    format!("{SUM_TITLE}{:032x}\n", sum.digest128())
+/// Formats the checksum line, including the preceding newline.
+fn checksum_line(hasher: &Xxh3) -> String {
+    format!("{CHECKSUM_PREFIX}{:032x}\n", hasher.digest128())
 }
 
-/// `path` with something behind its name.
-fn with_ending(path: &Path, ending: &str) -> PathBuf {
+/// Appends `suffix` to the file name of `path`.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(ending);
+    name.push(suffix);
     name.into()
 }
 
-fn in_file(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.display().to_string();
     move |source| BackupError::Io { path, source }
 }
@@ -348,9 +344,9 @@ mod tests {
         Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000)
     }
 
-    fn written(dir: &TempDir) -> (PathBuf, Vec<u8>) {
+    fn sample_file(dir: &TempDir) -> (PathBuf, Vec<u8>) {
         let mut bytes = Vec::new();
-        sample().write_now(&mut bytes).unwrap();
+        sample().write_blocking(&mut bytes).unwrap();
         (dir.path().join("b"), bytes)
     }
 
@@ -362,44 +358,44 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_what_was_written() {
+    fn round_trips_state() {
         let dir = TempDir::new().unwrap();
-        let (path, bytes) = written(&dir);
+        let (path, bytes) = sample_file(&dir);
         let (state, header) = read(&path, &bytes).unwrap();
         let original = sample_state();
         assert_eq!(header, sample().header);
         assert_eq!((state.hash, state.last_applied), (original.hash, original.last_applied));
         assert_eq!(state.keys, original.keys);
-        assert_eq!(state.answers.len(), original.answers.len());
+        assert_eq!(state.cached_responses.len(), original.cached_responses.len());
         BackupReader::open(&path).unwrap().check().unwrap();
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let dir = TempDir::new().unwrap();
-        let (path, good) = written(&dir);
-        // What surrounds the items, and some of these: they are checked as in any stream.
-        let is_around = |at: &usize| *at < 400 || *at + 200 > good.len() || at.is_multiple_of(61);
-        for at in (0..good.len()).filter(is_around) {
-            assert!(read(&path, &good[..at]).is_err(), "cut at {at}");
+        let (path, good) = sample_file(&dir);
+        // Test all of the framing but only a sample of the item bytes, which are verified as in any item stream.
+        let is_tested = |offset: &usize| *offset < 400 || *offset + 200 > good.len() || offset.is_multiple_of(61);
+        for offset in (0..good.len()).filter(is_tested) {
+            assert!(read(&path, &good[..offset]).is_err(), "truncation at {offset} was not detected");
             let mut damaged = good.clone();
-            damaged[at] ^= 1 << (at % 7);
-            assert!(read(&path, &damaged).is_err(), "flipped at {at}");
-            assert!(BackupReader::open(&path).and_then(BackupReader::check).is_err(), "not found at {at}");
+            damaged[offset] ^= 1 << (offset % 7);
+            assert!(read(&path, &damaged).is_err(), "bit flip at {offset} was not detected by read");
+            assert!(BackupReader::open(&path).and_then(BackupReader::check).is_err(), "bit flip at {offset} was not detected by check");
         }
     }
 
     #[test]
-    fn errors_say_what_it_is_instead() {
+    fn errors_describe_the_problem() {
         let dir = TempDir::new().unwrap();
-        let (path, good) = written(&dir);
+        let (path, good) = sample_file(&dir);
         let newer = [b"hearth-backup 7\n", &good[16..]].concat();
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
         for (bytes, part) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (&newer, "has the backup format 7, and this version reads up to 1"),
+            (&newer, "has backup format 7, but this release supports only formats up to 1"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),
             (&good[..40], "is truncated"),
@@ -412,13 +408,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_has_its_name_only_when_it_is_whole() {
+    async fn file_is_renamed_only_when_complete() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("b");
         sample().save(path.clone()).await.unwrap();
         assert_eq!(read(&path, &fs::read(&path).unwrap()).unwrap().1, sample().header);
-        let nowhere = dir.path().join("b").join("c");
-        assert!(sample().save(nowhere).await.unwrap_err().to_string().contains("b/c.part"));
+        let invalid_path = dir.path().join("b").join("c");
+        assert!(sample().save(invalid_path).await.unwrap_err().to_string().contains("b/c.part"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

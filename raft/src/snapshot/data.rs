@@ -1,26 +1,26 @@
-//! What openraft passes on as a snapshot.
+//! The snapshot data type used with openraft.
 
-use crate::checkpoint::Incoming;
+use crate::checkpoint::ReceivedSnapshot;
 use crate::state::contents::View;
 
-/// The content of a snapshot, on the side that sends or on the side that received it.
+/// The contents of a snapshot, on either the sending or the receiving side.
 #[derive(Debug)]
 pub enum SnapshotData {
-    /// A frozen view of this node.
+    /// A frozen view of this node's state.
     View(View),
-    /// A complete state that a leader sent.
-    Incoming(Incoming),
-    /// A checkpoint of this node. It is at rest and nowhere else.
-    AtRest,
+    /// A complete state received from the leader.
+    Incoming(ReceivedSnapshot),
+    /// A checkpoint of this node that exists only on disk.
+    OnDisk,
 }
 
 impl SnapshotData {
-    /// The state, if it is in memory.
+    /// Returns the state if it is in memory.
     pub(crate) fn view(&self) -> Option<&View> {
         match self {
             Self::View(view) => Some(view),
             Self::Incoming(incoming) => Some(incoming.view()),
-            Self::AtRest => None,
+            Self::OnDisk => None,
         }
     }
 }

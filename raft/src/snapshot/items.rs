@@ -1,10 +1,8 @@
-//! A state as a stream of items: what a snapshot, a journal and a base have in common.
+//! The item stream format shared by snapshots, journals and base files.
 //!
-//! Layout: 8 bytes that say which of them it is, then [`frames`], each with an item. The first is [`ItemV1::Meta`],
-//! which only a base lacks, the last [`ItemV1::End`] with the number of items and a checksum over all of them, so that a stream that stops early, or
-//! lacks or repeats a frame, is refused.
+//! Layout: 8 magic bytes that identify the kind of stream, followed by [`frames`] with one item each. The first item is [`ItemV1::Meta`], except in a base file. The last is [`ItemV1::End`], which holds the item count and a checksum of all items, so that a truncated stream or a missing or duplicated frame is detected.
 //!
-//! Items of a whole state come in the order of their [`Position`]s, in a journal within each kind.
+//! The items of a full state are sorted by [`Position`]. In a journal, they are sorted only within each kind.
 
 use std::cmp::Ordering;
 use std::io::{self, Read, Write};
@@ -19,22 +17,22 @@ use crate::consensus::ids::LogIdV1;
 use crate::consensus::memberships::StoredMembershipV2;
 use crate::snapshot::frames;
 use crate::state::ages::AgeList;
-use crate::state::answers::{Answer, Remembered};
+use crate::state::answers::{IdempotencyEntry, CachedResponse};
 use crate::state::contents::State;
 use crate::state::record::Record;
 
-/// Ages that one item carries at most.
+/// Maximum number of ages in one item.
 const AGES_PER_ITEM: usize = 64 * 1024;
 
-/// What is true of the whole state.
+/// Metadata that describes the entire state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetaV2 {
     pub(crate) last_applied: Option<LogIdV1>,
     pub(crate) membership: StoredMembershipV2,
     pub(crate) clock_ms: u64,
     pub(crate) keys: u64,
-    pub(crate) names: u64,
-    pub(crate) answers: u64,
+    pub(crate) age_lists: u64,
+    pub(crate) cached_responses: u64,
     pub(crate) data_bytes: u64,
     pub(crate) hash: u64,
 }
@@ -46,43 +44,43 @@ impl From<&State> for MetaV2 {
             membership: (&*state.membership).into(),
             clock_ms: state.clock_ms,
             keys: state.keys.len() as u64,
-            names: state.ages.len() as u64,
-            answers: state.answers.len() as u64,
+            age_lists: state.ages.len() as u64,
+            cached_responses: state.cached_responses.len() as u64,
             data_bytes: state.data_bytes,
             hash: state.hash,
         }
     }
 }
 
-/// An answer that is remembered under an idempotency key.
+/// Serialized form of a response cached under an idempotency key.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AnswerV1 {
+pub(crate) struct CachedResponseV1 {
     fingerprint: u128,
     revision: u64,
     expires_at_ms: u64,
     reply: Reply,
 }
 
-impl From<&Remembered> for AnswerV1 {
-    fn from(answer: &Remembered) -> Self {
-        let Remembered { fingerprint, revision, expires_at_ms, reply } = answer.clone();
+impl From<&CachedResponse> for CachedResponseV1 {
+    fn from(response: &CachedResponse) -> Self {
+        let CachedResponse { fingerprint, revision, expires_at_ms, reply } = response.clone();
         Self { fingerprint, revision, expires_at_ms, reply }
     }
 }
 
-impl From<AnswerV1> for Remembered {
-    fn from(answer: AnswerV1) -> Self {
-        let AnswerV1 { fingerprint, revision, expires_at_ms, reply } = answer;
+impl From<CachedResponseV1> for CachedResponse {
+    fn from(response: CachedResponseV1) -> Self {
+        let CachedResponseV1 { fingerprint, revision, expires_at_ms, reply } = response;
         Self { fingerprint, revision, expires_at_ms, reply }
     }
 }
 
-/// One part of a state, or of what became of it.
+/// One element of a state, or one change to a state.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ItemV1<'a> {
-    /// The first item. In a backup its membership is empty, so backups do not depend on the layout of a member.
+    /// The first item. In a backup, the membership is empty, so backups do not depend on the serialized layout of a member.
     Meta(MetaV2),
-    /// What a key has.
+    /// A key with its value and metadata.
     Key {
         key: &'a str,
         revision: u64,
@@ -92,8 +90,7 @@ pub(crate) enum ItemV1<'a> {
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
     },
-    /// A part of a list of ages. It follows what there is of the list that was created at the same revision, and
-    /// replaces any other list of the name.
+    /// A chunk of an age list. It is appended to the existing list if that has the same creation revision, and replaces the existing list otherwise.
     Ages {
         name: &'a str,
         revision: u64,
@@ -101,93 +98,93 @@ pub(crate) enum ItemV1<'a> {
         #[serde(with = "serde_bytes")]
         ages: &'a [u8],
     },
-    /// What was answered under an idempotency key.
-    Answer { key: &'a str, answer: AnswerV1 },
+    /// A response cached under an idempotency key.
+    CachedResponse { key: &'a str, response: CachedResponseV1 },
     /// The last item.
     End { items: u64, checksum: u32 },
-    /// Only in journals: there is no such key any more.
+    /// The key was removed. Appears only in journals.
     KeyRemoved { key: &'a str },
-    /// Only in journals: there is no such list any more.
+    /// The age list was removed. Appears only in journals.
     AgesRemoved { name: &'a str },
-    /// Only in journals: nothing is remembered under this key any more.
-    AnswerRemoved { key: &'a str },
+    /// The cached response was removed. Appears only in journals.
+    CachedResponseRemoved { key: &'a str },
 }
 
-/// What an item is about.
+/// The kind of data that an item holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum KindV1 {
+pub(crate) enum ItemKindV1 {
     Key,
     Ages,
-    Answer,
+    CachedResponse,
 }
 
-/// Where an item is in the order of a whole state.
-pub(crate) type Position<'a> = (KindV1, &'a str);
+/// The sort key of an item in a full state.
+pub(crate) type Position<'a> = (ItemKindV1, &'a str);
 
-/// Before every item: no key is empty.
-pub(crate) const START: Position<'static> = (KindV1::Key, "");
+/// A position that sorts before every item, since keys are never empty.
+pub(crate) const START: Position<'static> = (ItemKindV1::Key, "");
 
 impl<'a> ItemV1<'a> {
-    /// The first item of a stream about `state`.
-    pub(crate) fn first(state: &State) -> Self {
+    /// Returns the metadata item that starts a stream for `state`.
+    pub(crate) fn meta(state: &State) -> Self {
         Self::Meta(state.into())
     }
 
-    /// `None` for the first and the last item.
+    /// Returns the item's position, or `None` for the `Meta` and `End` items.
     pub(crate) fn position(&self) -> Option<Position<'a>> {
         match *self {
-            Self::Key { key, .. } | Self::KeyRemoved { key } => Some((KindV1::Key, key)),
-            Self::Ages { name, .. } | Self::AgesRemoved { name } => Some((KindV1::Ages, name)),
-            Self::Answer { key, .. } | Self::AnswerRemoved { key } => Some((KindV1::Answer, key)),
+            Self::Key { key, .. } | Self::KeyRemoved { key } => Some((ItemKindV1::Key, key)),
+            Self::Ages { name, .. } | Self::AgesRemoved { name } => Some((ItemKindV1::Ages, name)),
+            Self::CachedResponse { key, .. } | Self::CachedResponseRemoved { key } => Some((ItemKindV1::CachedResponse, key)),
             Self::Meta(_) | Self::End { .. } => None,
         }
     }
 }
 
-/// Takes items, one after the other.
-pub(crate) trait Items {
+/// A destination for a sequence of items.
+pub(crate) trait ItemSink {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()>;
 }
 
-/// What a state has under one key or name.
-pub(crate) enum Part<'a> {
+/// A reference to one key, age list or cached response of a state.
+pub(crate) enum StateEntry<'a> {
     Key(&'a str, &'a Record),
     Ages(&'a str, &'a AgeList),
-    Answer(&'a Answer),
+    CachedResponse(&'a IdempotencyEntry),
 }
 
-/// The parts of `state` from the position `from` on, in their order.
-pub(crate) fn parts<'a>(state: &'a State, from: Position<'_>) -> impl Iterator<Item = Part<'a>> {
-    // Where to begin in the map of `kind`; an empty range when it lies before.
+/// Returns the entries of `state` in order, starting at `from`.
+pub(crate) fn entries<'a>(state: &'a State, from: Position<'_>) -> impl Iterator<Item = StateEntry<'a>> {
+    // The range to scan in the map for `kind`. It is empty if `kind` sorts before `from`.
     let range = |kind| match from.0.cmp(&kind) {
         Ordering::Less => (Bound::Included(""), Bound::Unbounded),
         Ordering::Equal => (Bound::Included(from.1), Bound::Unbounded),
         Ordering::Greater => (Bound::Included(""), Bound::Excluded("")),
     };
-    let keys = state.keys.range::<_, str>(range(KindV1::Key));
-    let ages = state.ages.range::<_, str>(range(KindV1::Ages));
-    let answers = state.answers.range(range(KindV1::Answer));
-    let keys = keys.map(|(key, record)| Part::Key(key, record));
-    let ages = ages.map(|(name, list)| Part::Ages(name, list));
-    keys.chain(ages).chain(answers.map(Part::Answer))
+    let keys = state.keys.range::<_, str>(range(ItemKindV1::Key));
+    let ages = state.ages.range::<_, str>(range(ItemKindV1::Ages));
+    let responses = state.cached_responses.range(range(ItemKindV1::CachedResponse));
+    let keys = keys.map(|(key, record)| StateEntry::Key(key, record));
+    let ages = ages.map(|(name, list)| StateEntry::Ages(name, list));
+    keys.chain(ages).chain(responses.map(StateEntry::CachedResponse))
 }
 
-impl<'a> Part<'a> {
+impl<'a> StateEntry<'a> {
     pub(crate) fn position(&self) -> Position<'a> {
         match *self {
-            Self::Key(key, _) => (KindV1::Key, key),
-            Self::Ages(name, _) => (KindV1::Ages, name),
-            Self::Answer(answer) => (KindV1::Answer, answer.key()),
+            Self::Key(key, _) => (ItemKindV1::Key, key),
+            Self::Ages(name, _) => (ItemKindV1::Ages, name),
+            Self::CachedResponse(entry) => (ItemKindV1::CachedResponse, entry.key()),
         }
     }
 
-    /// Puts all of it to `items`.
+    /// Writes this entry to `sink` as one or more items.
     ///
     /// # Errors
-    /// Those of `items`.
-    pub(crate) fn put(&self, items: &mut impl Items) -> io::Result<()> {
+    /// Propagates errors from `sink`.
+    pub(crate) fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
         match *self {
-            Self::Key(key, record) => items.put(&ItemV1::Key {
+            Self::Key(key, record) => sink.put(&ItemV1::Key {
                 key,
                 revision: record.revision,
                 created_revision: record.created_revision,
@@ -195,45 +192,45 @@ impl<'a> Part<'a> {
                 content_type: &record.content_type,
                 value: record.value(),
             }),
-            Self::Ages(name, list) => put_ages(name, list, 0, items),
-            Self::Answer(answer) => {
-                let remembered = answer.remembered()?;
-                items.put(&ItemV1::Answer { key: answer.key(), answer: (&remembered).into() })
+            Self::Ages(name, list) => write_ages(name, list, 0, sink),
+            Self::CachedResponse(entry) => {
+                let response = entry.to_response()?;
+                sink.put(&ItemV1::CachedResponse { key: entry.key(), response: (&response).into() })
             }
         }
     }
 }
 
-/// Puts the ages of a list from position `start` on.
+/// Writes the ages of `list` to `sink`, starting at index `start`.
 ///
 /// # Errors
-/// Those of `items`.
-pub(crate) fn put_ages(name: &str, list: &AgeList, start: usize, items: &mut impl Items) -> io::Result<()> {
+/// Propagates errors from `sink`.
+pub(crate) fn write_ages(name: &str, list: &AgeList, start: usize, sink: &mut impl ItemSink) -> io::Result<()> {
     let (revision, created_revision) = (list.revision(), list.created_revision());
     let mut ages = list.iter_from(start);
     loop {
-        let part: Vec<u8> = ages.by_ref().take(AGES_PER_ITEM).collect();
-        if part.is_empty() {
+        let chunk: Vec<u8> = ages.by_ref().take(AGES_PER_ITEM).collect();
+        if chunk.is_empty() {
             return Ok(());
         }
-        items.put(&ItemV1::Ages { name, revision, created_revision, ages: &part })?;
+        sink.put(&ItemV1::Ages { name, revision, created_revision, ages: &chunk })?;
     }
 }
 
-/// Which stream it is.
+/// The kind of an item stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stream {
-    /// To another node.
+pub(crate) enum StreamKind {
+    /// A full state sent to another node.
     Snapshot,
-    /// A file of what changed.
+    /// A file of changes to the state.
     Journal,
-    /// A part of a state.
+    /// A file that holds one range of the state.
     Base,
-    /// A whole state in a file that another version may read.
+    /// A file that holds a full state and is readable by other versions of Hearth.
     Backup,
 }
 
-impl Stream {
+impl StreamKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
             Self::Snapshot => b"HEARTHS\x02",
@@ -244,7 +241,7 @@ impl Stream {
     }
 }
 
-/// Writes a stream.
+/// A writer for an item stream.
 pub(crate) struct ItemWriter<W> {
     out: W,
     items: u64,
@@ -252,26 +249,26 @@ pub(crate) struct ItemWriter<W> {
 }
 
 impl<W: Write> ItemWriter<W> {
-    /// Begins a stream.
-    pub(crate) fn begin(mut out: W, stream: Stream) -> io::Result<Self> {
-        out.write_all(stream.magic())?;
+    /// Starts a stream by writing its magic bytes.
+    pub(crate) fn new(mut out: W, kind: StreamKind) -> io::Result<Self> {
+        out.write_all(kind.magic())?;
         Ok(Self { out, items: 0, checksum: crc32fast::Hasher::new() })
     }
 
-    /// What it is written to.
-    pub(crate) fn out(&self) -> &W {
+    /// Returns the underlying writer.
+    pub(crate) fn get_ref(&self) -> &W {
         &self.out
     }
 
-    /// Ends the stream. What it was written to is not flushed.
-    pub(crate) fn end(mut self) -> io::Result<W> {
+    /// Writes the `End` item and returns the underlying writer without flushing it.
+    pub(crate) fn finish(mut self) -> io::Result<W> {
         let (items, checksum) = (self.items, self.checksum.clone().finalize());
         self.put(&ItemV1::End { items, checksum })?;
         Ok(self.out)
     }
 }
 
-impl<W: Write> Items for ItemWriter<W> {
+impl<W: Write> ItemSink for ItemWriter<W> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
         let body = codec::encode_v2("item", item)?;
         frames::write(&mut self.out, &[&body])?;
@@ -281,7 +278,7 @@ impl<W: Write> Items for ItemWriter<W> {
     }
 }
 
-/// Reads a stream.
+/// A reader for an item stream.
 pub(crate) struct ItemReader<R> {
     input: R,
     offset: u64,
@@ -291,62 +288,62 @@ pub(crate) struct ItemReader<R> {
 }
 
 impl<R: Read> ItemReader<R> {
-    /// Reads the beginning of a stream.
+    /// Opens a stream and checks its magic bytes.
     ///
     /// # Errors
-    /// As [`ItemReader::next`].
-    pub(crate) fn begin(mut input: R, stream: Stream) -> io::Result<Self> {
+    /// See [`ItemReader::next`].
+    pub(crate) fn new(mut input: R, kind: StreamKind) -> io::Result<Self> {
         let mut magic = [0; 8];
-        input.read_exact(&mut magic).map_err(|error| frames::cut(0, error))?;
-        if &magic != stream.magic() {
-            return Err(frames::damaged(
+        input.read_exact(&mut magic).map_err(|error| frames::map_eof(0, error))?;
+        if &magic != kind.magic() {
+            return Err(frames::corruption_error(
                 0,
-                "it does not begin like one, or another version of Hearth wrote it",
+                "invalid magic bytes: the data is corrupt or was written by another version of Hearth",
             ));
         }
         let (offset, checksum) = (magic.len() as u64, crc32fast::Hasher::new());
         Ok(Self { input, offset, items: 0, checksum, body: Vec::new() })
     }
 
-    /// What is true of the whole: the first item of a snapshot and of a journal.
+    /// Reads the metadata, which is the first item of a snapshot or journal.
     ///
     /// # Errors
-    /// As [`ItemReader::next`].
+    /// See [`ItemReader::next`].
     pub(crate) fn meta(&mut self) -> io::Result<MetaV2> {
-        let at = self.offset;
+        let offset = self.offset;
         match self.read()? {
             ItemV1::Meta(meta) => Ok(meta),
-            _ => Err(frames::damaged(at, "an item at the wrong place")),
+            _ => Err(frames::corruption_error(offset, "expected a metadata item")),
         }
     }
 
-    /// The next item; `None` at the end of a stream that is whole, and not to be called any more then.
+    /// Returns the next item, or `None` at the end of an intact stream. Must not be called again after it returns `None`.
     ///
     /// # Errors
-    /// `InvalidData` naming the offset when the stream is damaged or incomplete; those of the input.
+    /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates errors from the underlying reader.
     pub(crate) fn next(&mut self) -> io::Result<Option<ItemV1<'_>>> {
-        let (at, items, checksum) = (self.offset, self.items, self.checksum.clone().finalize());
+        let (offset, items, checksum) = (self.offset, self.items, self.checksum.clone().finalize());
         match self.read()? {
-            ItemV1::End { items: written, checksum: of_written } => {
-                match (written, of_written) == (items, checksum) {
+            ItemV1::End { items: expected_items, checksum: expected_checksum } => {
+                match (expected_items, expected_checksum) == (items, checksum) {
                     true => Ok(None),
                     false => {
-                        let reason = format!("{items} items where {written} were written, or altered ones");
-                        Err(frames::damaged(at, reason))
+                        let reason = format!("item count or checksum mismatch: read {items} items, expected {expected_items}");
+                        Err(frames::corruption_error(offset, reason))
                     }
                 }
             }
-            ItemV1::Meta(_) => Err(frames::damaged(at, "an item at the wrong place")),
+            ItemV1::Meta(_) => Err(frames::corruption_error(offset, "unexpected metadata item")),
             item => Ok(Some(item)),
         }
     }
 
     fn read(&mut self) -> io::Result<ItemV1<'_>> {
-        let at = self.offset;
-        frames::read(&mut self.input, at, &mut self.body)?;
-        self.offset += frames::bytes(&self.body);
+        let offset = self.offset;
+        frames::read(&mut self.input, offset, &mut self.body)?;
+        self.offset += frames::encoded_len(&self.body);
         self.items += 1;
         self.checksum.update(&self.body);
-        codec::decode_v2("item", &self.body).map_err(|error| frames::damaged(at, error))
+        codec::decode_v2("item", &self.body).map_err(|error| frames::corruption_error(offset, error))
     }
 }

@@ -1,7 +1,6 @@
-//! A state as a stream of items.
+//! Serialization of the state as a stream of items.
 //!
-//! Everything that leaves memory is such a stream: a snapshot to a follower (`transfer`), the bases and journals of the
-//! [checkpoints](crate::checkpoint), and a `backup`. `items` has the layout, `restoring` makes a state of them again.
+//! Every serialized form of the state is an item stream: a snapshot sent to a follower (`transfer`), the base files and journals of a [checkpoint](crate::checkpoint), and a `backup`. The `items` module defines the format, and `restore` rebuilds a state from it.
 
 mod ascending;
 pub(crate) mod backup;

@@ -1,20 +1,18 @@
-//! The state as a stream: how a follower that is far behind gets it.
+//! Snapshot streaming to followers that lag far behind.
 //!
-//! A snapshot is written straight from a frozen view, item by item, so the sender needs no
-//! memory for it and no file. The receiver writes each item to new bases as it arrives,
-//! checks all of it, and only then lets openraft install it. Its layout is that of all [`items`].
+//! A snapshot is written item by item directly from a frozen view, so the sender needs neither extra memory nor a file. The receiver writes each item to new base files as it arrives, and verifies the complete snapshot before openraft installs it. See [`items`] for the format.
 
 use std::io::{self, Read, Write};
 
-use crate::snapshot::items::{self, ItemReader, ItemV1, ItemWriter, Items, MetaV2, Stream};
-use crate::snapshot::restoring::Restoring;
+use crate::snapshot::items::{self, ItemReader, ItemV1, ItemWriter, ItemSink, MetaV2, StreamKind};
+use crate::snapshot::restoring::StateBuilder;
 use crate::state::contents::State;
 
 /// Approximate overhead of a key or an age list, excluding its two revisions.
 const ITEM_BYTES: u64 = 14;
 
-/// About how many bytes [`write`] will write.
-pub(crate) fn bytes_about(state: &State) -> u64 {
+/// Estimates the number of bytes that [`write`] produces.
+pub(crate) fn estimated_bytes(state: &State) -> u64 {
     let items = (state.keys.len() + state.ages.len()) as u64;
     // The sizes of bincode's variable-length integers.
     let revision_bytes = match state.revision() {
@@ -22,45 +20,45 @@ pub(crate) fn bytes_about(state: &State) -> u64 {
         0x1_0000..=0xffff_ffff => 5,
         _ => 9,
     };
-    state.data_bytes + (ITEM_BYTES + 2 * revision_bytes) * items + state.answers.memory_bytes()
+    state.data_bytes + (ITEM_BYTES + 2 * revision_bytes) * items + state.cached_responses.memory_bytes()
 }
 
-/// Writes `state` to `out`.
+/// Writes a snapshot of `state` to `out`.
 ///
 /// # Errors
-/// Those of `out`; also when its receiver is gone.
+/// Propagates errors from `out`, including when the receiver has disconnected.
 pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
-    let mut writer = ItemWriter::begin(out, Stream::Snapshot)?;
-    writer.put(&ItemV1::first(state))?;
-    for part in items::parts(state, items::START) {
-        part.put(&mut writer)?;
+    let mut writer = ItemWriter::new(out, StreamKind::Snapshot)?;
+    writer.put(&ItemV1::meta(state))?;
+    for entry in items::entries(state, items::START) {
+        entry.write_to(&mut writer)?;
     }
-    writer.end()?.flush()
+    writer.finish()?.flush()
 }
 
-/// Reads what [`write`] wrote, and puts every item as it comes to what `items` makes for such a state.
+/// Reads a snapshot produced by [`write`]. Calls `items` with the metadata to create a sink, then passes each item to that sink as it arrives.
 ///
 /// # Errors
-/// `InvalidData` naming the offset when the stream is damaged or incomplete; those of the items.
-pub(crate) fn read<I: Items>(input: impl Read, items: impl FnOnce(&MetaV2) -> I) -> io::Result<(State, I)> {
-    let mut reader = ItemReader::begin(input, Stream::Snapshot).map_err(in_snapshot)?;
-    let meta = reader.meta().map_err(in_snapshot)?;
-    let (mut restoring, mut items) = (Restoring::default(), items(&meta));
-    while let Some(item) = reader.next().map_err(in_snapshot)? {
+/// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates errors from the sink.
+pub(crate) fn read<I: ItemSink>(input: impl Read, items: impl FnOnce(&MetaV2) -> I) -> io::Result<(State, I)> {
+    let mut reader = ItemReader::new(input, StreamKind::Snapshot).map_err(with_snapshot_context)?;
+    let meta = reader.meta().map_err(with_snapshot_context)?;
+    let (mut builder, mut items) = (StateBuilder::default(), items(&meta));
+    while let Some(item) = reader.next().map_err(with_snapshot_context)? {
         items.put(&item)?;
-        restoring.add(item).map_err(in_snapshot)?;
+        builder.add(item).map_err(with_snapshot_context)?;
     }
-    Ok((restoring.finish(&meta).map_err(in_snapshot)?, items))
+    Ok((builder.finish(&meta).map_err(with_snapshot_context)?, items))
 }
 
-fn in_snapshot(error: io::Error) -> io::Error {
+fn with_snapshot_context(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("snapshot: {error}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::tests::{Nowhere, put, sample_state, state_after};
+    use crate::state::tests::{NullSink, put, sample_state, state_after};
 
     const MAGIC: &[u8; 8] = b"HEARTHS\x02";
 
@@ -73,46 +71,46 @@ mod tests {
     #[test]
     fn round_trip() {
         let state = sample_state();
-        let back = read(&bytes(&state)[..], |_| Nowhere).unwrap().0;
-        assert_eq!(bytes(&back), bytes(&state));
-        assert_eq!(back.meta(), state.meta());
+        let restored = read(&bytes(&state)[..], |_| NullSink).unwrap().0;
+        assert_eq!(bytes(&restored), bytes(&state));
+        assert_eq!(restored.meta(), state.meta());
     }
 
     #[test]
-    fn its_size_is_known_before_it_is_written() {
+    fn estimates_snapshot_size() {
         let state = state_after((0..1000).map(|key| put(&format!("key {key}"), &[0; 20])));
-        let (about, written) = (bytes_about(&state), bytes(&state).len() as u64);
-        assert!(about.abs_diff(written) < written / 50, "{written} bytes, and not {about}");
+        let (estimate, written) = (estimated_bytes(&state), bytes(&state).len() as u64);
+        assert!(estimate.abs_diff(written) < written / 50, "wrote {written} bytes, estimated {estimate}");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let good = bytes(&sample_state());
-        for at in 0..good.len() {
-            assert!(read(&good[..at], |_| Nowhere).is_err(), "cut at {at}");
-            let mut damaged = good.clone();
-            damaged[at] ^= 1 << (at % 8);
-            assert!(read(&damaged[..], |_| Nowhere).is_err(), "flipped at {at}");
+        for offset in 0..good.len() {
+            assert!(read(&good[..offset], |_| NullSink).is_err(), "truncated at offset {offset}");
+            let mut corrupt = good.clone();
+            corrupt[offset] ^= 1 << (offset % 8);
+            assert!(read(&corrupt[..], |_| NullSink).is_err(), "bit flipped at offset {offset}");
         }
     }
 
     #[test]
-    fn a_missing_or_repeated_frame_is_found() {
+    fn detects_missing_or_duplicated_frame() {
         let good = bytes(&sample_state());
         let mut frames = Vec::new();
-        let mut at = MAGIC.len();
-        while at < good.len() {
-            let end = at + 8 + u32::from_le_bytes(good[at..at + 4].try_into().unwrap()) as usize;
-            frames.push(&good[at..end]);
-            at = end;
+        let mut offset = MAGIC.len();
+        while offset < good.len() {
+            let end = offset + 8 + u32::from_le_bytes(good[offset..offset + 4].try_into().unwrap()) as usize;
+            frames.push(&good[offset..end]);
+            offset = end;
         }
         for skipped in 1..frames.len() - 1 {
             let without: Vec<_> =
                 frames.iter().enumerate().filter(|(i, _)| *i != skipped).map(|(_, f)| *f).collect();
-            assert!(read(&[&MAGIC[..], &without.concat()].concat()[..], |_| Nowhere).is_err());
-            let mut twice = frames.clone();
-            twice.insert(skipped, frames[skipped]);
-            assert!(read(&[&MAGIC[..], &twice.concat()].concat()[..], |_| Nowhere).is_err());
+            assert!(read(&[&MAGIC[..], &without.concat()].concat()[..], |_| NullSink).is_err());
+            let mut duplicated = frames.clone();
+            duplicated.insert(skipped, frames[skipped]);
+            assert!(read(&[&MAGIC[..], &duplicated.concat()].concat()[..], |_| NullSink).is_err());
         }
     }
 }

@@ -1,31 +1,31 @@
-//! The ages of one name: a list that only grows at its end, or goes away as a whole.
+//! The age list of one name. A list is append-only and can only be deleted as a whole.
 
 use imbl::Vector;
 
 use crate::mutation;
 
-/// Ages in insertion order. An append costs the same however long the list is.
+/// A list of ages in insertion order. The cost of an append does not depend on the list's length.
 #[derive(Debug, Clone)]
 pub struct AgeList {
     ages: Vector<u8>,
     created_revision: u64,
     revision: u64,
-    /// The list's part of the state hash, so that deleting a list does not hash every age.
+    /// The list's contribution to the state hash, cached so that deleting the list does not rehash every age.
     pub(crate) hash: u64,
 }
 
 impl AgeList {
-    /// A list that begins with `age`, written by the entry at log index `revision`.
+    /// Creates a list that contains `age`, written by the entry at log index `revision`.
     pub(crate) fn new(age: u8, revision: u64, hash: u64) -> Self {
         Self { ages: Vector::unit(age), created_revision: revision, revision, hash }
     }
 
-    /// A list of which nothing is there yet: [`AgeList::extend`] follows.
-    pub(crate) fn restored(created_revision: u64) -> Self {
+    /// Creates an empty list during a restore. The caller must fill it with [`AgeList::extend`].
+    pub(crate) fn empty(created_revision: u64) -> Self {
         Self { ages: Vector::new(), created_revision, revision: created_revision, hash: 0 }
     }
 
-    /// Appends ages that lay at rest, the last of which was written by the entry at log index `revision`.
+    /// Appends restored ages. `revision` is the log index of the entry that wrote the last of them.
     pub(crate) fn extend(&mut self, ages: &[u8], revision: u64) {
         self.ages.extend(ages.iter().copied());
         self.revision = revision;
@@ -39,34 +39,34 @@ impl AgeList {
         self.revision = revision;
     }
 
-    /// How many ages there are; never 0.
-    #[expect(clippy::len_without_is_empty, reason = "a list exists only with its first age")]
+    /// Returns the number of ages, which is never 0.
+    #[expect(clippy::len_without_is_empty, reason = "a list always contains at least one age")]
     pub fn len(&self) -> usize {
         self.ages.len()
     }
 
-    /// The ages, oldest first, in years.
+    /// Returns the ages in years, in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = u8> + '_ {
         self.ages.iter().copied()
     }
 
-    /// The ages from position `start` on.
+    /// Returns the ages starting at index `start`.
     pub fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
         self.ages.focus().narrow(start.min(self.ages.len())..).into_iter().copied()
     }
 
-    /// Log index of the entry that created the list.
+    /// Returns the log index of the entry that created the list.
     pub fn created_revision(&self) -> u64 {
         self.created_revision
     }
 
-    /// Log index of the entry that last appended.
+    /// Returns the log index of the last entry that appended to the list.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 }
 
-/// Two lists of one name with the same history are equal: the log wrote them.
+/// Compares only the revisions. The log determines the contents, so two lists with the same name and revisions are equal.
 impl PartialEq for AgeList {
     fn eq(&self, other: &Self) -> bool {
         self.created_revision == other.created_revision && self.revision == other.revision

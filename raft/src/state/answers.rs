@@ -1,4 +1,4 @@
-//! The table of answers under idempotency keys; see [`crate::state::idempotency`].
+//! The idempotency table, which caches responses by idempotency key. See [`crate::state::idempotency`].
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -11,91 +11,89 @@ use crate::codec::{self, CodecError};
 use crate::command::reply::Reply;
 use crate::state::usage::Usage;
 
-/// Memory that an answer takes beside its key and its reply, with its places in both sets: with a million keys of 32 or
-/// 36 characters and jemalloc's sizes it is 137 in all.
-pub(crate) const ANSWER_BYTES: u64 = 98;
+/// Memory overhead of an entry in addition to its key and reply, including its slots in both sets. With a million keys of 32 or 36 characters and jemalloc's size classes, an entry takes 137 bytes in total.
+pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 98;
 
-/// The answer to a write with an idempotency key.
+/// The cached response to a write with an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Remembered {
+pub(crate) struct CachedResponse {
     /// A hash of the operation.
     pub(crate) fingerprint: u128,
     /// Log index of the entry.
     pub(crate) revision: u64,
-    /// When it is forgotten, by [`State::clock_ms`](crate::state::contents::State::clock_ms).
+    /// Expiry time, measured by [`State::clock_ms`](crate::state::contents::State::clock_ms).
     pub(crate) expires_at_ms: u64,
-    /// What it answered.
+    /// The reply to the original write.
     pub(crate) reply: Reply,
 }
 
-/// A [`Remembered`] with its key as it is kept: there may be millions, so it is one piece of memory for all of it. Cheap
-/// to clone. Compares by the key.
+/// The in-memory form of a [`CachedResponse`] and its key, packed into a single allocation because there may be millions. Cheap to clone. Ordered by key.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer(ThinArc<Head, u8>);
+pub(crate) struct IdempotencyEntry(ThinArc<EntryHeader, u8>);
 
-/// What an [`Answer`] begins with. The key follows, and then the reply in layout version 2.
+/// The fixed-size header of an [`IdempotencyEntry`]. It is followed by the key and then the reply in layout version 2.
 #[derive(Debug)]
-struct Head {
-    /// Not a number, which would have to lie at a multiple of 16.
+struct EntryHeader {
+    /// Stored as bytes because a `u128` would require 16-byte alignment.
     fingerprint: [u8; 16],
     revision: u64,
     expires_at_ms: u64,
     key_bytes: u32,
 }
 
-impl Answer {
-    pub(super) fn new(key: &str, answer: &Remembered) -> Result<Self, CodecError> {
-        let reply = codec::encode_v2("answer", &answer.reply)?;
+impl IdempotencyEntry {
+    pub(super) fn new(key: &str, response: &CachedResponse) -> Result<Self, CodecError> {
+        let reply = codec::encode_v2("cached response", &response.reply)?;
         let key_bytes = u32::try_from(key.len()).map_err(|_| CodecError::Malformed {
-            what: "answer",
+            what: "cached response",
             source: Box::new(bincode::ErrorKind::SizeLimit),
         })?;
-        let head = Head {
-            fingerprint: answer.fingerprint.to_le_bytes(),
-            revision: answer.revision,
-            expires_at_ms: answer.expires_at_ms,
+        let header = EntryHeader {
+            fingerprint: response.fingerprint.to_le_bytes(),
+            revision: response.revision,
+            expires_at_ms: response.expires_at_ms,
             key_bytes,
         };
-        Ok(Self(ThinArc::from_header_and_slice(head, &[key.as_bytes(), &reply].concat())))
+        Ok(Self(ThinArc::from_header_and_slice(header, &[key.as_bytes(), &reply].concat())))
     }
 
-    fn head(&self) -> &Head {
+    fn header(&self) -> &EntryHeader {
         &self.0.header.header
     }
 
     fn parts(&self) -> (&[u8], &[u8]) {
-        self.0.slice.split_at(self.head().key_bytes as usize)
+        self.0.slice.split_at(self.header().key_bytes as usize)
     }
 
-    /// The idempotency key.
+    /// Returns the idempotency key.
     pub(crate) fn key(&self) -> &str {
-        // It was one when it was put there.
+        // The key was valid UTF-8 when it was stored.
         std::str::from_utf8(self.parts().0).unwrap_or_default()
     }
 
     pub(crate) fn fingerprint(&self) -> u128 {
-        u128::from_le_bytes(self.head().fingerprint)
+        u128::from_le_bytes(self.header().fingerprint)
     }
 
-    /// Log index of the entry.
+    /// Returns the log index of the original write.
     pub(crate) fn revision(&self) -> u64 {
-        self.head().revision
+        self.header().revision
     }
 
     pub(crate) fn expires_at_ms(&self) -> u64 {
-        self.head().expires_at_ms
+        self.header().expires_at_ms
     }
 
     pub(crate) fn reply(&self) -> Result<Reply, CodecError> {
-        codec::decode_v2("answer", self.parts().1)
+        codec::decode_v2("cached response", self.parts().1)
     }
 
-    /// All of it but the key.
+    /// Decodes the cached response.
     ///
     /// # Errors
-    /// [`CodecError`] when memory is damaged.
-    pub(crate) fn remembered(&self) -> Result<Remembered, CodecError> {
-        Ok(Remembered {
+    /// Returns [`CodecError`] if the entry was corrupted in memory.
+    pub(crate) fn to_response(&self) -> Result<CachedResponse, CodecError> {
+        Ok(CachedResponse {
             fingerprint: self.fingerprint(),
             revision: self.revision(),
             expires_at_ms: self.expires_at_ms(),
@@ -103,41 +101,41 @@ impl Answer {
         })
     }
 
-    /// The memory that it takes, its places in the table included.
+    /// Returns the entry's memory usage, including its slots in the table.
     pub(super) fn memory_bytes(&self) -> u64 {
-        ANSWER_BYTES + self.0.slice.len() as u64
+        ENTRY_OVERHEAD_BYTES + self.0.slice.len() as u64
     }
 }
 
-impl Borrow<[u8]> for Answer {
+impl Borrow<[u8]> for IdempotencyEntry {
     fn borrow(&self) -> &[u8] {
         self.parts().0
     }
 }
 
-impl Ord for Answer {
+impl Ord for IdempotencyEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         self.parts().0.cmp(other.parts().0)
     }
 }
 
-impl PartialOrd for Answer {
+impl PartialOrd for IdempotencyEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Answer {
+impl PartialEq for IdempotencyEntry {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Answer {}
+impl Eq for IdempotencyEntry {}
 
-/// An [`Answer`] that compares by its revision.
+/// An [`IdempotencyEntry`] ordered by revision.
 #[derive(Debug, Clone)]
-pub(crate) struct ByRevision(pub(super) Answer);
+pub(crate) struct ByRevision(pub(super) IdempotencyEntry);
 
 impl Ord for ByRevision {
     fn cmp(&self, other: &Self) -> Ordering {
@@ -159,57 +157,57 @@ impl PartialEq for ByRevision {
 
 impl Eq for ByRevision {}
 
-/// Answers by idempotency key and in the order of their entries.
+/// Cached responses, indexed by idempotency key and by revision.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RememberedAnswers {
-    pub(super) by_key: OrdSet<Answer>,
+pub(crate) struct IdempotencyTable {
+    pub(super) by_key: OrdSet<IdempotencyEntry>,
     pub(super) by_revision: OrdSet<ByRevision>,
     pub(crate) key_usage: Usage,
-    /// Memory, in bytes.
+    /// Memory usage in bytes.
     pub(crate) byte_usage: Usage,
 }
 
-impl RememberedAnswers {
-    /// Adds others, with other keys.
-    pub(crate) fn extend(&mut self, others: Self) {
-        self.by_key.extend(others.by_key);
-        self.by_revision.extend(others.by_revision);
-        self.key_usage.merge(others.key_usage);
-        self.byte_usage.merge(others.byte_usage);
+impl IdempotencyTable {
+    /// Merges in another table. The two tables must have no keys in common.
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.by_key.extend(other.by_key);
+        self.by_revision.extend(other.by_revision);
+        self.key_usage.merge(other.key_usage);
+        self.byte_usage.merge(other.byte_usage);
     }
 
-    /// How many there are.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
         self.by_key.len()
     }
 
-    /// The memory that they take, in bytes.
+    /// Returns the memory usage of all entries in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.byte_usage.total()
     }
 
-    /// All of them, in the order of their keys.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Answer> {
+    /// Returns all entries in key order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &IdempotencyEntry> {
         self.by_key.iter()
     }
 
-    /// Those whose keys are in `keys`, in their order.
-    pub(crate) fn range(&self, keys: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = &Answer> {
+    /// Returns the entries whose keys are in the range `keys`, in key order.
+    pub(crate) fn range(&self, keys: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = &IdempotencyEntry> {
         let (from, to) = (keys.0.map(str::as_bytes), keys.1.map(str::as_bytes));
         self.by_key.range::<_, [u8]>((from, to))
     }
 
-    /// The answer under `key`, also one whose time is up.
-    pub(crate) fn get(&self, key: &str) -> Option<&Answer> {
+    /// Returns the entry for `key`, even if it has expired.
+    pub(crate) fn get(&self, key: &str) -> Option<&IdempotencyEntry> {
         self.by_key.get(key.as_bytes())
     }
 
-    /// Whether an answer is kept under `key` at `clock_ms`.
-    pub(crate) fn knows(&self, key: &str, clock_ms: u64) -> bool {
-        self.get(key).is_some_and(|answer| answer.expires_at_ms() > clock_ms)
+    /// Returns whether `key` has an entry that has not expired at `clock_ms`.
+    pub(crate) fn contains_unexpired(&self, key: &str, clock_ms: u64) -> bool {
+        self.get(key).is_some_and(|entry| entry.expires_at_ms() > clock_ms)
     }
 
-    /// When the oldest answer's time is up.
+    /// Returns the expiry time of the oldest entry.
     pub(crate) fn oldest_expires_at_ms(&self) -> Option<u64> {
         self.by_revision.get_min().map(|oldest| oldest.0.expires_at_ms())
     }

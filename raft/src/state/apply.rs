@@ -1,4 +1,4 @@
-//! What each operation does to the state.
+//! Applies log entries and their operations to the state.
 
 use std::collections::{BTreeSet, HashSet};
 use std::num::NonZeroU64;
@@ -9,9 +9,9 @@ use smol_str::SmolStr;
 
 use crate::codec::CodecError;
 use crate::command::context::WriteContext;
-use crate::command::op::{CACHED_READ_BYTES_MAX, Expect, Op, PREFIX_KEYS_MAX, Txn, TxnOp};
-use crate::command::reply::{Applied, Rejection, Reply, SessionRefusal};
-use crate::command::{Command, Decoded};
+use crate::command::op::{CACHED_READ_BYTES_MAX, Precondition, Op, PREFIX_KEYS_MAX, Txn, TxnOp};
+use crate::command::reply::{ApplyResult, Rejection, Reply, SessionError};
+use crate::command::{Command, DecodedCommand};
 use crate::consensus::types::{Entry, StoredMembership};
 use crate::mutation;
 use crate::state::ages::AgeList;
@@ -21,24 +21,22 @@ use crate::state::locks::LockRequest;
 use crate::state::record::{Metadata, Record};
 use crate::state::{hash, sessions};
 
-/// Answers whose time is up that one `Expire` forgets at most.
-const ANSWERS_EXPIRED_MAX: usize = 1024;
-/// Bytes of the key under which a session or a place at a lock is, about.
-const OWN_ROW_BYTES: usize = 64;
+/// Maximum number of expired cached responses that one `Expire` operation removes.
+const EXPIRED_RESPONSES_MAX: usize = 1024;
+/// Approximate size in bytes of the internal key of a session or lock queue entry.
+const INTERNAL_ROW_BYTES: usize = 64;
 /// A command grows the data by at most its own size plus this: the digits and media types of a
 /// transaction's counters, or the key and row header of an internal record.
 const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
-/// Answers under idempotency keys leave with later ones; only when none come for so long after their
-/// time is up is there something to expire.
-const ANSWERS_OVERDUE_MS: u64 = 10_000;
+/// Grace period before an expired cached response triggers an `Expire` operation. Normally, later idempotent writes remove expired responses first.
+const RESPONSE_EXPIRY_GRACE_MS: u64 = 10_000;
 
 impl State {
-    /// Applies one entry, adds to `changes` what became of which key, and says what it answers.
+    /// Applies one entry, records the resulting key changes in `changes`, and returns the reply.
     ///
     /// # Errors
-    /// A command that cannot be decoded. The node must stop then: skipping it would let the
-    /// replicas drift apart.
-    pub(crate) fn apply(&mut self, entry: Entry, changes: &mut Changes) -> Result<Applied, CodecError> {
+    /// Fails if the command cannot be decoded. The node must then stop, because skipping the command would make the replicas diverge.
+    pub(crate) fn apply(&mut self, entry: Entry, changes: &mut Changes) -> Result<ApplyResult, CodecError> {
         let log_id = entry.log_id;
         changes.begin(log_id.index);
         let applied = match entry.payload {
@@ -50,13 +48,13 @@ impl State {
             EntryPayload::Normal(command) => self.apply_command(changes, &command)?,
         };
         self.last_applied = Some(log_id);
-        self.unsaved.bound(self.keys.len() + self.ages.len() + self.answers.len());
+        self.dirty.enforce_limit(self.keys.len() + self.ages.len() + self.cached_responses.len());
         Ok(applied)
     }
 
     /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies it.
-    fn apply_command(&mut self, changes: &mut Changes, command: &Command) -> Result<Applied, CodecError> {
-        let Decoded { clock_ms, data_bytes_max, mut context, idempotency, op } = command.decode()?;
+    fn apply_command(&mut self, changes: &mut Changes, command: &Command) -> Result<ApplyResult, CodecError> {
+        let DecodedCommand { clock_ms, data_bytes_max, mut context, idempotency, op } = command.decode()?;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
         if let Some(principal) = &context.principal
@@ -73,8 +71,8 @@ impl State {
         let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
         let reply =
             if context.fences.iter().any(|fence| self.holds_lock(&fence.lock, fence.token) != Some(true)) {
-                Reply::SessionRefused(SessionRefusal::NotHeld)
-            } else if self.data_bytes + growth_bytes_max > data_bytes_max && self.puts(&op) {
+                Reply::SessionFailed(SessionError::NotHeld)
+            } else if self.data_bytes + growth_bytes_max > data_bytes_max && self.writes_value(&op) {
                 self.apply_within_quota(changes, op, &context, data_bytes_max)
             } else {
                 self.apply_op(changes, op, &context)
@@ -118,7 +116,7 @@ impl State {
             Ok(reply) => reply,
             Err(reply) => {
                 // The touched keys stay dirty: checkpointing an unchanged key is harmless.
-                *self = Self { unsaved: std::mem::take(&mut self.unsaved), ..before };
+                *self = Self { dirty: std::mem::take(&mut self.dirty), ..before };
                 changes.list.truncate(changes_before);
                 reply
             }
@@ -133,14 +131,14 @@ impl State {
                 Reply::Written { created: self.put(changes, key, &value, &content_type, None) }
             }
             Op::PutWith { key, value, content_type, ttl_ms, only_if } => {
-                if let Err(failed) = self.check(self.revision_of_key(&key), &only_if) {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if) {
                     return failed;
                 }
                 Reply::Written { created: self.put(changes, key, &value, &content_type, ttl_ms) }
             }
             Op::Delete { key } => Reply::Deleted { existed: self.remove(changes, &key, Change::Deleted) },
             Op::DeleteIf { key, only_if } => {
-                if let Err(failed) = self.check(self.revision_of_key(&key), &only_if) {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if) {
                     return failed;
                 }
                 Reply::Deleted { existed: self.remove(changes, &key, Change::Deleted) }
@@ -150,7 +148,7 @@ impl State {
             Op::AgeDelete { name } => self.delete_ages(&name),
             Op::AgeDeleteIf { name, only_if } => {
                 let current = self.ages.get(name.as_str()).map(AgeList::revision);
-                match self.check(current, &only_if) {
+                match self.check_preconditions(current, &only_if) {
                     Ok(()) => self.delete_ages(&name),
                     Err(failed) => failed,
                 }
@@ -158,30 +156,30 @@ impl State {
             Op::Txn(txn) => self.apply_txn(changes, txn, context.read_bytes_max),
             Op::Expire { keys_max } => self.expire(changes, keys_max),
             Op::PutInSession { key, value, content_type, session, only_if } => {
-                match self.check(self.revision_of_key(&key), &only_if) {
+                match self.check_preconditions(self.revision_of_key(&key), &only_if) {
                     Ok(()) => self
                         .put_in_session(changes, key, &value, &content_type, session)
-                        .map_or_else(Reply::SessionRefused, |created| Reply::Written { created }),
+                        .map_or_else(Reply::SessionFailed, |created| Reply::Written { created }),
                     Err(failed) => failed,
                 }
             }
-            Op::OpenSession { ttl_ms, about } => {
+            Op::OpenSession { ttl_ms, metadata: about } => {
                 self.open_session(changes, principal.map_or("", |principal| &principal.name), ttl_ms, &about)
             }
             Op::EndSession { session, expired } => self.end_session(changes, session, expired),
             Op::AcquireLock { lock, session, permits, value, wait } => {
                 let token_id = principal.and_then(|principal| principal.token_id.as_deref()).unwrap_or("");
                 let request = LockRequest { session, permits, value: &value, token_id };
-                self.acquire_lock(changes, &lock, request, wait).unwrap_or_else(Reply::SessionRefused)
+                self.acquire_lock(changes, &lock, request, wait).unwrap_or_else(Reply::SessionFailed)
             }
             Op::ReleaseLock { lock, session } => self.release_lock(changes, &lock, session),
             Op::CancelWait { lock, session, revision } => self.cancel_wait(changes, &lock, session, revision),
             Op::Add { key, by, only_if } => {
-                if let Err(failed) = self.check(self.revision_of_key(&key), &only_if) {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if) {
                     return failed;
                 }
-                let refused = |reason| Reply::TxnRefused { succeeded: true, operation: 0, reason };
-                self.add(changes, &key, by).map_or_else(refused, Reply::Added)
+                let rejected = |reason| Reply::TxnFailed { succeeded: true, operation: 0, reason };
+                self.add(changes, &key, by).map_or_else(rejected, Reply::Added)
             }
             Op::CreateToken { id, name, ttl_ms, data } => {
                 self.create_token(changes, &id, &name, ttl_ms, &data)
@@ -196,20 +194,20 @@ impl State {
 
     fn delete_ages(&mut self, name: &str) -> Reply {
         let existed = self.ages.contains_key(name);
-        self.forget_ages(name);
+        self.remove_ages(name);
         Reply::Deleted { existed }
     }
 
-    /// Removes a list of ages.
-    pub(crate) fn forget_ages(&mut self, name: &str) {
+    /// Removes an age list.
+    pub(crate) fn remove_ages(&mut self, name: &str) {
         if let Some(old) = self.ages.remove(name) {
             self.data_bytes -= (name.len() + old.len()) as u64;
             self.hash = self.hash.wrapping_sub(old.hash);
-            self.unsaved.note_ages(name, Some(&old));
+            self.dirty.mark_ages(name, Some(&old));
         }
     }
 
-    /// Sets a key, and says whether it is new.
+    /// Sets a key and returns whether it was created.
     pub(crate) fn put(
         &mut self,
         changes: &mut Changes,
@@ -218,13 +216,13 @@ impl State {
         content_type: &str,
         ttl_ms: Option<NonZeroU64>,
     ) -> bool {
-        // Rounded up by the one millisecond that both clocks may have been cut short by: never early.
+        // Add one millisecond, because both clock readings may have been rounded down and a key must never expire early.
         let ttl_ms = ttl_ms.filter(|_| !mutation::is("gone-early")).or(ttl_ms.and(NonZeroU64::new(100)));
         let expires_at_ms = ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms).saturating_add(1));
         self.put_until(changes, key, value, content_type, expires_at_ms)
     }
 
-    /// The same with its end as it is kept.
+    /// Sets a key with an absolute expiry time and returns whether it was created.
     pub(super) fn put_until(
         &mut self,
         changes: &mut Changes,
@@ -243,7 +241,7 @@ impl State {
         })
     }
 
-    /// Puts `value`, with what `new` makes of what `key` had, in its place, and says whether it had nothing.
+    /// Stores `value` under `key` and returns whether the key was created. `new` builds the metadata from the previous record, if any.
     pub(crate) fn replace(
         &mut self,
         changes: &mut Changes,
@@ -252,11 +250,11 @@ impl State {
         new: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
         let new = |old: Option<&Record>| Record::new(&key, new(old), value);
-        // One walk through nodes that are in no cache, when the key is there.
+        // Traverse the tree only once if the key exists, because its nodes are unlikely to be in the CPU cache.
         let (record, old) = match self.keys.get_mut(key.as_str()) {
-            Some(place) => {
-                let record = new(Some(place));
-                let old = std::mem::replace(place, record.clone());
+            Some(slot) => {
+                let record = new(Some(slot));
+                let old = std::mem::replace(slot, record.clone());
                 (record, Some(old))
             }
             None => {
@@ -265,28 +263,28 @@ impl State {
                 (record, None)
             }
         };
-        // The old one first: it may end at the same time, and take the entry of the new one with it.
+        // Untrack the old record first. If both records have the same expiry time, the opposite order would remove the new record's entry from the expiry index.
         if let Some(old) = &old {
-            self.uncount(&key, old);
+            self.untrack_record(&key, old);
         }
-        self.count(&key, &record);
-        self.unsaved.note_key(&key, old.as_ref());
+        self.track_record(&key, &record);
+        self.dirty.mark_key(&key, old.as_ref());
         let created = old.is_none();
-        changes.note(key, Change::Put { record, created });
+        changes.record(key, Change::Put { record, created });
         created
     }
 
-    /// Removes `key`, for which `change` is the reason, and says whether it was there.
+    /// Removes `key`, records `change` as the reason, and returns whether the key existed.
     pub(crate) fn remove(&mut self, changes: &mut Changes, key: &str, change: Change) -> bool {
         let Some((key, old)) = self.keys.remove_with_key(key) else { return false };
-        self.uncount(&key, &old);
-        self.unsaved.note_key(&key, Some(&old));
-        changes.note(key, change);
+        self.untrack_record(&key, &old);
+        self.dirty.mark_key(&key, Some(&old));
+        changes.record(key, change);
         true
     }
 
-    /// Notes what follows from a key that comes.
-    pub(crate) fn count(&mut self, key: &str, record: &Record) {
+    /// Adds a record to the data size, state hash, session usage and expiry index.
+    pub(crate) fn track_record(&mut self, key: &str, record: &Record) {
         self.data_bytes += record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash);
         if let Some(owner) = sessions::owner_of(key, record) {
@@ -297,8 +295,8 @@ impl State {
         }
     }
 
-    /// Takes back what [`State::count`] did.
-    pub(crate) fn uncount(&mut self, key: &str, record: &Record) {
+    /// Reverses [`State::track_record`].
+    pub(crate) fn untrack_record(&mut self, key: &str, record: &Record) {
         self.data_bytes -= record_bytes(key, record);
         self.hash = self.hash.wrapping_sub(record.hash);
         if let Some(owner) = sessions::owner_of(key, record) {
@@ -323,18 +321,18 @@ impl State {
     fn append_age(&mut self, revision: u64, name: String, age: u8) -> Reply {
         self.data_bytes += 1;
         if let Some(list) = self.ages.get_mut(name.as_str()) {
-            let of_name = hash::of_name(&name, list.created_revision());
-            let hash = hash::of_age(of_name, list.len(), age);
+            let name_hash = hash::of_name(&name, list.created_revision());
+            let hash = hash::of_age(name_hash, list.len(), age);
             self.hash = self.hash.wrapping_add(hash);
             list.hash = list.hash.wrapping_add(hash);
-            self.unsaved.note_ages(&name, Some(list));
+            self.dirty.mark_ages(&name, Some(list));
             list.push(age, revision);
             return Reply::Written { created: false };
         }
         self.data_bytes += name.len() as u64;
         let hash = hash::of_age(hash::of_name(&name, revision), 0, age);
         self.hash = self.hash.wrapping_add(hash);
-        self.unsaved.note_ages(&name, None);
+        self.dirty.mark_ages(&name, None);
         self.ages.insert(name.into(), AgeList::new(age, revision, hash));
         Reply::Written { created: true }
     }
@@ -342,31 +340,30 @@ impl State {
     /// Removes up to `keys_max` expired keys: half of them the oldest, and half the newest, so that a key does
     /// not wait for a backlog that expired before it.
     fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
-        let oldest = self.due(self.clock_ms).take(keys_max.div_ceil(2) as usize);
-        let newest = self.due(self.clock_ms).rev().take(keys_max as usize / 2);
-        let due: BTreeSet<_> = oldest.chain(newest).collect();
-        let keys: Vec<SmolStr> = due.into_iter().map(|(_, key)| key.clone()).collect();
+        let oldest = self.expired_keys(self.clock_ms).take(keys_max.div_ceil(2) as usize);
+        let newest = self.expired_keys(self.clock_ms).rev().take(keys_max as usize / 2);
+        let expired: BTreeSet<_> = oldest.chain(newest).collect();
+        let keys: Vec<SmolStr> = expired.into_iter().map(|(_, key)| key.clone()).collect();
         for key in &keys {
             self.remove(changes, key, Change::Expired);
         }
-        self.forget_answers(ANSWERS_EXPIRED_MAX);
+        self.evict_expired_responses(EXPIRED_RESPONSES_MAX);
         Reply::Expired { keys: keys.len() as u64 }
     }
 
-    /// The keys whose time is up at `clock_ms`, the longest overdue first.
-    pub(crate) fn due(&self, clock_ms: u64) -> impl DoubleEndedIterator<Item = &(NonZeroU64, SmolStr)> {
+    /// Returns the keys that have expired at `clock_ms`, earliest expiry first.
+    pub(crate) fn expired_keys(&self, clock_ms: u64) -> impl DoubleEndedIterator<Item = &(NonZeroU64, SmolStr)> {
         self.expiries.range(..(NonZeroU64::MIN.saturating_add(clock_ms), SmolStr::default()))
     }
 
-    /// When there will be something for [`Op::Expire`] to do, in the time of [`State::clock_ms`];
-    /// `u64::MAX` while there is nothing that ends.
-    pub(crate) fn due_ms(&self) -> u64 {
-        let key = self.expiries.get_min().map(|(expires_at_ms, _)| expires_at_ms.get());
-        let answer = self.answers.oldest_expires_at_ms().map(|at| at.saturating_add(ANSWERS_OVERDUE_MS));
-        key.into_iter().chain(answer).min().unwrap_or(u64::MAX)
+    /// Returns the next time at which [`Op::Expire`] has work to do, measured by [`State::clock_ms`], or `u64::MAX` if nothing expires.
+    pub(crate) fn next_expiry_ms(&self) -> u64 {
+        let key_expiry = self.expiries.get_min().map(|(expires_at_ms, _)| expires_at_ms.get());
+        let response_expiry = self.cached_responses.oldest_expires_at_ms().map(|at| at.saturating_add(RESPONSE_EXPIRY_GRACE_MS));
+        key_expiry.into_iter().chain(response_expiry).min().unwrap_or(u64::MAX)
     }
 
-    /// Bytes by which `op` would change [`State::data_bytes`]; an estimate for a transaction.
+    /// Returns the number of bytes by which `op` would change [`State::data_bytes`]. For a transaction, this is an estimate.
     pub(crate) fn growth_bytes(&self, op: &Op) -> i64 {
         match op {
             Op::Put { key, value, content_type } | Op::PutWith { key, value, content_type, .. } => {
@@ -377,10 +374,10 @@ impl State {
             }
             Op::Add { key, .. } => self.growth_of_add(key),
             // A retry must be able to learn that the lock was granted.
-            Op::AcquireLock { lock, session, .. } if self.entry_of(lock, *session).is_some() => 0,
-            Op::OpenSession { about: value, .. }
+            Op::AcquireLock { lock, session, .. } if self.lock_entry_of(lock, *session).is_some() => 0,
+            Op::OpenSession { metadata: value, .. }
             | Op::AcquireLock { value, .. }
-            | Op::CreateToken { data: value, .. } => signed(OWN_ROW_BYTES + value.len()),
+            | Op::CreateToken { data: value, .. } => signed(INTERNAL_ROW_BYTES + value.len()),
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
             Op::AgeAppend { name, .. } => signed(name.len() + 1),
             Op::Txn(txn) => self.growth_of_txn(txn),
@@ -397,8 +394,8 @@ impl State {
         }
     }
 
-    /// Whether `op` writes a value, however small.
-    pub(crate) fn puts(&self, op: &Op) -> bool {
+    /// Returns whether `op` writes a value of any size.
+    pub(crate) fn writes_value(&self, op: &Op) -> bool {
         match op {
             Op::Put { .. }
             | Op::PutWith { .. }
@@ -409,8 +406,8 @@ impl State {
             | Op::CreateToken { .. }
             | Op::AgeAppend { .. } => true,
             Op::Txn(txn) => {
-                let puts = |op: &TxnOp| matches!(op, TxnOp::Put { .. } | TxnOp::Add { .. });
-                self.chosen(txn).iter().any(puts)
+                let is_write = |op: &TxnOp| matches!(op, TxnOp::Put { .. } | TxnOp::Add { .. });
+                self.selected_branch(txn).iter().any(is_write)
             }
             Op::Delete { .. }
             | Op::DeleteIf { .. }
@@ -431,37 +428,37 @@ impl State {
     }
 
     fn growth_of_txn(&self, txn: &Txn) -> i64 {
-        // Of several puts of one key the last stays, and only one takes the place of what is there.
+        // If a key is put several times, count only the last put, so that the existing value is subtracted only once.
         let mut keys = HashSet::new();
-        let ops = self.chosen(txn).iter().rev().filter(|op| match *op {
+        let ops = self.selected_branch(txn).iter().rev().filter(|op| match *op {
             TxnOp::Put { key, .. } => keys.insert(key.as_str()),
             TxnOp::Delete { .. } | TxnOp::Get { .. } | TxnOp::Add { .. } => true,
         });
         ops.map(|op| self.growth_of_txn_op(op)).sum()
     }
 
-    /// The operations of the branch that would be applied.
-    fn chosen<'a>(&self, txn: &'a Txn) -> &'a [TxnOp] {
+    /// Returns the operations of the branch that would be applied.
+    fn selected_branch<'a>(&self, txn: &'a Txn) -> &'a [TxnOp] {
         if self.conditions_hold(txn) { &txn.then } else { &txn.or_else }
     }
 
-    /// Whether everything holds of what has the revision `current`.
-    fn check(&self, current: Option<u64>, only_if: &[Expect]) -> Result<(), Reply> {
-        let failed = only_if.iter().find(|expect| !self.holds(expect, current));
+    /// Checks all preconditions against a key or age list whose revision is `current`.
+    fn check_preconditions(&self, current: Option<u64>, only_if: &[Precondition]) -> Result<(), Reply> {
+        let failed = only_if.iter().find(|expect| !self.precondition_holds(expect, current));
         match failed.filter(|_| !mutation::is("ignored-condition")) {
             None => Ok(()),
-            Some(Expect::Held { .. }) => Err(Reply::SessionRefused(SessionRefusal::NotHeld)),
+            Some(Precondition::Held { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
             Some(_) => Err(Reply::PreconditionFailed { current }),
         }
     }
 
-    /// Whether a condition holds of what has the revision `current`.
-    pub(super) fn holds(&self, expect: &Expect, current: Option<u64>) -> bool {
+    /// Returns whether a precondition holds for a key or age list whose revision is `current`.
+    pub(super) fn precondition_holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
         expect.holds(current, |lock, token| self.holds_lock(lock, token) == Some(true))
     }
 }
 
-/// What a key counts towards the data limit.
+/// Returns the number of bytes that a key counts towards the data quota.
 fn record_bytes(key: &str, record: &Record) -> u64 {
     (key.len() + record.value().len() + record.content_type.len()) as u64
 }

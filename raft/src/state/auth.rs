@@ -16,8 +16,8 @@ use crate::state::record::Record;
 use crate::state::row::Row;
 
 /// The prefix of the internal keys that hold tokens, by ID.
-pub(crate) const TOKENS: &str = "\u{0}hearth/tokens/";
-/// An expired token is kept for 30 days, so that its users learn why it is refused.
+pub(crate) const TOKEN_PREFIX: &str = "\u{0}hearth/tokens/";
+/// An expired token is kept for 30 days, so that clients that still use it get a specific error.
 const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// A replicated API token.
@@ -27,7 +27,7 @@ pub struct StoredToken<'a> {
     pub id: &'a str,
     /// The name of its principal.
     pub name: &'a str,
-    /// The end of its validity, by [`State::clock_ms`].
+    /// Expiry time, measured by [`State::clock_ms`].
     pub expires_at_ms: Option<u64>,
     /// The data of [`Op::CreateToken`].
     pub data: &'a [u8],
@@ -46,7 +46,7 @@ impl<'a> StoredToken<'a> {
 }
 
 fn token_key(id: &str) -> String {
-    [TOKENS, id].concat()
+    [TOKEN_PREFIX, id].concat()
 }
 
 impl State {
@@ -57,7 +57,7 @@ impl State {
 
     /// Returns all tokens, including recently expired ones.
     pub fn tokens(&self) -> impl Iterator<Item = StoredToken<'_>> {
-        self.with_prefix(TOKENS).map(|(key, record)| StoredToken::decode(&key[TOKENS.len()..], record))
+        self.with_prefix(TOKEN_PREFIX).map(|(key, record)| StoredToken::decode(&key[TOKEN_PREFIX.len()..], record))
     }
 
     /// Checks that the token with this ID is valid at `clock_ms`.
@@ -104,8 +104,8 @@ impl State {
         }
         let expires_at_ms = ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms));
         let row = Row { number: expires_at_ms.map_or(u64::MAX, NonZeroU64::get), label: name, data };
-        let kept_until_ms = expires_at_ms.map(|at_ms| at_ms.saturating_add(EXPIRED_RETENTION_MS));
-        let created = self.put_until(changes, token_key(id).into(), &row.encode(), "", kept_until_ms);
+        let retain_until_ms = expires_at_ms.map(|at_ms| at_ms.saturating_add(EXPIRED_RETENTION_MS));
+        let created = self.put_until(changes, token_key(id).into(), &row.encode(), "", retain_until_ms);
         Reply::Written { created }
     }
 

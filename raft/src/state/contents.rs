@@ -1,4 +1,4 @@
-//! What there is at one log index.
+//! The replicated state at one log index.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -8,56 +8,54 @@ use smol_str::SmolStr;
 
 use crate::consensus::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::state::ages::AgeList;
-use crate::state::answers::RememberedAnswers;
+use crate::state::answers::IdempotencyTable;
 use crate::state::record::Record;
-use crate::state::unsaved::Unsaved;
+use crate::state::unsaved::DirtySet;
 use crate::state::usage::Usage;
 
-/// A frozen state; cheap to clone, safe to keep.
+/// An immutable view of the state. Cheap to clone and safe to retain.
 pub type View = Arc<State>;
 
-/// The whole replicated state at one log index.
+/// The complete replicated state at one log index.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    /// Keys in byte order. Up to 23 bytes of a key lie in the map's nodes themselves: comparing them
-    /// follows no pointer, and copying a node counts no references for them.
+    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the map's nodes, so comparing them follows no pointer and copying a node updates no reference counts for them.
     pub keys: OrdMap<SmolStr, Record>,
-    /// Names in byte order, and their ages in insertion order.
+    /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
-    /// The keys that have a time to live, by the end of it. Follows from `keys`.
+    /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
     pub(crate) expiries: OrdSet<(NonZeroU64, SmolStr)>,
     /// Number of sessions. Derived from `keys`.
     pub(crate) session_usage: Usage,
-    /// What was answered under idempotency keys.
-    pub(crate) answers: RememberedAnswers,
-    /// Bytes of keys, values, content types, names and ages: what `storage.data_bytes_max` bounds.
+    /// Responses cached under idempotency keys.
+    pub(crate) cached_responses: IdempotencyTable,
+    /// Total size in bytes of keys, values, content types, names and ages. Limited by `storage.data_bytes_max`.
     pub data_bytes: u64,
-    /// A hash of all keys, ages and remembered answers; equal on every replica at the same log index.
+    /// A hash of all keys, ages and cached responses. It is identical on every replica at the same log index.
     pub hash: u64,
-    /// The leader's clock of the newest command, in milliseconds since the Unix epoch; never goes
-    /// back, whatever the leaders' clocks do.
+    /// The cluster clock: the leader's timestamp on the latest command, in milliseconds since the Unix epoch. It never decreases, even if a leader's clock goes backwards.
     pub clock_ms: u64,
     /// The last entry applied.
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: Arc<StoredMembership>,
-    /// What the next checkpoint has to write; nothing in a view.
-    pub(crate) unsaved: Unsaved,
+    /// Changes that the next checkpoint must write. Empty in a view.
+    pub(crate) dirty: DirtySet,
 }
 
 impl State {
-    /// The store's revision: the log index of the last entry applied, 0 before the first.
+    /// Returns the store's revision: the log index of the last applied entry, or 0 if there is none.
     pub fn revision(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
     }
 
-    /// What a snapshot of this state covers.
+    /// Returns the metadata for a snapshot of this state.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
     }
 
-    /// A state to apply entries to that is `view` so far, all of which is at rest.
-    pub(crate) fn thawed(view: &Self) -> Self {
-        Self { unsaved: Unsaved::since(view.last_applied), ..view.clone() }
+    /// Creates a mutable state from `view`, which must already be fully checkpointed.
+    pub(crate) fn from_checkpointed(view: &Self) -> Self {
+        Self { dirty: DirtySet::since(view.last_applied), ..view.clone() }
     }
 }

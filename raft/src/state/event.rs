@@ -1,29 +1,29 @@
-//! What watchers are told: one event for each change of a key, in the order of the log.
+//! Watch events. There is one event per key change, in log order.
 
 use std::fmt;
 use std::str::FromStr;
 
 use smol_str::SmolStr;
 
-use crate::command::op::OWN_KEYS;
+use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::state::record::Record;
 
 /// The prefix of the internal keys that hold lock entries. No other internal keys can be watched.
-pub(crate) const LOCKS: &str = "\u{0}hearth/lock/";
+pub(crate) const LOCK_PREFIX: &str = "\u{0}hearth/lock/";
 
-/// What became of a key.
+/// A change to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It was put, or added to.
+    /// The key was written by a put or an add.
     Put {
-        /// What it has now; shared with the state.
+        /// The new record, shared with the state.
         record: Record,
-        /// Whether it was not there before.
+        /// Whether the key was newly created.
         created: bool,
     },
-    /// It was deleted, alone or by prefix.
+    /// The key was deleted, individually or by prefix.
     Deleted,
-    /// Its time to live was up.
+    /// The key's TTL expired.
     Expired,
 }
 
@@ -35,59 +35,57 @@ impl Change {
     }
 }
 
-/// One change of one key.
+/// A single change to a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// What a watcher that got this event, and all before it, resumes after.
+    /// The position to resume after, once a watcher has received this event and all earlier ones.
     pub id: EventId,
     /// The key.
     pub key: SmolStr,
-    /// What became of it.
+    /// The change to the key.
     pub change: Change,
 }
 
-/// A place between two events, the same on every node: behind the whole of a revision, written `17`, or
-/// behind some of its events, written `17.3`. Their order is that of the log.
+/// A position between two events, identical on every node. It is either after all events of a revision, written `17`, or after some of them, written `17.3`. IDs sort in log order.
 ///
-/// One revision has many events when a transaction, the removal of a prefix, or the end of several times
-/// to live made it.
+/// A revision has several events if it comes from a transaction, a prefix deletion, or the expiry of several keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventId {
     /// Log index of the entry.
     revision: u64,
-    /// How many of its events, whatever their keys, lie before; [`WHOLE`] for all.
+    /// Number of the revision's events before this position, across all keys, or [`END_OF_REVISION`] for all of them.
     position: u32,
 }
 
-/// Stands for all events of a revision. No entry changes as many keys.
-const WHOLE: u32 = u32::MAX;
+/// Sentinel position meaning all events of a revision. No entry changes this many keys.
+const END_OF_REVISION: u32 = u32::MAX;
 
 impl EventId {
-    /// Behind all events of `revision`.
-    pub fn whole(revision: u64) -> Self {
-        Self { revision, position: WHOLE }
+    /// Returns the position after all events of `revision`.
+    pub fn end_of(revision: u64) -> Self {
+        Self { revision, position: END_OF_REVISION }
     }
 
-    /// Behind the first `position` events of `revision`.
+    /// Returns the position after the first `position` events of `revision`.
     pub(crate) fn within(revision: u64, position: u32) -> Self {
         Self { revision, position }
     }
 
-    /// The revision that it lies in, or behind.
+    /// Returns the revision that this position is in or at the end of.
     pub fn revision(self) -> u64 {
         self.revision
     }
 
-    /// The last revision of which nothing is left behind this place.
-    pub fn whole_revision(self) -> u64 {
-        if self.position == WHOLE { self.revision } else { self.revision.saturating_sub(1) }
+    /// Returns the last revision whose events are all before this position.
+    pub fn last_complete_revision(self) -> u64 {
+        if self.position == END_OF_REVISION { self.revision } else { self.revision.saturating_sub(1) }
     }
 }
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.position {
-            WHOLE => write!(f, "{}", self.revision),
+            END_OF_REVISION => write!(f, "{}", self.revision),
             position => write!(f, "{}.{position}", self.revision),
         }
     }
@@ -97,61 +95,61 @@ impl FromStr for EventId {
     type Err = String;
 
     /// # Errors
-    /// Says how it is written.
+    /// Returns a message that describes the expected format.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a revision like 17, or an event's id like 17.3");
-        // `parse` would take a sign.
-        let plain = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
+        let invalid = || format!("invalid event ID {text:?}: use a revision like 17 or an event ID like 17.3");
+        // `parse` alone would accept a leading sign.
+        let is_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
         let (revision, position) = match text.split_once('.') {
             Some((revision, position)) => (revision, Some(position)),
             None => (text, None),
         };
-        if !plain(revision) || !position.is_none_or(plain) {
-            return Err(wrong());
+        if !is_digits(revision) || !position.is_none_or(is_digits) {
+            return Err(invalid());
         }
-        let revision = revision.parse().map_err(|_| wrong())?;
-        let Some(position) = position else { return Ok(Self::whole(revision)) };
+        let revision = revision.parse().map_err(|_| invalid())?;
+        let Some(position) = position else { return Ok(Self::end_of(revision)) };
         match position.parse() {
-            Ok(position) if (1..WHOLE).contains(&position) => Ok(Self { revision, position }),
-            _ => Err(wrong()),
+            Ok(position) if (1..END_OF_REVISION).contains(&position) => Ok(Self { revision, position }),
+            _ => Err(invalid()),
         }
     }
 }
 
-/// One change, before it is known which event of its revision it is.
+/// A key change that has not yet been assigned a position within its revision.
 #[derive(Debug)]
-pub(crate) struct Changed {
+pub(crate) struct KeyChange {
     pub(crate) revision: u64,
     pub(crate) key: SmolStr,
     pub(crate) change: Change,
 }
 
-/// What entries change while they are applied: noted by the state, taken by the history.
+/// The key changes made while applying entries. The state records them and the history consumes them.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     revision: u64,
-    pub(crate) list: Vec<Changed>,
+    pub(crate) list: Vec<KeyChange>,
     /// Number of commands applied so far that were not part of a bulk request.
     pub(crate) ordinary_writes: u64,
 }
 
 impl Changes {
-    /// What follows is changed by the entry at log index `revision`.
+    /// Attributes subsequent changes to the entry at log index `revision`.
     pub(crate) fn begin(&mut self, revision: u64) {
         self.revision = revision;
     }
 
-    /// Log index of the entry that is being applied.
+    /// Returns the log index of the entry being applied.
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Notes it for watchers, unless it is none of their business.
-    pub(crate) fn note(&mut self, key: SmolStr, change: Change) {
-        if key.starts_with(OWN_KEYS) && !key.starts_with(LOCKS) {
+    /// Records a change for watchers, unless the key is an internal key that cannot be watched.
+    pub(crate) fn record(&mut self, key: SmolStr, change: Change) {
+        if key.starts_with(INTERNAL_KEY_PREFIX) && !key.starts_with(LOCK_PREFIX) {
             return;
         }
-        self.list.push(Changed { revision: self.revision, key, change });
+        self.list.push(KeyChange { revision: self.revision, key, change });
     }
 }
 
@@ -160,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_they_are_written() {
+    fn event_ids_round_trip() {
         for text in ["0", "17", "17.1", "17.4294967294", "18446744073709551615", "18446744073709551615.9"] {
             assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
         }
@@ -188,15 +186,15 @@ mod tests {
     }
 
     #[test]
-    fn ids_sort_as_events_do() {
+    fn event_ids_sort_in_log_order() {
         let sorted = ["16", "17.1", "17.2", "17.10", "17", "18.1", "18"];
         let ids: Vec<EventId> = sorted.iter().map(|text| text.parse().unwrap()).collect();
         assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
-        let of = |text: &str| {
+        let revisions = |text: &str| {
             let id: EventId = text.parse().unwrap();
-            (id.revision(), id.whole_revision())
+            (id.revision(), id.last_complete_revision())
         };
-        assert_eq!(of("17"), (17, 17));
-        assert_eq!(of("17.2"), (17, 16));
+        assert_eq!(revisions("17"), (17, 17));
+        assert_eq!(revisions("17.2"), (17, 16));
     }
 }

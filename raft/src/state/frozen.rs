@@ -1,49 +1,48 @@
-//! A state that is frozen for a checkpoint, with what that has to write.
+//! A frozen view of the state, with the changes that its checkpoint must write.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::consensus::types::LogId;
-use crate::snapshot::items::{self, ItemV1, Items, Part};
+use crate::snapshot::items::{self, ItemV1, ItemSink, StateEntry};
 use crate::state::contents::{State, View};
-use crate::state::unsaved::{ListAtRest, Unsaved};
+use crate::state::unsaved::{CheckpointedList, DirtySet};
 
 impl State {
-    /// A view of it for a checkpoint, with what that has to write. The next one writes only what is
-    /// changed from here on.
-    pub(crate) fn freeze(&mut self) -> Frozen {
-        let unsaved = std::mem::replace(&mut self.unsaved, Unsaved::since(self.last_applied));
-        Frozen::new(Arc::new(self.clone()), unsaved)
+    /// Returns a view for a checkpoint together with the current dirty set, and starts a new dirty set for the next checkpoint.
+    pub(crate) fn freeze(&mut self) -> FrozenState {
+        let dirty = std::mem::replace(&mut self.dirty, DirtySet::since(self.last_applied));
+        FrozenState::new(Arc::new(self.clone()), dirty)
     }
 }
 
-/// A state with what a checkpoint of it has to write.
+/// A view of the state and the changes that its checkpoint must write.
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct FrozenState {
     pub(crate) view: View,
-    pub(super) unsaved: Unsaved,
+    pub(super) dirty: DirtySet,
 }
 
-impl Frozen {
-    /// For a state that notes what it changes from here on as well.
-    pub(crate) fn new(view: View, unsaved: Unsaved) -> Self {
-        Self { view, unsaved }
+impl FrozenState {
+    /// Creates a frozen state. The live state must track its changes from this point on.
+    pub(crate) fn new(view: View, dirty: DirtySet) -> Self {
+        Self { view, dirty }
     }
 
-    /// Whether it knows what it differs in from a checkpoint at `last`.
-    pub(crate) fn continues(&self, last: Option<LogId>) -> bool {
-        !self.unsaved.given_up && self.unsaved.since == last
+    /// Returns whether the dirty set covers all changes since the checkpoint at `last`.
+    pub(crate) fn has_changes_since(&self, last: Option<LogId>) -> bool {
+        !self.dirty.abandoned && self.dirty.since == last
     }
 
-    /// Puts every change to `items`, in ascending order within each kind.
+    /// Writes every change to `sink`, in ascending order within each kind.
     ///
     /// # Errors
-    /// Those of `items`.
-    pub(crate) fn write(&mut self, items: &mut impl Items) -> io::Result<()> {
-        let Self { view, unsaved: Unsaved { keys, names, answers, .. } } = self;
+    /// Propagates errors from `sink`.
+    pub(crate) fn write(&mut self, sink: &mut impl ItemSink) -> io::Result<()> {
+        let Self { view, dirty: DirtySet { keys, age_lists: names, cached_responses: answers, .. } } = self;
         keys.sort_unstable();
         keys.dedup();
-        // Stable: of several notes of one name the first comes first, and stays.
+        // The sort is stable, so deduplication keeps the earliest record for each name.
         names.sort_by(|(a, _), (b, _)| a.cmp(b));
         names.dedup_by(|(later, _), (first, _)| later == first);
         answers.sort_unstable();
@@ -51,23 +50,23 @@ impl Frozen {
 
         for key in keys {
             match view.keys.get(key) {
-                Some(record) => Part::Key(key, record).put(items)?,
-                None => items.put(&ItemV1::KeyRemoved { key })?,
+                Some(record) => StateEntry::Key(key, record).write_to(sink)?,
+                None => sink.put(&ItemV1::KeyRemoved { key })?,
             }
         }
-        for (name, at_rest) in names {
+        for (name, checkpointed) in names {
             match view.ages.get(name) {
                 Some(list) => {
-                    let is_same = |old: &ListAtRest| old.created_revision == list.created_revision();
-                    items::put_ages(name, list, at_rest.filter(is_same).map_or(0, |old| old.len), items)?;
+                    let is_same = |old: &CheckpointedList| old.created_revision == list.created_revision();
+                    items::write_ages(name, list, checkpointed.filter(is_same).map_or(0, |old| old.len), sink)?;
                 }
-                None => items.put(&ItemV1::AgesRemoved { name })?,
+                None => sink.put(&ItemV1::AgesRemoved { name })?,
             }
         }
-        for answer in answers {
-            match view.answers.get(answer.key()) {
-                Some(answer) => Part::Answer(answer).put(items)?,
-                None => items.put(&ItemV1::AnswerRemoved { key: answer.key() })?,
+        for entry in answers {
+            match view.cached_responses.get(entry.key()) {
+                Some(entry) => StateEntry::CachedResponse(entry).write_to(sink)?,
+                None => sink.put(&ItemV1::CachedResponseRemoved { key: entry.key() })?,
             }
         }
         Ok(())

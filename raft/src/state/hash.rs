@@ -1,41 +1,37 @@
-//! A hash of the whole state, kept up to date at the cost of what changes.
+//! An incrementally maintained hash of the entire state.
 //!
-//! Every key and every age has a 64-bit hash; the state's hash is their sum, so it does not depend on
-//! the order in which they came and a change subtracts the old and adds the new. Two replicas at the
-//! same log index have the same hash or are not replicas. XXH3 (Y. Collet, xxHash 0.8) mixes the bytes,
-//! SplitMix64 (G. Steele, D. Lea, C. Flood, "Fast splittable pseudorandom number generators", OOPSLA
-//! 2014) the positions. It finds accidents, not forgeries.
+//! Every key and every age has a 64-bit hash, and the state hash is their sum. It is therefore independent of insertion order, and an update only subtracts the old hash and adds the new one. Replicas with different hashes at the same log index have diverged. Bytes are hashed with XXH3 (Y. Collet, xxHash 0.8) and positions with SplitMix64 (G. Steele, D. Lea, C. Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014). The hash detects accidental corruption, not tampering.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::ages::AgeList;
-use crate::state::answers::Answer;
+use crate::state::answers::IdempotencyEntry;
 
-/// The part of one remembered answer. What was answered follows from the rest.
-pub(crate) fn of_answer(answer: &Answer) -> u64 {
-    let hash = xxh3_64_with_seed(answer.key().as_bytes(), !answer.revision());
-    let fingerprint = answer.fingerprint();
+/// Returns the hash of a cached response. The reply is not hashed, because the other fields determine it.
+pub(crate) fn of_cached_response(entry: &IdempotencyEntry) -> u64 {
+    let hash = xxh3_64_with_seed(entry.key().as_bytes(), !entry.revision());
+    let fingerprint = entry.fingerprint();
     let fingerprint = u64::try_from(fingerprint >> 64).unwrap_or_default()
         ^ u64::try_from(fingerprint & u128::from(u64::MAX)).unwrap_or_default();
-    splitmix64(hash ^ splitmix64(answer.expires_at_ms() ^ splitmix64(fingerprint)))
+    splitmix64(hash ^ splitmix64(entry.expires_at_ms() ^ splitmix64(fingerprint)))
 }
 
-/// What all ages of one list share.
+/// Returns the seed shared by all ages of one list.
 pub(crate) fn of_name(name: &str, created_revision: u64) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), !created_revision)
 }
 
-/// The part of the age at `position` in a list; `name` is from [`of_name`].
+/// Returns the hash of the age at `position` in a list. `name` is the result of [`of_name`].
 pub(crate) fn of_age(name: u64, position: usize, age: u8) -> u64 {
     splitmix64(name ^ ((position as u64) << 8 | u64::from(age)))
 }
 
-/// The part of a whole list.
+/// Returns the hash of an entire age list.
 pub(crate) fn of_list(name: &str, list: &AgeList) -> u64 {
     of_ages(name, list.created_revision(), 0, list.iter())
 }
 
-/// The part of some ages of a list, the first of which is at position `start`.
+/// Returns the hash of consecutive ages of a list, starting at position `start`.
 pub(crate) fn of_ages(
     name: &str,
     created_revision: u64,

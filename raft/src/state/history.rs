@@ -1,158 +1,150 @@
-//! The newest changes of keys, for watchers: a bounded list that all of them read at their own pace.
+//! The watch history: a bounded list of recent key changes that each watcher reads at its own pace.
 //!
-//! It follows from the log alone, so every node that has applied an entry holds the same events under the
-//! same ids; only how far back it goes differs. Values are shared with the state. It begins with what was
-//! applied since the node started or installed a snapshot.
+//! The history is derived from the log alone, so every node that has applied an entry has the same events with the same IDs. Only the amount retained differs. Values are shared with the state. The history covers entries applied since the node started or last installed a snapshot.
 //!
 //! **Invariants.**
-//! - Of a revision that is behind `floor` every event is here, and of the others none is: entries leave
-//!   as a whole.
-//! - The newest entry stays whatever its size.
-//! - An event that an open watcher has yet to read stays beyond the limits, within
-//!   [`HistoryLimits::backlog_bytes_max`]. One large write therefore does not overflow a watcher that keeps up.
+//! - All events of revisions after `floor` are present, and no events of other revisions are. The events of a log entry are evicted together.
+//! - The newest entry is retained regardless of its size.
+//! - An event that an open watcher has yet to read is retained beyond the limits, up to [`HistoryLimits::backlog_bytes_max`]. One large write therefore does not overflow a watcher that keeps up.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use smol_str::SmolStr;
 
-use crate::command::op::OWN_KEYS;
-use crate::state::event::{Change, Changed, Event, EventId};
+use crate::command::op::INTERNAL_KEY_PREFIX;
+use crate::state::event::{Change, KeyChange, Event, EventId};
 use crate::state::record::Record;
 
-/// Events that are looked at in one go, under the lock: some 20 µs.
-const SCAN_EVENTS: usize = 1024;
-/// A watcher is given no more at once when the values of what it was given have so many bytes: until it
-/// has passed them on they stay in memory, also when the history has let go of them.
-const GIVEN_BYTES: usize = 64 * 1024;
+/// Maximum number of events scanned per lock acquisition, which takes about 20 µs.
+const SCAN_EVENTS_MAX: usize = 1024;
+/// A read stops once the values it returns reach this many bytes. Those values stay in memory until the watcher has sent them, even if the history evicts them.
+const READ_BYTES_MAX: usize = 64 * 1024;
 
-/// How much of the past is kept.
+/// Retention limits of the history.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HistoryLimits {
-    /// Events.
+    /// Maximum number of events.
     pub(crate) events_max: usize,
-    /// Bytes of them, as if no value were shared with the state.
+    /// Maximum total size of the events in bytes, counted as if no value were shared with the state.
     pub(crate) bytes_max: u64,
     /// Maximum additional size, for events that open watchers have yet to read.
     pub(crate) backlog_bytes_max: u64,
 }
 
-/// How much of the past there is.
+/// The current size of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Depth {
+pub(crate) struct HistoryStats {
     pub(crate) events: usize,
-    /// As [`HistoryLimits::bytes_max`] counts them.
+    /// Total size, counted as for [`HistoryLimits::bytes_max`].
     pub(crate) bytes: u64,
-    /// The oldest revision that can be resumed after.
+    /// The oldest revision that a watcher can resume after.
     pub(crate) oldest: u64,
 }
 
-/// An event as it is kept.
+/// An event as stored in the history.
 #[derive(Debug, Clone)]
-struct Kept {
+struct StoredEvent {
     revision: u64,
-    /// Which event of its revision it is, from 1.
+    /// Position of the event within its revision, starting at 1.
     position: u32,
     key: SmolStr,
     change: Change,
 }
 
-impl Kept {
+impl StoredEvent {
     fn id(&self) -> EventId {
         EventId::within(self.revision, self.position)
     }
 
-    /// For a watcher that gets further events of the same revision.
-    fn into_one_of_more(self) -> Event {
+    /// Converts the event for a watcher that will receive more events of the same revision.
+    fn into_intermediate(self) -> Event {
         Event { id: self.id(), key: self.key, change: self.change }
     }
 
-    /// For a watcher that gets no further event of the same revision.
+    /// Converts the event for a watcher that will receive no more events of the same revision.
     fn into_last(self) -> Event {
-        Event { id: EventId::whole(self.revision), key: self.key, change: self.change }
+        Event { id: EventId::end_of(self.revision), key: self.key, change: self.change }
     }
 
-    /// What it counts towards [`HistoryLimits::bytes_max`].
+    /// Returns the size that the event counts towards [`HistoryLimits::bytes_max`].
     fn bytes(&self) -> u64 {
-        bytes(&self.key, &self.change)
+        event_bytes(&self.key, &self.change)
     }
 }
 
-fn bytes(key: &str, change: &Change) -> u64 {
+fn event_bytes(key: &str, change: &Change) -> u64 {
     let value = match change {
         Change::Put { record, .. } => record.memory_bytes() + record.content_type.len(),
         Change::Deleted | Change::Expired => 0,
     };
-    (size_of::<Kept>() + key.len() + value) as u64
+    (size_of::<StoredEvent>() + key.len() + value) as u64
 }
 
-/// The newest changes of keys.
+/// The most recent key changes.
 ///
-/// Events are counted from the start on; `first` is the number of the oldest that is here. Numbers are
-/// this node's own, ids are the cluster's.
+/// Events get consecutive sequence numbers from startup, and `first` is the number of the oldest retained event. Sequence numbers are local to this node, whereas event IDs are cluster-wide.
 #[derive(Debug)]
 pub(crate) struct History {
     limits: HistoryLimits,
-    events: VecDeque<Kept>,
-    /// Number of watchers by the number of the next event that they need.
+    events: VecDeque<StoredEvent>,
+    /// Number of watchers, keyed by the sequence number of the next event they need.
     pins: BTreeMap<u64, usize>,
     bytes: u64,
     first: u64,
-    /// The newest revision of which something has left, or with which this began: the oldest that can be
-    /// resumed after.
+    /// The oldest revision that a watcher can resume after. This is the newest evicted revision, or the revision at which the history started.
     floor: u64,
-    /// Log index up to which this is complete.
+    /// Log index up to which the history is complete.
     revision: u64,
 }
 
-/// How far a watcher has read.
+/// A watcher's read position in the history.
 #[derive(Debug)]
 pub(crate) struct Cursor {
-    /// The number of the next event to look at.
+    /// Sequence number of the next event to scan.
     next: u64,
-    /// What the watcher was given so far: everything up to here that concerns it.
-    given: EventId,
-    /// An event that concerns it and is not given yet: whether it is the last of its revision decides
-    /// its id.
-    held: Option<Kept>,
-    /// Bytes of the values that are given at once.
-    given_bytes: usize,
+    /// The position up to which all matching events have been delivered.
+    delivered: EventId,
+    /// A matching event that has not been delivered yet, because its ID depends on whether it is the last match in its revision.
+    pending: Option<StoredEvent>,
+    /// Total size of the values delivered by the current read.
+    delivered_bytes: usize,
 }
 
 impl Cursor {
-    /// What the watcher was given so far.
-    pub(crate) fn given(&self) -> EventId {
-        self.given
+    /// Returns the position up to which all matching events have been delivered.
+    pub(crate) fn delivered(&self) -> EventId {
+        self.delivered
     }
 
-    /// Nothing up to event `number` concerns the watcher.
+    /// Advances to sequence number `number`. No earlier unread event may match the watcher.
     pub(crate) fn skip_to(&mut self, number: u64) {
-        debug_assert!(self.held.is_none(), "a watcher that waits has been given everything");
+        debug_assert!(self.pending.is_none(), "a waiting watcher must have no pending event");
         self.next = self.next.max(number);
     }
 
-    fn give(&mut self, event: Event, events: &mut VecDeque<Event>) {
-        self.given = event.id;
+    fn deliver(&mut self, event: Event, events: &mut VecDeque<Event>) {
+        self.delivered = event.id;
         if let Change::Put { record, .. } = &event.change {
-            self.given_bytes += record.value().len();
+            self.delivered_bytes += record.value().len();
         }
         events.push_back(event);
     }
 }
 
-/// Where reading ended.
+/// The outcome of reading from the history.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Read {
-    /// At the end: the watcher has all there is.
+pub(crate) enum ReadOutcome {
+    /// The watcher has caught up.
     End,
-    /// Before it.
+    /// More events may be available.
     More,
-    /// Something that the watcher was not given is not here any more.
+    /// Events were evicted before the watcher received them.
     Lost,
 }
 
 impl History {
-    /// Begins behind log index `revision`.
+    /// Creates an empty history that starts after log index `revision`.
     pub(crate) fn new(limits: HistoryLimits, revision: u64) -> Self {
         Self {
             limits,
@@ -165,9 +157,9 @@ impl History {
         }
     }
 
-    /// How much of the past there is.
-    pub(crate) fn depth(&self) -> Depth {
-        Depth { events: self.events.len(), bytes: self.bytes, oldest: self.floor }
+    /// Returns the current size of the history.
+    pub(crate) fn stats(&self) -> HistoryStats {
+        HistoryStats { events: self.events.len(), bytes: self.bytes, oldest: self.floor }
     }
 
     /// Returns the newest revision that was recorded.
@@ -175,33 +167,33 @@ impl History {
         self.revision
     }
 
-    /// The number that the next event will have.
+    /// Returns the sequence number of the next event.
     pub(crate) fn end(&self) -> u64 {
         self.first + self.events.len() as u64
     }
 
-    /// Begins anew behind log index `revision`; whoever reads has lost something.
+    /// Clears the history and restarts it after log index `revision`. All existing cursors become invalid.
     pub(crate) fn restart(&mut self, revision: u64) {
-        // A number that nobody has yet, so that also those who have read everything notice.
+        // Skip a sequence number so that watchers that have caught up also detect the gap.
         self.first = self.end() + 1;
         self.events = VecDeque::new();
         (self.bytes, self.floor, self.revision) = (0, revision, revision);
     }
 
-    /// Adds the changes of one entry or of several, in their order; `revision` is the last one's.
-    pub(crate) fn record(&mut self, revision: u64, changes: impl IntoIterator<Item = Changed>) {
-        for Changed { revision, key, change } in changes {
-            debug_assert!(revision > self.floor, "{revision} is not behind {}", self.floor);
+    /// Appends the changes of one or more entries in log order. `revision` is the index of the last entry.
+    pub(crate) fn record(&mut self, revision: u64, changes: impl IntoIterator<Item = KeyChange>) {
+        for KeyChange { revision, key, change } in changes {
+            debug_assert!(revision > self.floor, "revision {revision} is not after the history floor {}", self.floor);
             let position = match self.events.back() {
                 Some(newest) if newest.revision == revision => newest.position + 1,
                 _ => 1,
             };
-            self.make_room(revision, bytes(&key, &change));
-            self.bytes += bytes(&key, &change);
-            self.events.push_back(Kept { revision, position, key, change });
+            self.evict_to_fit(revision, event_bytes(&key, &change));
+            self.bytes += event_bytes(&key, &change);
+            self.events.push_back(StoredEvent { revision, position, key, change });
         }
         self.revision = revision;
-        // Return the memory of a backlog that was read.
+        // Release the memory of a backlog that has been read.
         let needed = self.events.len().max(self.limits.events_max);
         if self.events.capacity() / 4 >= needed {
             self.events.shrink_to(needed);
@@ -228,8 +220,8 @@ impl History {
         Some(self.events.get(usize::try_from(number - self.first).ok()?)?.revision)
     }
 
-    /// Removes the oldest entries until there is room for one more event of `newest`, and never that entry.
-    fn make_room(&mut self, newest: u64, bytes: u64) {
+    /// Evicts the oldest entries until one more event of revision `newest` fits. Never evicts `newest` itself.
+    fn evict_to_fit(&mut self, newest: u64, bytes: u64) {
         let HistoryLimits { events_max, bytes_max, backlog_bytes_max } = self.limits;
         while self.events.len() >= events_max || self.bytes + bytes > bytes_max {
             let Some(oldest) = self.events.front().map(|event| event.revision) else { return };
@@ -245,71 +237,70 @@ impl History {
         }
     }
 
-    /// The place behind `after`, or the oldest revision that can be resumed after.
+    /// Returns a cursor positioned after `after`. If the history no longer reaches back that far, the error holds the oldest revision that a watcher can resume after.
     pub(crate) fn cursor(&self, after: EventId) -> Result<Cursor, u64> {
-        if after.whole_revision() < self.floor {
+        if after.last_complete_revision() < self.floor {
             return Err(self.floor);
         }
         let before = self.events.partition_point(|event| event.id() <= after);
-        Ok(Cursor { next: self.first + before as u64, given: after, held: None, given_bytes: 0 })
+        Ok(Cursor { next: self.first + before as u64, delivered: after, pending: None, delivered_bytes: 0 })
     }
 
-    /// Gives the next events whose keys begin with `prefix`, until there are `events_max`; perhaps fewer.
-    /// `events` has none before.
+    /// Appends up to `events_max` events whose keys start with `prefix` to `events`, which must be empty. May return fewer even if more are available.
     pub(crate) fn read(
         &self,
         cursor: &mut Cursor,
         prefix: &str,
         events_max: usize,
         events: &mut VecDeque<Event>,
-    ) -> Read {
-        cursor.given_bytes = 0;
+    ) -> ReadOutcome {
+        cursor.delivered_bytes = 0;
         let Some(start) = cursor.next.checked_sub(self.first) else {
-            // Whether it was the last of its revision is not known any more: this id is right in any case.
-            if let Some(held) = cursor.held.take() {
-                cursor.give(held.into_one_of_more(), events);
+            // It is no longer known whether the pending event was the last of its revision. The intermediate ID is correct either way.
+            if let Some(pending) = cursor.pending.take() {
+                cursor.deliver(pending.into_intermediate(), events);
             }
-            return Read::Lost;
+            return ReadOutcome::Lost;
         };
         let start = usize::try_from(start).unwrap_or(usize::MAX).min(self.events.len());
-        for event in self.events.range(start..).take(SCAN_EVENTS) {
-            if events.len() >= events_max || cursor.given_bytes >= GIVEN_BYTES {
-                return Read::More;
+        for event in self.events.range(start..).take(SCAN_EVENTS_MAX) {
+            if events.len() >= events_max || cursor.delivered_bytes >= READ_BYTES_MAX {
+                return ReadOutcome::More;
             }
             cursor.next += 1;
-            if let Some(held) = cursor.held.take_if(|held| held.revision != event.revision) {
-                cursor.give(held.into_last(), events);
+            if let Some(pending) = cursor.pending.take_if(|pending| pending.revision != event.revision) {
+                cursor.deliver(pending.into_last(), events);
             }
-            // What was given may be ahead of what is here, for a moment: see `Watches::record`.
-            let is_meant = event.key.starts_with(prefix)
-                // Who watches all keys does not mean the store's own.
-                && (prefix.starts_with(OWN_KEYS) || !event.key.starts_with(OWN_KEYS));
-            if !is_meant || event.id() <= cursor.given {
+            // The cursor may briefly be ahead of the history. See `Watches::record`.
+            let is_match = event.key.starts_with(prefix)
+                // A watch on all keys excludes internal keys.
+                && (prefix.starts_with(INTERNAL_KEY_PREFIX) || !event.key.starts_with(INTERNAL_KEY_PREFIX));
+            if !is_match || event.id() <= cursor.delivered {
                 continue;
             }
-            if let Some(held) = cursor.held.replace(event.clone()) {
-                cursor.give(held.into_one_of_more(), events);
+            if let Some(pending) = cursor.pending.replace(event.clone()) {
+                cursor.deliver(pending.into_intermediate(), events);
             }
         }
-        if cursor.next < self.end() || events.len() >= events_max || cursor.given_bytes >= GIVEN_BYTES {
-            return Read::More;
+        if cursor.next < self.end() || events.len() >= events_max || cursor.delivered_bytes >= READ_BYTES_MAX {
+            return ReadOutcome::More;
         }
-        // Entries come here whole.
-        if let Some(held) = cursor.held.take() {
-            cursor.give(held.into_last(), events);
+        // Entries are recorded atomically, so the pending event is the last match in its revision.
+        if let Some(pending) = cursor.pending.take() {
+            cursor.deliver(pending.into_last(), events);
         }
-        Read::End
+        ReadOutcome::End
     }
 
     /// Ends a read that returned `events`, and returns the number of the oldest event that the watcher still needs.
     pub(crate) fn suspend(&self, cursor: &mut Cursor, events: &VecDeque<Event>) -> u64 {
         // The reader may now stall, so its cursor must not retain a large value. It reads that event again.
-        if let Some(held) = cursor.held.take_if(|held| !events.is_empty() && held.change.is_large()) {
-            cursor.next = self.number_of(held.id());
+        if let Some(pending) = cursor.pending.take_if(|pending| !events.is_empty() && pending.change.is_large()) {
+            cursor.next = self.number_of(pending.id());
         }
         match events.iter().find(|event| event.change.is_large()) {
             Some(large) => self.number_of(EventId::within(large.id.revision(), 1)),
-            None => cursor.held.as_ref().map_or(cursor.next, |held| self.number_of(held.id())),
+            None => cursor.pending.as_ref().map_or(cursor.next, |pending| self.number_of(pending.id())),
         }
     }
 
@@ -330,9 +321,9 @@ impl History {
         }
     }
 
-    /// Nothing from what the watcher was given up to the end of the history concerns it.
-    pub(crate) fn note_quiet(&self, cursor: &mut Cursor) {
-        cursor.given = cursor.given.max(EventId::whole(self.revision));
+    /// Advances the delivered position to the end of the history. No undelivered event may match the watcher.
+    pub(crate) fn mark_caught_up(&self, cursor: &mut Cursor) {
+        cursor.delivered = cursor.delivered.max(EventId::end_of(self.revision));
     }
 }
 

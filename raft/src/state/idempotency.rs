@@ -1,41 +1,36 @@
-//! What was answered under idempotency keys, so that a write which is sent again is not applied again.
+//! Idempotency: caches responses by idempotency key so that a retried write is not applied twice.
 //!
-//! The table is a part of the replicated state: it is in checkpoints and snapshots, and what is kept
-//! follows from the commands alone. A command carries for how long its answer is kept, because settings can
-//! differ between nodes. Answers leave in the order in which they came, when their time is up.
+//! The table is part of the replicated state. It is included in checkpoints and snapshots, and its contents depend only on the commands. Each command carries its own retention period, because settings can differ between nodes. Responses are removed in insertion order once they expire.
 //!
-//! **What bounds it.** The leader, which refuses writes with idempotency keys before it proposes them when there is no
-//! room for their answers ([`crate::consensus::answer_room`]). Applying one never drops another's answer before its time, and
-//! needs no bound: beyond that of the leader lie the answers to what was in flight when it was reached.
+//! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before proposing them ([`crate::consensus::idempotency_quota`]). Applying a write never evicts an unexpired response and needs no limit of its own: the table exceeds the leader's limit only by the writes that were in flight when it was reached.
 
 use crate::codec::CodecError;
 use crate::command::op::{Idempotency, IdempotencyKey};
-use crate::command::reply::{Applied, Reply};
+use crate::command::reply::{ApplyResult, Reply};
 use crate::mutation;
-use crate::state::answers::{Answer, ByRevision, Remembered};
+use crate::state::answers::{IdempotencyEntry, ByRevision, CachedResponse};
 use crate::state::contents::State;
 use crate::state::hash;
 
-/// Answers that one command forgets at most, so that no command takes long; more than the one that it
-/// adds, so that a table which became too large shrinks.
-const FORGOTTEN_MAX: usize = 64;
+/// Maximum number of expired responses that one command removes, which keeps each command fast. It is more than the one response that a command adds, so an oversized table shrinks.
+const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 
 impl State {
     /// Returns whether a reply is cached under the idempotency key `key` of `principal`.
     pub fn has_cached_reply(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
-        self.answers.knows(&key.scoped_to(principal), self.clock_ms)
+        self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
     }
 
     /// Returns the reply to a command whose idempotency key was used before.
     ///
     /// # Errors
     /// [`CodecError`] if the cached reply is corrupt. The node must then stop.
-    pub(super) fn replay(&self, idempotency: &Idempotency) -> Result<Option<Applied>, CodecError> {
-        let cached = self.answers.get(&idempotency.key).filter(|_| !mutation::is("applied-again"));
+    pub(super) fn replay(&self, idempotency: &Idempotency) -> Result<Option<ApplyResult>, CodecError> {
+        let cached = self.cached_responses.get(&idempotency.key).filter(|_| !mutation::is("applied-again"));
         Ok(match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
             None => None,
             Some(cached) if cached.fingerprint() != idempotency.fingerprint => Some(Reply::KeyReused.into()),
-            Some(cached) => Some(Applied { reply: cached.reply()?, replay_of: Some(cached.revision()) }),
+            Some(cached) => Some(ApplyResult { reply: cached.reply()?, replay_of: Some(cached.revision()) }),
         })
     }
 
@@ -48,65 +43,65 @@ impl State {
         idempotency: &Idempotency,
         revision: u64,
         reply: Reply,
-    ) -> Result<Applied, CodecError> {
-        // One whose time is up.
-        self.forget_answer(&idempotency.key);
-        let answer = Remembered {
+    ) -> Result<ApplyResult, CodecError> {
+        // Any existing entry for this key has expired.
+        self.remove_cached_response(&idempotency.key);
+        let response = CachedResponse {
             fingerprint: idempotency.fingerprint,
             revision,
             expires_at_ms: self.clock_ms.saturating_add(idempotency.window_ms),
             reply,
         };
-        let kept = self.restore_answer(&idempotency.key, &answer)?;
-        self.unsaved.note_answer(kept);
-        self.forget_answers(FORGOTTEN_MAX);
-        Ok(answer.reply.into())
+        let entry = self.insert_cached_response(&idempotency.key, &response)?;
+        self.dirty.mark_response_added(entry);
+        self.evict_expired_responses(EVICTIONS_PER_COMMAND_MAX);
+        Ok(response.reply.into())
     }
 
-    /// Forgets answers whose time is up, at most this many.
-    pub(crate) fn forget_answers(&mut self, answers_max: usize) {
-        for _ in 0..answers_max {
-            if !self.oldest_answer_is_due() {
+    /// Removes up to `limit` expired responses.
+    pub(crate) fn evict_expired_responses(&mut self, limit: usize) {
+        for _ in 0..limit {
+            if !self.oldest_response_has_expired() {
                 break;
             }
-            self.forget_oldest_answer();
+            self.evict_oldest_response();
         }
     }
 
-    /// Puts back an answer, also one that was read from disk.
+    /// Inserts a response, either new or read from disk, into the table.
     ///
     /// # Errors
-    /// [`CodecError`] when it is too large.
-    pub(crate) fn restore_answer(&mut self, key: &str, answer: &Remembered) -> Result<Answer, CodecError> {
-        let answer = Answer::new(key, answer)?;
-        self.hash = self.hash.wrapping_add(hash::of_answer(&answer));
+    /// Returns [`CodecError`] if the response is too large.
+    pub(crate) fn insert_cached_response(&mut self, key: &str, response: &CachedResponse) -> Result<IdempotencyEntry, CodecError> {
+        let response = IdempotencyEntry::new(key, response)?;
+        self.hash = self.hash.wrapping_add(hash::of_cached_response(&response));
         let (principal, _) = IdempotencyKey::split_scope(key);
-        self.answers.key_usage.add(principal, 1);
-        self.answers.byte_usage.add(principal, answer.memory_bytes());
-        self.answers.by_revision.insert(ByRevision(answer.clone()));
-        self.answers.by_key.insert(answer.clone());
-        Ok(answer)
+        self.cached_responses.key_usage.add(principal, 1);
+        self.cached_responses.byte_usage.add(principal, response.memory_bytes());
+        self.cached_responses.by_revision.insert(ByRevision(response.clone()));
+        self.cached_responses.by_key.insert(response.clone());
+        Ok(response)
     }
 
-    fn oldest_answer_is_due(&self) -> bool {
-        self.answers.oldest_expires_at_ms().is_some_and(|expires_at_ms| expires_at_ms <= self.clock_ms)
+    fn oldest_response_has_expired(&self) -> bool {
+        self.cached_responses.oldest_expires_at_ms().is_some_and(|expires_at_ms| expires_at_ms <= self.clock_ms)
     }
 
-    fn forget_oldest_answer(&mut self) {
-        if let Some(ByRevision(oldest)) = self.answers.by_revision.get_min() {
+    fn evict_oldest_response(&mut self) {
+        if let Some(ByRevision(oldest)) = self.cached_responses.by_revision.get_min() {
             let oldest = oldest.clone();
-            self.forget_answer(oldest.key());
+            self.remove_cached_response(oldest.key());
         }
     }
 
-    /// Takes back what [`State::restore_answer`] did, if there is an answer under `key`.
-    pub(crate) fn forget_answer(&mut self, key: &str) {
-        let Some(answer) = self.answers.by_key.remove(key.as_bytes()) else { return };
+    /// Removes the response cached under `key`, if any. Reverses [`State::insert_cached_response`].
+    pub(crate) fn remove_cached_response(&mut self, key: &str) {
+        let Some(entry) = self.cached_responses.by_key.remove(key.as_bytes()) else { return };
         let (principal, _) = IdempotencyKey::split_scope(key);
-        self.answers.key_usage.subtract(principal, 1);
-        self.answers.byte_usage.subtract(principal, answer.memory_bytes());
-        self.hash = self.hash.wrapping_sub(hash::of_answer(&answer));
-        self.unsaved.note_forgotten(&answer);
-        self.answers.by_revision.remove(&ByRevision(answer));
+        self.cached_responses.key_usage.subtract(principal, 1);
+        self.cached_responses.byte_usage.subtract(principal, entry.memory_bytes());
+        self.hash = self.hash.wrapping_sub(hash::of_cached_response(&entry));
+        self.dirty.mark_response_removed(&entry);
+        self.cached_responses.by_revision.remove(&ByRevision(entry));
     }
 }

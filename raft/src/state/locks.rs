@@ -11,13 +11,13 @@
 use std::ops::Bound;
 
 use crate::command::op::LOCK_WAITING_MAX;
-use crate::command::reply::{Reply, SessionRefusal};
+use crate::command::reply::{Reply, SessionError};
 use crate::mutation;
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes, LOCKS};
+use crate::state::event::{Change, Changes, LOCK_PREFIX};
 use crate::state::record::Record;
 use crate::state::row::Row;
-use crate::state::sessions::bound;
+use crate::state::sessions::session_expiry;
 
 /// Marks a granted entry in [`Row::number`], whose lower bits are the permits.
 const GRANTED: u64 = 1 << 32;
@@ -71,22 +71,22 @@ impl<'a> LockEntry<'a> {
 
 /// Returns the key prefix of a lock's entries. Watch it to observe the lock.
 pub fn lock_prefix(lock: &str) -> String {
-    format!("{LOCKS}{lock}\0")
+    format!("{LOCK_PREFIX}{lock}\0")
 }
 
 /// Returns the key of the entry with this fencing token. Watch it to observe its grant or removal.
 pub fn lock_entry_key(lock: &str, token: u64) -> String {
-    format!("{LOCKS}{lock}\0{token:016x}")
+    format!("{LOCK_PREFIX}{lock}\0{token:016x}")
 }
 
 /// Returns the name of the lock if `key` is a lock entry.
 pub fn lock_of_key(key: &str) -> Option<&str> {
-    key.strip_prefix(LOCKS)?.split('\0').next()
+    key.strip_prefix(LOCK_PREFIX)?.split('\0').next()
 }
 
 /// Returns a key that sorts after the entries of `lock` and before those of the next lock.
 fn lock_end(lock: &str) -> String {
-    format!("{LOCKS}{lock}\u{1}")
+    format!("{LOCK_PREFIX}{lock}\u{1}")
 }
 
 impl State {
@@ -106,7 +106,7 @@ impl State {
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let mut from = match after {
             Some(after) if after >= prefix => lock_end(after),
-            _ => format!("{LOCKS}{prefix}"),
+            _ => format!("{LOCK_PREFIX}{prefix}"),
         };
         std::iter::from_fn(move || {
             let (key, _) =
@@ -122,9 +122,9 @@ impl State {
         Some(LockEntry::decode(self.keys.get(lock_entry_key(lock, token).as_str())?).granted)
     }
 
-    pub(super) fn entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
+    pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
         let prefix = lock_prefix(lock);
-        let key = self.bound_from(session, &prefix).next().filter(|key| key.starts_with(&prefix))?;
+        let key = self.attached_keys_from(session, &prefix).next().filter(|key| key.starts_with(&prefix))?;
         self.keys.get(key).map(LockEntry::decode)
     }
 
@@ -134,15 +134,15 @@ impl State {
         lock: &str,
         request: LockRequest<'_>,
         wait: bool,
-    ) -> Result<Reply, SessionRefusal> {
-        let existing = self.entry_of(lock, request.session);
+    ) -> Result<Reply, SessionError> {
+        let existing = self.lock_entry_of(lock, request.session);
         if existing.is_none() {
             self.check_capacity(request.session)?;
         }
         if let Some(first) = self.lock_entries(lock).next()
             && first.request.permits != request.permits
         {
-            return Err(SessionRefusal::OtherPermits { permits: first.request.permits });
+            return Err(SessionError::PermitsMismatch { permits: first.request.permits });
         }
         let (token, granted) = match existing {
             // A request that does not wait must not supersede one that does.
@@ -152,20 +152,20 @@ impl State {
             Some(entry) => (entry.token, entry.granted),
             None => match self.lock_entries(lock).count().checked_sub(request.permits as usize) {
                 None => (changes.revision(), true),
-                Some(_) if !wait => return Err(SessionRefusal::LockTaken),
+                Some(_) if !wait => return Err(SessionError::LockTaken),
                 Some(LOCK_WAITING_MAX..) => {
-                    return Err(SessionRefusal::TooManyWait { waiting_max: LOCK_WAITING_MAX as u64 });
+                    return Err(SessionError::TooManyWaiters { waiting_max: LOCK_WAITING_MAX as u64 });
                 }
                 Some(_) => (changes.revision(), false),
             },
         };
         let key = lock_entry_key(lock, token).into();
-        self.put_until(changes, key, &request.encode(granted), "", Some(bound(request.session)));
+        self.put_until(changes, key, &request.encode(granted), "", Some(session_expiry(request.session)));
         Ok(Reply::Lock { token, granted })
     }
 
     pub(super) fn release_lock(&mut self, changes: &mut Changes, lock: &str, session: u64) -> Reply {
-        let key = self.entry_of(lock, session).map(|entry| lock_entry_key(lock, entry.token));
+        let key = self.lock_entry_of(lock, session).map(|entry| lock_entry_key(lock, entry.token));
         if let Some(key) = &key {
             self.remove_attached(changes, key, Change::Deleted);
         }
@@ -180,7 +180,7 @@ impl State {
         session: u64,
         revision: u64,
     ) -> Reply {
-        match self.entry_of(lock, session).filter(|_| !mutation::is("cancel-releases")) {
+        match self.lock_entry_of(lock, session).filter(|_| !mutation::is("cancel-releases")) {
             Some(entry) if entry.granted || entry.revision != revision => {
                 Reply::Lock { token: entry.token, granted: entry.granted }
             }
@@ -213,7 +213,7 @@ impl State {
             self.remove(changes, &key, Change::Deleted);
         }
         if let Some((key, value, session)) = next {
-            self.put_until(changes, key.into(), &value, "", Some(bound(session)));
+            self.put_until(changes, key.into(), &value, "", Some(session_expiry(session)));
         }
     }
 }

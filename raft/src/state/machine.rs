@@ -1,12 +1,8 @@
-//! openraft's state machine over [`State`].
+//! The openraft state machine, implemented on top of [`State`].
 //!
-//! **When views are published.** While a view shares the nodes of the maps, a change copies the nodes
-//! on its path instead of writing into them: several times the cost of the change itself. So a batch
-//! publishes a view only when somebody took one since the last, or waits for one, and otherwise lets go of
-//! the last one, which would also keep every value that is overwritten. As long as there are reads, every batch publishes and no read touches the lock; only the first read after a stretch
-//! without any makes its view itself, under the lock that a batch holds while it is applied. What looks
-//! again and again, like the clock of times to live, must do without a view: each one would have the
-//! next changes copy again.
+//! **View publication.** While a view shares the maps' nodes, each update must copy the nodes on its path instead of modifying them in place, which costs several times as much as the update itself. A batch therefore publishes a view only if a reader has taken one since the last batch or is waiting for one. Otherwise it drops the previous view, which would also keep overwritten values alive.
+//!
+//! Under a steady read load, every batch publishes a view and no read takes the lock. Only the first read after an idle period creates its own view, under the lock that is held while a batch is applied. Periodic tasks, such as the TTL timer, must not take views, because each view forces the following updates to copy again.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,168 +15,165 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
-use crate::checkpoint::{Checkpoints, Place};
+use crate::checkpoint::{Checkpoints, CheckpointPosition};
 use crate::command::reply::Reply;
 use crate::consensus::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::mutation;
 use crate::snapshot::data::SnapshotData;
-use crate::stages::Stages;
+use crate::stages::StageTracker;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
-use crate::state::frozen::Frozen;
-use crate::state::marks::Marks;
+use crate::state::frozen::FrozenState;
+use crate::state::marks::HashChecks;
 use crate::state::metrics::StateMetrics;
 use crate::state::quarantine::Quarantine;
 use crate::state::watch::Watches;
 use crate::threads::background;
 use crate::threads::blocking::blocking;
 
-/// Entries that are applied in one go, and then answered: what a read may have to wait for.
+/// Maximum number of entries applied in one batch before their replies are sent. This limits how long a read can be blocked.
 const BATCH_ENTRIES_MAX: usize = 4096;
-/// Entries that a batch has room for from the beginning.
-const BATCH_ENTRIES_COMMON: usize = 32;
+/// Initial capacity of a batch.
+const BATCH_INITIAL_CAPACITY: usize = 32;
 
-/// The state that entries are applied to, the newest view of it, and a way to wait for a newer one.
+/// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
-pub(crate) struct Published(Arc<Shared>);
+pub(crate) struct StateHandle(Arc<Shared>);
 
 struct Shared {
-    /// Locked while a batch is applied, and by who makes a view.
+    /// Locked while a batch is applied or a view is created.
     state: Mutex<State>,
-    /// `None` when entries were applied since.
+    /// The latest view, or `None` if entries were applied after it was published.
     view: ArcSwapOption<State>,
-    /// Whether somebody took a view since the last was published, or waits for the next.
-    wanted: AtomicBool,
+    /// Whether a reader has taken a view since the last one was published, or is waiting for the next.
+    view_requested: AtomicBool,
     /// Log index of the last entry applied.
     applied: AtomicU64,
-    /// The same, for who waits.
+    /// The applied index as a channel, for tasks that wait on it.
     applied_index: watch::Sender<u64>,
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
     data_bytes: AtomicU64,
-    answers: AtomicU64,
-    answers_bytes: AtomicU64,
+    cached_responses: AtomicU64,
+    cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
-    due_ms: AtomicU64,
+    next_expiry_ms: AtomicU64,
     started: AtomicBool,
-    marks: Marks,
+    hash_checks: HashChecks,
     quarantine: Quarantine,
 }
 
-impl Published {
+impl StateHandle {
     pub(crate) fn new(view: View) -> Self {
         let applied = view.revision();
         let (applied_index, _) = watch::channel(applied);
         Self(Arc::new(Shared {
-            state: Mutex::new(State::thawed(&view)),
+            state: Mutex::new(State::from_checkpointed(&view)),
             data_bytes: AtomicU64::new(view.data_bytes),
-            answers: AtomicU64::new(view.answers.len() as u64),
-            answers_bytes: AtomicU64::new(view.answers.memory_bytes()),
+            cached_responses: AtomicU64::new(view.cached_responses.len() as u64),
+            cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
             clock_ms: AtomicU64::new(view.clock_ms),
-            due_ms: AtomicU64::new(view.due_ms()),
+            next_expiry_ms: AtomicU64::new(view.next_expiry_ms()),
             view: ArcSwapOption::new(Some(view)),
-            wanted: AtomicBool::new(false),
+            view_requested: AtomicBool::new(false),
             applied: AtomicU64::new(applied),
             applied_index,
             applied_bytes: AtomicU64::new(0),
             ordinary_writes: AtomicU64::new(0),
             started: AtomicBool::new(false),
-            marks: Marks::default(),
+            hash_checks: HashChecks::default(),
             quarantine: Quarantine::new(),
         }))
     }
 
-    /// The hash of the whole state at the newest mark.
-    pub(crate) fn marks(&self) -> &Marks {
-        &self.0.marks
+    /// Returns the full state hash at the latest hash-check entry.
+    pub(crate) fn hash_checks(&self) -> &HashChecks {
+        &self.0.hash_checks
     }
 
-    /// Whether the state may be read.
+    /// Returns the quarantine status, which determines whether the state may be read.
     pub(crate) fn quarantine(&self) -> &Quarantine {
         &self.0.quarantine
     }
 
-    /// Log index of the last entry that was applied.
+    /// Returns the log index of the last applied entry.
     pub(crate) fn applied_index(&self) -> u64 {
         self.0.applied.load(Ordering::Acquire)
     }
 
-    /// Bytes of commands applied since the start.
+    /// Returns the total size in bytes of the commands applied since startup.
     pub(crate) fn applied_bytes(&self) -> u64 {
         self.0.applied_bytes.load(Ordering::Relaxed)
     }
 
-    /// [`Changes::ordinary_writes`] after the last entry that was applied.
+    /// Returns [`Changes::ordinary_writes`] as of the last applied entry.
     pub(crate) fn ordinary_writes(&self) -> u64 {
         self.0.ordinary_writes.load(Ordering::Relaxed)
     }
 
-    /// [`State::data_bytes`] after the last entry that was applied.
+    /// Returns [`State::data_bytes`] as of the last applied entry.
     pub(crate) fn data_bytes(&self) -> u64 {
         self.0.data_bytes.load(Ordering::Relaxed)
     }
 
-    /// How many answers under idempotency keys are kept after the last entry that was applied, and the memory that they
-    /// take, in bytes.
-    pub(crate) fn answers(&self) -> (u64, u64) {
-        (self.0.answers.load(Ordering::Relaxed), self.0.answers_bytes.load(Ordering::Relaxed))
+    /// Returns the number of cached responses and their memory usage in bytes, as of the last applied entry.
+    pub(crate) fn idempotency_usage(&self) -> (u64, u64) {
+        (self.0.cached_responses.load(Ordering::Relaxed), self.0.cached_response_bytes.load(Ordering::Relaxed))
     }
 
-    /// [`State::clock_ms`] after the last entry that was applied.
+    /// Returns [`State::clock_ms`] as of the last applied entry.
     pub(crate) fn clock_ms(&self) -> u64 {
         self.0.clock_ms.load(Ordering::Relaxed)
     }
 
-    /// [`State::due_ms`] after the last entry that was applied.
-    pub(crate) fn due_ms(&self) -> u64 {
-        self.0.due_ms.load(Ordering::Relaxed)
+    /// Returns [`State::next_expiry_ms`] as of the last applied entry.
+    pub(crate) fn next_expiry_ms(&self) -> u64 {
+        self.0.next_expiry_ms.load(Ordering::Relaxed)
     }
 
-    /// What `look` finds in the state, without a view: nothing is shared, so that nothing has to be
-    /// copied afterwards. Holds up applying: for a few figures only.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Calls `read` on the live state without creating a view, so later updates need not copy anything. This blocks the apply loop, so use it only to read a few values.
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// For a checkpoint, with what it has to write. Nothing is published: readers would keep it.
+    /// Freezes the state and its dirty set for a checkpoint. The view is not published, because readers would retain it.
     ///
     /// # Errors
-    /// When applying an entry panicked: a half of it must not get to disk.
-    pub(crate) fn freeze(&self) -> io::Result<Frozen> {
+    /// Fails if applying an entry panicked, because a partially applied entry must not reach the disk.
+    pub(crate) fn freeze(&self) -> io::Result<FrozenState> {
         Ok(self.lock()?.freeze())
     }
 
-    /// Openraft has started: from here on it asks for a snapshot only to send it.
-    pub(crate) fn started(&self) {
+    /// Records that openraft has started. From now on, it requests a snapshot only in order to send it.
+    pub(crate) fn mark_started(&self) {
         self.0.started.store(true, Ordering::Relaxed);
     }
 
-    /// The view that was published last, if it is kept.
-    fn newest(&self) -> Option<View> {
+    /// Returns the most recently published view, if it is still retained.
+    fn latest_view(&self) -> Option<View> {
         self.0.view.load_full()
     }
 
-    /// A view that includes every entry whose reply was sent before the call.
+    /// Returns a view that includes every entry whose reply was sent before the call.
     pub(crate) fn view(&self) -> View {
-        self.want();
-        if let Some(view) = self.newest()
+        self.request_view();
+        if let Some(view) = self.latest_view()
             && (view.revision() >= self.applied_index() || mutation::is("stale-view"))
         {
             return view;
         }
-        // If applying panicked half-way, Raft is down: nothing that is half there was answered, or will be,
-        // and the node stops.
+        // If applying an entry panicked, Raft is down. The partially applied entry is never acknowledged, and the node stops.
         let state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.newest() {
-            // Others waited for the lock as well.
+        match self.latest_view() {
+            // Another reader published a view while this one waited for the lock.
             Some(view) if view.revision() >= state.revision() => view,
             _ => self.publish(&state),
         }
     }
 
-    /// The first view that includes log index `index`. Waits without a bound: the caller has one.
+    /// Waits for the first view that includes log index `index`. The caller is responsible for the timeout.
     pub(crate) async fn view_at(&self, index: u64) -> View {
-        self.want();
+        self.request_view();
         if self.applied_index() >= index {
             return self.view();
         }
@@ -190,16 +183,16 @@ impl Published {
         self.view()
     }
 
-    /// A receiver that changes with every applied batch.
+    /// Returns a receiver that is notified after every applied batch.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.applied_index.subscribe()
     }
 
-    /// Has the next batch publish a view.
-    fn want(&self) {
-        // Nearly always set already: then this cache line is only read.
-        if !self.0.wanted.load(Ordering::Relaxed) {
-            self.0.wanted.store(true, Ordering::SeqCst);
+    /// Requests that the next batch publish a view.
+    fn request_view(&self) {
+        // The flag is almost always set already, so checking first avoids writing to its cache line.
+        if !self.0.view_requested.load(Ordering::Relaxed) {
+            self.0.view_requested.store(true, Ordering::SeqCst);
         }
     }
 
@@ -209,17 +202,16 @@ impl Published {
         view
     }
 
-    /// Publishes `state`, which was just changed, when somebody wants a view, and lets everybody know how far it is.
-    fn applied(&self, state: &State) {
+    /// Announces the progress of `state` after a change, and publishes a view if one was requested.
+    fn publish_progress(&self, state: &State) {
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
-        self.0.answers.store(state.answers.len() as u64, Ordering::Relaxed);
-        self.0.answers_bytes.store(state.answers.memory_bytes(), Ordering::Relaxed);
+        self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);
+        self.0.cached_response_bytes.store(state.cached_responses.memory_bytes(), Ordering::Relaxed);
         self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
-        self.0.due_ms.store(state.due_ms(), Ordering::Relaxed);
-        // Before the view: whoever saw that must not be told of a lower index afterwards, nor must another node, whose
-        // read would wait for no more than that.
+        self.0.next_expiry_ms.store(state.next_expiry_ms(), Ordering::Relaxed);
+        // Store the index before publishing the view. Once a reader has seen the view, neither it nor another node may observe a lower index, because a read would then wait only for that lower index.
         self.0.applied.store(state.revision(), Ordering::SeqCst);
-        if self.0.wanted.swap(false, Ordering::SeqCst) {
+        if self.0.view_requested.swap(false, Ordering::SeqCst) {
             self.publish(state);
         } else if !mutation::is("stale-view") {
             self.0.view.store(None);
@@ -234,42 +226,42 @@ impl Published {
 
 /// Applies committed entries, builds checkpoints and installs snapshots.
 pub struct StateMachine {
-    published: Published,
+    handle: StateHandle,
     checkpoints: Arc<Checkpoints>,
     watches: Arc<Watches>,
-    /// Of the batch that is being applied.
+    /// Key changes of the batch being applied.
     changes: Changes,
     metrics: StateMetrics,
-    /// Where writes are traced.
-    stages: Option<Arc<Stages>>,
+    /// Stage timings, if writes are traced.
+    stages: Option<Arc<StageTracker>>,
 }
 
 impl StateMachine {
     pub(crate) fn new(
-        published: Published,
+        handle: StateHandle,
         checkpoints: Arc<Checkpoints>,
         watches: Arc<Watches>,
         metrics: StateMetrics,
-        stages: Option<Arc<Stages>>,
+        stages: Option<Arc<StageTracker>>,
     ) -> Self {
-        metrics.observe(&published.view());
-        Self { published, checkpoints, watches, changes: Changes::default(), metrics, stages }
+        metrics.observe(&handle.view());
+        Self { handle, checkpoints, watches, changes: Changes::default(), metrics, stages }
     }
 
     fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut replies = Vec::with_capacity(batch.len());
         self.metrics.apply_batch_entries.observe(batch.len() as f64);
-        // Nobody waits for those that are applied again at a start, and they were counted then.
-        let is_new = self.published.0.started.load(Ordering::Relaxed);
+        // Entries replayed at startup have no waiting client and were already counted when first applied.
+        let is_new = self.handle.0.started.load(Ordering::Relaxed);
         let traced = self.stages.as_ref().map(|stages| (stages, Instant::now()));
-        let woken = {
-            let mut state = self.published.lock()?;
+        let wakeups = {
+            let mut state = self.handle.lock()?;
             for (entry, responder) in batch.drain(..) {
-                let mut is_mark = false;
+                let mut is_hash_check = false;
                 if let EntryPayload::Normal(command) = &entry.payload {
                     let bytes = command.bytes().len() as u64;
-                    self.published.0.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
-                    is_mark = command.is_mark() && is_new;
+                    self.handle.0.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
+                    is_hash_check = command.is_hash_check() && is_new;
                 }
                 let reply = state.apply(entry, &mut self.changes)?;
                 if let Reply::Expired { keys } = reply.reply
@@ -277,26 +269,26 @@ impl StateMachine {
                 {
                     self.metrics.expired_keys.inc_by(keys);
                 }
-                if is_mark {
-                    self.published.0.marks.set(Arc::new(state.clone()));
+                if is_hash_check {
+                    self.handle.0.hash_checks.start(Arc::new(state.clone()));
                 }
                 if let Some(responder) = responder {
                     replies.push((responder, reply));
                 }
             }
-            self.published.0.ordinary_writes.store(self.changes.ordinary_writes, Ordering::Relaxed);
-            self.published.applied(&state);
+            self.handle.0.ordinary_writes.store(self.changes.ordinary_writes, Ordering::Relaxed);
+            self.handle.publish_progress(&state);
             self.metrics.observe(&state);
-            if let Some((stages, begun)) = traced {
-                stages.applied(state.revision(), begun.elapsed());
+            if let Some((stages, started_at)) = traced {
+                stages.record_apply(state.revision(), started_at.elapsed());
             }
-            // After that: who is told of a change finds it in every view.
+            // Record events after publishing, so that a watcher that receives an event finds the change in every view.
             self.watches.record(state.revision(), &mut self.changes)
         };
         for (responder, reply) in replies {
             responder.send(reply);
         }
-        woken.wake();
+        wakeups.wake();
         Ok(())
     }
 }
@@ -306,7 +298,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let state = self.published.lock()?;
+        let state = self.handle.lock()?;
         Ok((state.last_applied, (*state.membership).clone()))
     }
 
@@ -314,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = Vec::with_capacity(BATCH_ENTRIES_COMMON);
+        let mut batch = Vec::with_capacity(BATCH_INITIAL_CAPACITY);
         while let Some(entry) = entries.try_next().await? {
             batch.push(entry);
             if batch.len() == BATCH_ENTRIES_MAX {
@@ -330,7 +322,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
         CheckpointBuilder {
             checkpoints: Arc::clone(&self.checkpoints),
-            frozen: Some(self.published.freeze()),
+            frozen: Some(self.handle.freeze()),
         }
     }
 
@@ -341,36 +333,36 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let view = data
                 .view()
                 .cloned()
-                .ok_or_else(|| io::Error::other("a checkpoint is where it was written"))?;
-            // The restart path of openraft hands back the very checkpoint that is loaded.
+                .ok_or_else(|| io::Error::other("a checkpoint cannot be installed as a snapshot"))?;
+            // On restart, openraft passes back the checkpoint that is already loaded.
             if view.meta() != meta {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("snapshot: its content is {:?}, announced as {meta:?}", view.meta()),
+                    format!("snapshot metadata mismatch: contents have {:?}, expected {meta:?}", view.meta()),
                 ));
             }
             match data {
-                // What came from a leader is on disk already: Raft answers nobody while this runs.
+                // A snapshot from the leader is already on disk. This matters because Raft handles no requests while this runs.
                 SnapshotData::Incoming(incoming) => checkpoints.install(incoming)?,
                 SnapshotData::View(view) => checkpoints.replace(view)?,
-                SnapshotData::AtRest => {}
+                SnapshotData::OnDisk => {}
             }
             Ok(view)
         })
         .await
         .map_err(io::Error::other)??;
-        let (old, woken) = {
-            let mut current = self.published.lock()?;
-            // Also takes the old view out of sight, so that it can be freed.
-            let old = (std::mem::replace(&mut *current, State::thawed(&state)), self.published.newest());
-            self.published.want();
-            self.published.applied(&current);
+        let (old, wakeups) = {
+            let mut current = self.handle.lock()?;
+            // Also take the old view, so that it can be freed once it is unpublished.
+            let old = (std::mem::replace(&mut *current, State::from_checkpointed(&state)), self.handle.latest_view());
+            self.handle.request_view();
+            self.handle.publish_progress(&current);
             self.metrics.observe(&current);
             (old, self.watches.restart(current.revision()))
         };
-        woken.wake();
+        wakeups.wake();
         self.metrics.snapshot_installs.inc();
-        // Nobody waits for that.
+        // Free the old state in the background without waiting.
         drop(background::dispose(old));
         Ok(())
     }
@@ -380,46 +372,45 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if last.last_applied.is_none() {
             return Ok(None);
         }
-        // Whoever gets a snapshot wants the newest state, and the checkpoint's is not kept in memory. But
-        // while openraft starts, it takes the answer for what is at rest, and would purge up to there.
-        let view = Arc::new(self.published.lock()?.clone());
-        // Only a leader is asked for it, and this one hands over. What is at rest is never sent.
-        if self.published.quarantine().get().is_some() {
-            return Ok(Some(at_rest(&last)));
+        // The recipient of a snapshot needs the latest state, and the checkpointed state is not kept in memory. During startup, however, openraft treats the result as the on-disk checkpoint and would purge the log up to it.
+        let view = Arc::new(self.handle.lock()?.clone());
+        // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership. A checkpoint is never sent.
+        if self.handle.quarantine().get().is_some() {
+            return Ok(Some(checkpoint_snapshot(&last)));
         }
-        Ok(Some(match self.published.0.started.load(Ordering::Relaxed) || view.meta() == last.meta() {
+        Ok(Some(match self.handle.0.started.load(Ordering::Relaxed) || view.meta() == last.meta() {
             true => Snapshot { meta: view.meta(), snapshot: SnapshotData::View(view) },
-            false => at_rest(&last),
+            false => checkpoint_snapshot(&last),
         }))
     }
 }
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-fn at_rest(place: &Place) -> Snapshot {
-    Snapshot { meta: place.meta(), snapshot: SnapshotData::AtRest }
+fn checkpoint_snapshot(position: &CheckpointPosition) -> Snapshot {
+    Snapshot { meta: position.meta(), snapshot: SnapshotData::OnDisk }
 }
 
 /// Makes a frozen state durable, then reports it to openraft as a snapshot, which lets the log be purged.
 pub struct CheckpointBuilder {
     checkpoints: Arc<Checkpoints>,
-    /// `None` once it is being written.
-    frozen: Option<io::Result<Frozen>>,
+    /// `None` once writing has started.
+    frozen: Option<io::Result<FrozenState>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let frozen = self.frozen.take().ok_or_else(|| io::Error::other("a checkpoint is written once"))??;
+        let frozen = self.frozen.take().ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
         if mutation::is("purged-early") {
-            return Ok(at_rest(&Place::from(&*frozen.view)));
+            return Ok(checkpoint_snapshot(&CheckpointPosition::from(&*frozen.view)));
         }
-        Ok(at_rest(&*self.checkpoints.write(frozen).await?))
+        Ok(checkpoint_snapshot(&*self.checkpoints.write(frozen).await?))
     }
 }
 
-/// openraft over this crate's state machine.
+/// The openraft instance type for this crate's state machine.
 pub type Raft = openraft::Raft<TypeConfig, crate::state::machine::StateMachine>;
 
 #[cfg(test)]

@@ -1,80 +1,76 @@
-//! The hash of the whole state, computed anew at a log index that all replicas share.
+//! Hash checks: recomputes the hash of the entire state at a log index common to all replicas.
 //!
-//! **Idea.** [`State::hash`] follows from what changes, so it does not see a byte that changed by itself in memory. A
-//! *mark* ([`MARK`](crate::command::MARK)) is an entry that changes nothing. Each replica freezes a view right behind
-//! it, and hashes all that the view holds. Replicas are equal when both hashes are, at the same mark.
+//! **Design.** [`State::hash`] is maintained incrementally, so it cannot detect memory corruption. A *hash-check entry* ([`HASH_CHECK`](crate::command::HASH_CHECK)) is a log entry that changes nothing. Each replica takes a view right after applying it and hashes the view's contents. Two replicas are equal if both hashes match at the same entry.
 //!
-//! **Bounds.** Only the newest mark counts: a new one ends the work on the one before. The view is let go with the last
-//! byte that is hashed, so that it keeps no more old data in memory than is overwritten meanwhile. The work is done on a
-//! thread of low priority, which rests as long as it works.
+//! **Resource use.** Only the latest hash check matters, so a new one cancels the previous one. The view is released as soon as hashing ends, so it retains only the data overwritten in the meantime. Hashing runs on a low-priority thread that sleeps for as long as it works.
 //!
-//! **Known shortcoming.** Of an answer under an idempotency key the reply itself is not hashed, as in [`State::hash`].
+//! **Known limitation.** As in [`State::hash`], the reply inside a cached response is not hashed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::snapshot::items::{self, Part};
+use crate::snapshot::items::{self, StateEntry};
 use crate::state::contents::{State, View};
 use crate::state::{hash, record};
 use crate::threads::background;
-use crate::threads::pace::{Rests, Urgency};
+use crate::threads::pace::{Throttle, ThrottleControl};
 
-/// Keys, lists and answers that are hashed between two looks at the time.
-const PARTS_PER_LOOK: usize = 64;
+/// Number of keys, age lists and cached responses hashed between throttle checks.
+const ENTRIES_PER_CHECK: usize = 64;
 
-/// The two hashes of one state. They are the same number unless memory is damaged.
+/// The two hashes of a state. They are equal unless memory is corrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Digest {
-    /// Of what is there.
-    pub(crate) contents: u64,
-    /// What the changes add up to.
-    pub(crate) kept: u64,
+pub(crate) struct StateDigest {
+    /// The hash recomputed from the contents.
+    pub(crate) recomputed: u64,
+    /// The incrementally maintained hash.
+    pub(crate) incremental: u64,
 }
 
-impl Digest {
-    /// Whether what is there is what was written.
-    pub(crate) fn is_sound(self) -> bool {
-        self.contents == self.kept
+impl StateDigest {
+    /// Returns whether the contents match what was written.
+    pub(crate) fn is_consistent(self) -> bool {
+        self.recomputed == self.incremental
     }
 }
 
-/// How far a mark's hash is.
+/// The progress of a hash check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Hashing {
-    /// It is being computed.
-    Underway,
-    Done(Digest),
-    /// It cannot be computed, for this reason.
+pub(crate) enum HashStatus {
+    /// The hash is being computed.
+    InProgress,
+    Done(StateDigest),
+    /// Hashing failed for the given reason.
     Failed(String),
 }
 
-/// The newest mark. Cheap to clone.
+/// Tracks the latest hash check. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Marks(Arc<Shared>);
+pub(crate) struct HashChecks(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// With its log index.
-    newest: Mutex<Option<(u64, Hashing)>>,
-    urgency: Urgency,
+    /// The log index and status of the latest hash check.
+    latest: Mutex<Option<(u64, HashStatus)>>,
+    urgency: ThrottleControl,
 }
 
-impl Marks {
-    /// `view` is the state right behind a mark. Returns at once.
-    pub(crate) fn set(&self, view: View) {
-        let (marks, index) = (self.clone(), view.revision());
-        self.with(|newest| *newest = Some((index, Hashing::Underway)));
+impl HashChecks {
+    /// Starts hashing `view`, the state right after a hash-check entry, in the background.
+    pub(crate) fn start(&self, view: View) {
+        let (checks, index) = (self.clone(), view.revision());
+        self.with_latest(|newest| *newest = Some((index, HashStatus::InProgress)));
         let hashing = background::run("state-hash", move || {
-            Ok(digest(&view, &marks.0.urgency, || marks.at(index).is_some()))
+            Ok(digest(&view, &checks.0.urgency, || checks.status_at(index).is_some()))
         });
-        let marks = self.clone();
+        let checks = self.clone();
         tokio::spawn(async move {
             let hashing = match hashing.await {
-                Ok(Some(digest)) => Hashing::Done(digest),
-                // There is a newer mark.
+                Ok(Some(digest)) => HashStatus::Done(digest),
+                // A newer hash check has superseded this one.
                 Ok(None) => return,
-                Err(error) => Hashing::Failed(error.to_string()),
+                Err(error) => HashStatus::Failed(error.to_string()),
             };
-            marks.with(|newest| {
+            checks.with_latest(|newest| {
                 if let Some((newest, state)) = newest
                     && *newest == index
                 {
@@ -84,40 +80,40 @@ impl Marks {
         });
     }
 
-    /// How far the hash at log index `index` is; `None` when the newest mark is not there.
-    pub(crate) fn at(&self, index: u64) -> Option<Hashing> {
-        self.with(|newest| newest.as_ref().filter(|(at, _)| *at == index).map(|(_, hashing)| hashing.clone()))
+    /// Returns the status of the hash check at log index `index`, or `None` if the latest check is not at that index.
+    pub(crate) fn status_at(&self, index: u64) -> Option<HashStatus> {
+        self.with_latest(|newest| newest.as_ref().filter(|(at, _)| *at == index).map(|(_, hashing)| hashing.clone()))
     }
 
-    /// Whether the hash at the newest mark is being computed.
-    pub(crate) fn are_underway(&self) -> bool {
-        self.with(|newest| matches!(newest, Some((_, Hashing::Underway))))
+    /// Returns whether the latest hash check is still running.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.with_latest(|newest| matches!(newest, Some((_, HashStatus::InProgress))))
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut Option<(u64, Hashing)>) -> T) -> T {
+    fn with_latest<T>(&self, f: impl FnOnce(&mut Option<(u64, HashStatus)>) -> T) -> T {
         // Nothing in this file panics while it holds the lock.
-        f(&mut self.0.newest.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.latest.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// Hashes all of `view`. Gives up with `None` when that is not wanted any more.
-fn digest(view: &State, urgency: &Urgency, is_wanted: impl Fn() -> bool) -> Option<Digest> {
-    let mut rests = Rests::new(urgency);
-    let mut contents = 0_u64;
-    for (number, part) in items::parts(view, items::START).enumerate() {
-        contents = contents.wrapping_add(match part {
-            Part::Key(key, record) => record::hash_of(key, record, record.value()),
-            Part::Ages(name, list) => hash::of_list(name, list),
-            Part::Answer(answer) => hash::of_answer(answer),
+/// Hashes all of `view`. Returns `None` if `should_continue` returns false first.
+fn digest(view: &State, urgency: &ThrottleControl, should_continue: impl Fn() -> bool) -> Option<StateDigest> {
+    let mut throttle = Throttle::new(urgency);
+    let mut recomputed = 0_u64;
+    for (number, entry) in items::entries(view, items::START).enumerate() {
+        recomputed = recomputed.wrapping_add(match entry {
+            StateEntry::Key(key, record) => record::hash_of(key, record, record.value()),
+            StateEntry::Ages(name, list) => hash::of_list(name, list),
+            StateEntry::CachedResponse(response) => hash::of_cached_response(response),
         });
-        if number % PARTS_PER_LOOK == 0 {
-            rests.rest();
-            if !is_wanted() {
+        if number % ENTRIES_PER_CHECK == 0 {
+            throttle.pause();
+            if !should_continue() {
                 return None;
             }
         }
     }
-    Some(Digest { contents, kept: view.hash })
+    Some(StateDigest { recomputed, incremental: view.hash })
 }
 
 #[cfg(test)]
@@ -128,52 +124,52 @@ mod tests {
     use crate::state::record::{Metadata, Record};
     use crate::state::tests::sample_state;
 
-    /// `state` after one bit of the value of `key` changed by itself.
-    fn damaged(state: &State, key: &str) -> State {
+    /// Returns a copy of `state` with one bit flipped in the value of `key`.
+    fn with_bit_flip(state: &State, key: &str) -> State {
         let mut state = state.clone();
-        let place = state.keys.get_mut(key).unwrap();
-        let mut value = place.value().to_vec();
+        let slot = state.keys.get_mut(key).unwrap();
+        let mut value = slot.value().to_vec();
         value[0] ^= 1;
-        *place = Record::new(key, Metadata::clone(place), &value);
+        *slot = Record::new(key, Metadata::clone(slot), &value);
         state
     }
 
-    async fn done(marks: &Marks, index: u64) -> Digest {
+    async fn wait_for_digest(checks: &HashChecks, index: u64) -> StateDigest {
         loop {
-            match marks.at(index).unwrap() {
-                Hashing::Underway => tokio::time::sleep(Duration::from_millis(1)).await,
-                Hashing::Done(digest) => return digest,
-                Hashing::Failed(reason) => panic!("{reason}"),
+            match checks.status_at(index).unwrap() {
+                HashStatus::InProgress => tokio::time::sleep(Duration::from_millis(1)).await,
+                HashStatus::Done(digest) => return digest,
+                HashStatus::Failed(reason) => panic!("{reason}"),
             }
         }
     }
 
     #[tokio::test]
-    async fn a_bit_that_changed_by_itself_is_seen_by_the_hash_of_the_contents_alone() {
+    async fn bit_flip_changes_only_recomputed_hash() {
         let state = sample_state();
-        let (index, marks) = (state.revision(), Marks::default());
-        marks.set(Arc::new(state.clone()));
-        let sound = done(&marks, index).await;
-        assert!(sound.is_sound() && sound.kept == state.hash, "{sound:?}");
-        marks.set(Arc::new(damaged(&state, "a")));
-        let found = done(&marks, index).await;
-        assert!(!found.is_sound() && found.kept == sound.kept, "{found:?}");
+        let (index, checks) = (state.revision(), HashChecks::default());
+        checks.start(Arc::new(state.clone()));
+        let healthy = wait_for_digest(&checks, index).await;
+        assert!(healthy.is_consistent() && healthy.incremental == state.hash, "{healthy:?}");
+        checks.start(Arc::new(with_bit_flip(&state, "a")));
+        let corrupt = wait_for_digest(&checks, index).await;
+        assert!(!corrupt.is_consistent() && corrupt.incremental == healthy.incremental, "{corrupt:?}");
     }
 
     #[tokio::test]
-    async fn only_the_newest_mark_counts() {
+    async fn new_hash_check_supersedes_previous() {
         let mut state = sample_state();
-        let marks = Marks::default();
+        let checks = HashChecks::default();
         let first = state.revision();
-        marks.set(Arc::new(state.clone()));
+        checks.start(Arc::new(state.clone()));
         crate::state::tests::apply(&mut state, first + 1, crate::state::tests::put("b", b"2"));
-        marks.set(Arc::new(state));
-        assert_eq!(marks.at(first), None);
-        assert!(done(&marks, first + 1).await.is_sound());
+        checks.start(Arc::new(state));
+        assert_eq!(checks.status_at(first), None);
+        assert!(wait_for_digest(&checks, first + 1).await.is_consistent());
     }
 
     #[test]
-    fn work_that_nobody_wants_ends() {
-        assert_eq!(digest(&sample_state(), &Urgency::default(), || false), None);
+    fn hashing_stops_when_cancelled() {
+        assert_eq!(digest(&sample_state(), &ThrottleControl::default(), || false), None);
     }
 }

@@ -1,12 +1,12 @@
-//! Figures about the state and its checkpoints.
+//! Metrics for the state and its checkpoints.
 
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};
 
 use crate::metrics::{counter, gauge, histogram};
 use crate::state::contents::State;
-use crate::state::history::Depth;
+use crate::state::history::HistoryStats;
 
-/// Figures about the state machine and its checkpoints.
+/// Metrics for the state machine and its checkpoints.
 #[derive(Clone)]
 pub(crate) struct StateMetrics {
     pub(crate) apply_batch_entries: Histogram,
@@ -17,8 +17,8 @@ pub(crate) struct StateMetrics {
     keys: IntGauge,
     names: IntGauge,
     bytes: IntGauge,
-    answers: IntGauge,
-    answers_bytes: IntGauge,
+    cached_responses: IntGauge,
+    cached_response_bytes: IntGauge,
 }
 
 impl StateMetrics {
@@ -27,13 +27,13 @@ impl StateMetrics {
             apply_batch_entries: histogram(
                 registry,
                 "hearth_raft_apply_batch_entries",
-                "Committed entries applied in one batch.",
+                "Number of committed entries applied per batch.",
                 prometheus::exponential_buckets(1.0, 2.0, 13)?,
             )?,
             snapshot_installs: counter(
                 registry,
                 "hearth_raft_snapshot_installs_total",
-                "Snapshots received from a leader and installed.",
+                "Number of snapshots received from a leader and installed.",
             )?,
             checkpoint_duration_seconds: histogram(
                 registry,
@@ -44,29 +44,29 @@ impl StateMetrics {
             checkpoint_written_unix_seconds: gauge(
                 registry,
                 "hearth_store_checkpoint_timestamp_seconds",
-                "When the last checkpoint became durable, or was loaded, in Unix time.",
+                "Unix time at which the last checkpoint became durable or was loaded.",
             )?,
             expired_keys: counter(
                 registry,
                 "hearth_store_expired_keys_total",
-                "Keys removed because their time to live was over; every node counts all of them.",
+                "Number of keys removed because their TTL expired. Every node counts every expired key.",
             )?,
-            keys: gauge(registry, "hearth_store_keys", "Keys in the store.")?,
-            names: gauge(registry, "hearth_store_names", "Names that have ages.")?,
+            keys: gauge(registry, "hearth_store_keys", "Number of keys in the store.")?,
+            names: gauge(registry, "hearth_store_names", "Number of names that have an age list.")?,
             bytes: gauge(
                 registry,
                 "hearth_store_bytes",
-                "Bytes of keys, values, names and ages: what storage.data_bytes_max bounds.",
+                "Total size of keys, values, names and ages in bytes. Limited by storage.data_bytes_max.",
             )?,
-            answers: gauge(
+            cached_responses: gauge(
                 registry,
                 "hearth_store_idempotency_answers",
-                "Answers kept under idempotency keys: what idempotency.keys_max bounds.",
+                "Number of responses cached under idempotency keys. Limited by idempotency.keys_max.",
             )?,
-            answers_bytes: gauge(
+            cached_response_bytes: gauge(
                 registry,
                 "hearth_store_idempotency_bytes",
-                "Memory that those answers take: what idempotency.bytes_max bounds.",
+                "Memory used by responses cached under idempotency keys, in bytes. Limited by idempotency.bytes_max.",
             )?,
         })
     }
@@ -75,12 +75,12 @@ impl StateMetrics {
         self.keys.set(i64::try_from(state.keys.len()).unwrap_or(i64::MAX));
         self.names.set(i64::try_from(state.ages.len()).unwrap_or(i64::MAX));
         self.bytes.set(i64::try_from(state.data_bytes).unwrap_or(i64::MAX));
-        self.answers.set(i64::try_from(state.answers.len()).unwrap_or(i64::MAX));
-        self.answers_bytes.set(i64::try_from(state.answers.memory_bytes()).unwrap_or(i64::MAX));
+        self.cached_responses.set(i64::try_from(state.cached_responses.len()).unwrap_or(i64::MAX));
+        self.cached_response_bytes.set(i64::try_from(state.cached_responses.memory_bytes()).unwrap_or(i64::MAX));
     }
 }
 
-/// How far back watches can begin; brought up to date when somebody looks.
+/// Gauges for the extent of the watch history, updated when metrics are read.
 #[derive(Clone)]
 pub(crate) struct HistoryGauges {
     events: IntGauge,
@@ -94,12 +94,12 @@ impl HistoryGauges {
             events: gauge(
                 registry,
                 "hearth_watch_history_events",
-                "Changes of keys that are kept for watches: what watch.history_events bounds.",
+                "Number of events retained in the watch history. Limited by watch.history_events.",
             )?,
             bytes: gauge(
                 registry,
                 "hearth_watch_history_bytes",
-                "Bytes of those changes: what watch.history_bytes bounds.",
+                "Size of the events retained in the watch history, in bytes. Limited by watch.history_bytes.",
             )?,
             oldest: gauge(
                 registry,
@@ -109,8 +109,8 @@ impl HistoryGauges {
         })
     }
 
-    pub(crate) fn observe(&self, depth: Depth) {
-        let Depth { events, bytes, oldest } = depth;
+    pub(crate) fn observe(&self, stats: HistoryStats) {
+        let HistoryStats { events, bytes, oldest } = stats;
         self.events.set(i64::try_from(events).unwrap_or(i64::MAX));
         self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         self.oldest.set(i64::try_from(oldest).unwrap_or(i64::MAX));

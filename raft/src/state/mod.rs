@@ -1,24 +1,15 @@
-//! The replicated state: what the log's entries, applied in order, amount to.
+//! The replicated state, which results from applying the log's entries in order.
 //!
-//! **Idea.** [`State`](crate::state::contents::State) is a set of immutable ordered maps. The state machine changes its own copy
-//! and publishes clones of it, after every applied batch as long as there are reads; a clone shares
-//! all nodes and costs a handful of reference counts. Whoever reads takes the published [`View`](crate::state::contents::View) and
-//! from then on sees one frozen revision: a read, a scan, a snapshot and a checkpoint are the same
-//! thing.
+//! **Design.** [`State`](crate::state::contents::State) is a set of persistent ordered maps. The state machine updates its own copy and, as long as there are reads, publishes a clone after every applied batch. A clone shares all nodes and costs only a few reference count updates. A reader takes the published [`View`](crate::state::contents::View) and sees a single fixed revision. Reads, scans, snapshots and checkpoints all work this way.
 //!
-//! **Who watches.** What an entry changes goes, once every view includes it, into the [`history`], a bounded
-//! list of the newest changes from which [`watch`] serves all watchers.
+//! **Watches.** Once every new view includes an entry, its changes are appended to the [`history`], a bounded list of recent changes from which [`watch`] serves all watchers.
 //!
-//! **Where it rests.** [`checkpoint`] writes what changed since the last checkpoint ([`unsaved`]) to a journal,
-//! and now and then a range of keys to a new base in sled; [`snapshot`] is the same content as a stream for a
-//! follower. Start is: load the bases, carry out the journals, replay the log behind them.
+//! **Persistence.** [`checkpoint`] writes the changes since the last checkpoint ([`unsaved`]) to a journal, and periodically compacts a range of keys into a new base file. [`snapshot`] streams the same contents to a follower. At startup, the node loads the base files, applies the journals, and replays the rest of the log.
 //!
 //! **Invariants.**
-//! - Applying is deterministic: no clock, no randomness, no I/O result decides state (invariant 3).
-//! - A view that is taken includes every entry whose reply was sent before, so that an acknowledged
-//!   write is visible on this node to whoever reads after it.
-//! - openraft hears of a checkpoint only after it is durable, and purges only behind it
-//!   (invariant 4).
+//! - Applying is deterministic: the state never depends on a clock, randomness or an I/O result (invariant 3).
+//! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged write is visible to all later reads on this node.
+//! - A checkpoint is reported to openraft only once it is durable, and openraft purges only the entries that it covers (invariant 4).
 
 pub(crate) mod ages;
 pub(crate) mod answers;

@@ -1,12 +1,8 @@
-//! A state that is known to be wrong, and is kept from doing harm.
+//! Quarantine: isolates a node whose state is known to be wrong.
 //!
-//! A node whose state differs from that of the majority is in *quarantine*: it answers no reads, proposes nothing, sends
-//! no snapshot and leaves it to others to lead. Its log is not in doubt: it goes on to vote and to replicate, so that its
-//! fault costs the cluster no majority. When no other node can lead, it does, for as long as it takes to hand its log
-//! over.
+//! A node whose state differs from the majority's is *quarantined*: it serves no reads, proposes nothing, sends no snapshots and avoids leadership. Its log is still trusted, so it keeps voting and replicating, and still counts towards the quorum. If no other node can become leader, it leads just long enough to replicate its log and transfer leadership.
 //!
-//! There is no way out for it. What its checkpoints hold may be the same wrong state, so a mark in the data directory
-//! keeps it where it is after a restart, until the node is replaced.
+//! Quarantine is permanent. The node's checkpoints may contain the same wrong state, so a marker file in the data directory keeps it quarantined across restarts until it is replaced.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,85 +14,84 @@ use crate::disk::marker;
 
 const MAGIC: &[u8; 8] = b"HEARTHQ\x01";
 
-/// How a state was found to be wrong.
+/// The hash mismatch that showed a state to be wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Difference {
+pub struct Divergence {
     /// The log index at which the members were compared.
     pub index: u64,
-    /// The hash of what this node holds there.
-    pub own: u64,
-    /// That of the majority.
-    pub agreed: u64,
+    /// This node's state hash at that index.
+    pub local_hash: u64,
+    /// The majority's state hash at that index.
+    pub majority_hash: u64,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { index, own, agreed } = self;
+        let Self { index, local_hash: own, majority_hash: agreed } = self;
         write!(
             f,
-            "at log index {index} its data has the hash {own:016x}, that of the majority {agreed:016x}; \
-             replace this node"
+            "state hash {own:016x} differs from the majority's hash {agreed:016x} at log index {index}; replace this node"
         )
     }
 }
 
-/// Whether a node is in quarantine, and since when.
+/// A node's quarantine status and its cause.
 pub(crate) struct Quarantine {
-    /// The same as below, for who looks with every read.
+    /// Whether `divergence` is set. A lock-free fast path, because every read checks it.
     is_set: AtomicBool,
-    difference: watch::Sender<Option<Difference>>,
+    divergence: watch::Sender<Option<Divergence>>,
 }
 
 impl Quarantine {
     pub(crate) fn new() -> Self {
-        Self { is_set: AtomicBool::new(false), difference: watch::Sender::new(None) }
+        Self { is_set: AtomicBool::new(false), divergence: watch::Sender::new(None) }
     }
 
-    /// Why, when it is.
-    pub(crate) fn get(&self) -> Option<Difference> {
-        self.is_set.load(Ordering::Acquire).then(|| *self.difference.borrow()).flatten()
+    /// Returns the cause if the node is quarantined.
+    pub(crate) fn get(&self) -> Option<Divergence> {
+        self.is_set.load(Ordering::Acquire).then(|| *self.divergence.borrow()).flatten()
     }
 
-    /// From here on it is, for the first reason that there was.
-    pub(crate) fn enter(&self, difference: Difference) {
-        self.difference.send_if_modified(|known| match known {
+    /// Quarantines the node. If it is already quarantined, keeps the original cause.
+    pub(crate) fn enter(&self, divergence: Divergence) {
+        self.divergence.send_if_modified(|current| match current {
             Some(_) => false,
             None => {
-                *known = Some(difference);
+                *current = Some(divergence);
                 true
             }
         });
         self.is_set.store(true, Ordering::Release);
     }
 
-    /// Waits until it is.
-    pub(crate) async fn entered(&self) -> Difference {
-        let mut difference = self.difference.subscribe();
+    /// Waits until the node is quarantined, and returns the cause.
+    pub(crate) async fn entered(&self) -> Divergence {
+        let mut divergence = self.divergence.subscribe();
         loop {
-            if let Some(difference) = *difference.borrow_and_update() {
-                return difference;
+            if let Some(divergence) = *divergence.borrow_and_update() {
+                return divergence;
             }
             // The sender lives in `self`.
-            drop(difference.changed().await);
+            drop(divergence.changed().await);
         }
     }
 }
 
-/// What is noted at `path`; `None` for a node that is well.
+/// Reads the quarantine marker at `path`. Returns `None` if the node is not quarantined.
 ///
 /// # Errors
-/// As [`marker::read`].
-pub(crate) fn noted(path: &Path) -> io::Result<Option<Difference>> {
-    let noted = marker::read(path, MAGIC)?;
-    Ok(noted.map(|[index, own, agreed]| Difference { index, own, agreed }))
+/// See [`marker::read`].
+pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
+    let fields = marker::read(path, MAGIC)?;
+    Ok(fields.map(|[index, own, agreed]| Divergence { index, local_hash: own, majority_hash: agreed }))
 }
 
-/// Notes `difference` at `path`, durably. Blocks for the disk.
+/// Durably writes a quarantine marker for `divergence` to `path`. Blocks on disk I/O.
 ///
 /// # Errors
-/// As [`marker::write`].
-pub(crate) fn note(path: &Path, difference: Difference) -> io::Result<()> {
-    let Difference { index, own, agreed } = difference;
+/// See [`marker::write`].
+pub(crate) fn write_marker(path: &Path, divergence: Divergence) -> io::Result<()> {
+    let Divergence { index, local_hash: own, majority_hash: agreed } = divergence;
     marker::write(path, MAGIC, [index, own, agreed])
 }
 
@@ -105,17 +100,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_reason_stays_and_is_found_again_after_a_restart() {
-        let first = Difference { index: 7, own: 1, agreed: 2 };
+    async fn keeps_first_cause_and_persists_it() {
+        let first = Divergence { index: 7, local_hash: 1, majority_hash: 2 };
         let quarantine = Quarantine::new();
         assert_eq!(quarantine.get(), None);
         quarantine.enter(first);
-        quarantine.enter(Difference { index: 9, ..first });
+        quarantine.enter(Divergence { index: 9, ..first });
         assert_eq!((quarantine.get(), quarantine.entered().await), (Some(first), first));
 
         let path = tempfile::tempdir().unwrap().keep().join("quarantine");
-        assert_eq!(noted(&path).unwrap(), None);
-        note(&path, first).unwrap();
-        assert_eq!(noted(&path).unwrap(), Some(first));
+        assert_eq!(read_marker(&path).unwrap(), None);
+        write_marker(&path, first).unwrap();
+        assert_eq!(read_marker(&path).unwrap(), Some(first));
     }
 }

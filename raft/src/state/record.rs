@@ -1,4 +1,4 @@
-//! What one key has.
+//! The record stored under a key.
 
 use std::num::NonZeroU64;
 use std::ops::Deref;
@@ -10,46 +10,42 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::hash::splitmix64;
 
-/// The value of one key, and its [`Metadata`]. There may be millions, so it is one piece of memory for all of it, 64 bytes
-/// longer than the value. Cheap to clone.
+/// A key's value and its [`Metadata`]. There may be millions of records, so each is a single allocation, 64 bytes larger than the value. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record(ThinArc<Metadata, u8>);
 
-/// What is known of a value.
+/// The metadata of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metadata {
-    /// The media type that was put; empty when none was given.
+    /// The value's media type, or empty if none was specified.
     pub content_type: Arc<str>,
     /// Log index of the entry that last wrote the key.
     pub revision: u64,
     /// Log index of the entry that created the key.
     pub created_revision: u64,
-    /// When the key goes away by itself, by [`State::clock_ms`](crate::state::contents::State::clock_ms), or with which session;
-    /// never when there is none. See [`Metadata::expires_at_ms`] and [`Metadata::session`].
+    /// Either the expiry time, measured by [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and [`Metadata::session`].
     pub(crate) expires_at_ms: Option<NonZeroU64>,
-    /// The record's part of [`State::hash`](crate::state::contents::State::hash), filled in by [`Record::new`]: an overwritten
-    /// value need not be read again.
+    /// The record's contribution to [`State::hash`](crate::state::contents::State::hash). [`Record::new`] computes it, so that overwriting a value does not have to read it again.
     pub(crate) hash: u64,
 }
 
-/// The count of a record's owners, the length of the value and the metadata. With them a value of 256 bytes just fits into
-/// one of jemalloc's sizes.
-const HEAD_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
-const _: () = assert!(HEAD_BYTES == 64);
+/// Size of the reference count, the value length and the metadata. With this header, a 256-byte value exactly fills a jemalloc size class.
+const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
+const _: () = assert!(HEADER_BYTES == 64);
 
 impl Record {
-    /// What `key` has with a copy of `value`.
+    /// Creates the record for `key` from a copy of `value`.
     pub(crate) fn new(key: &str, mut metadata: Metadata, value: &[u8]) -> Self {
         metadata.hash = hash_of(key, &metadata, value);
         Self(ThinArc::from_header_and_slice(metadata, value))
     }
 
-    /// The bytes that were put.
+    /// Returns the value.
     pub fn value(&self) -> &[u8] {
         &self.0.slice
     }
 
-    /// The same for an answer. A small value is copied: the connection of a slow reader would keep the record otherwise.
+    /// Returns the value for use in a response. Small values are copied, so that a slow client's connection does not keep the record alive.
     pub fn to_value(&self) -> Bytes {
         const COPIED_BYTES_MAX: usize = 4096;
         match self.value().len() {
@@ -58,15 +54,15 @@ impl Record {
         }
     }
 
-    /// How many clones there are.
+    /// Returns the reference count.
     #[cfg(test)]
-    pub(crate) fn owners(&self) -> usize {
+    pub(crate) fn ref_count(&self) -> usize {
         ThinArc::strong_count(&self.0)
     }
 
-    /// The memory that it takes.
+    /// Returns the record's memory usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        HEAD_BYTES + self.value().len()
+        HEADER_BYTES + self.value().len()
     }
 }
 
@@ -84,7 +80,7 @@ impl AsRef<[u8]> for Record {
     }
 }
 
-/// The part of one key in [`State::hash`](crate::state::contents::State::hash); [`Metadata::hash`] has no part in it.
+/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash). Ignores [`Metadata::hash`].
 pub(crate) fn hash_of(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
     let Metadata { content_type, revision, created_revision, expires_at_ms, hash: _ } = metadata;
     let mut hash = xxh3_64_with_seed(key.as_bytes(), *revision);
@@ -95,11 +91,11 @@ pub(crate) fn hash_of(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, hash)
 }
 
-/// The media type, shared with `old` when it is the same: nearly every value has that of the one before.
+/// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost always the case.
 pub(crate) fn content_type(new: &str, old: Option<&Arc<str>>) -> Arc<str> {
     match old {
         Some(old) if **old == *new => Arc::clone(old),
-        // The default takes no memory.
+        // The default value does not allocate.
         _ if new.is_empty() => Arc::default(),
         _ => new.into(),
     }

@@ -1,4 +1,4 @@
-//! Keys by prefix, in order.
+//! Ordered prefix scans over keys.
 
 use std::ops::Bound;
 
@@ -8,7 +8,7 @@ use crate::state::contents::State;
 use crate::state::record::Record;
 
 impl State {
-    /// The keys that begin with `prefix`, in byte order.
+    /// Returns the keys that begin with `prefix`, in byte order.
     pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
         self.keys
             .range::<_, str>((Bound::Included(prefix), Bound::Unbounded))
@@ -22,7 +22,7 @@ impl State {
         self.keys.range::<_, str>((Bound::Included(prefix), end)).take(count_max).count()
     }
 
-    /// The keys that begin with `prefix` and sort after `after`.
+    /// Returns the keys that begin with `prefix` and sort after `after`, in byte order.
     pub fn with_prefix_after<'a>(
         &'a self,
         prefix: &'a str,
@@ -33,7 +33,7 @@ impl State {
         range.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// The keys that begin with `prefix`, from the last to the first.
+    /// Returns the keys that begin with `prefix`, in reverse byte order.
     pub fn with_prefix_reversed<'a>(
         &'a self,
         prefix: &'a str,
@@ -44,13 +44,13 @@ impl State {
         range.rev().take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Those of them that come before `before`.
+    /// Returns the keys that begin with `prefix` and sort before `before`, in reverse byte order.
     pub fn with_prefix_before<'a>(
         &'a self,
         prefix: &'a str,
         before: &'a str,
     ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
-        // A bound behind the prefix skips nothing of it.
+        // Clamp a bound that lies past the prefix range, so that the scan starts inside the range.
         let end = match successor(prefix) {
             Some(end) if *before > *end => end,
             _ => before.to_owned(),
@@ -60,11 +60,11 @@ impl State {
     }
 }
 
-/// The first text behind all that begin with `prefix`; `None` when nothing is.
+/// Returns the smallest string greater than every string that begins with `prefix`, or `None` if there is none.
 fn successor(prefix: &str) -> Option<String> {
     let mut text = prefix.to_owned();
     while let Some(last) = text.pop() {
-        // Code points and their UTF-8 sort alike. Surrogates are no code points of a text.
+        // UTF-8 preserves code point order. Skip the surrogates, which are not valid in a string.
         let next = match last {
             '\u{d7ff}' => Some('\u{e000}'),
             _ => char::from_u32(u32::from(last) + 1),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_agree_with_looking_at_every_key() {
+    fn prefix_scans_match_full_scan() {
         let state = state_after(KEYS.map(|key| put(key, b"")));
         let prefixes =
             ["", "a", "a/", "a/1", "a/3", "b", "c", "\u{d7ff}", "\u{10ffff}", "\u{10ffff}\u{10ffff}"];

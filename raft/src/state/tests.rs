@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::command::Command;
 use crate::command::context::{Fence, Principal, WriteContext};
-use crate::command::op::{Condition, Expect, Op, Test, Txn, TxnOp};
-use crate::command::reply::{Applied, Reply};
+use crate::command::op::{Condition, Precondition, Op, Predicate, Txn, TxnOp};
+use crate::command::reply::{ApplyResult, Reply};
 use crate::consensus::member::{Member, Role};
 use crate::consensus::types::{Entry, LogId, Membership, StoredMembership};
 use crate::snapshot::{items, transfer};
@@ -19,7 +19,7 @@ use crate::state::record::Metadata;
 use openraft::EntryPayload;
 use std::sync::Arc;
 
-/// Applies `ops` as entries of term 1 from log index 1 on.
+/// Applies `ops` as entries of term 1, starting at log index 1.
 pub(crate) fn state_after(ops: impl IntoIterator<Item = Op>) -> State {
     let mut state = State::default();
     for (index, op) in (1..).zip(ops) {
@@ -33,8 +33,8 @@ pub(crate) fn apply(state: &mut State, index: u64, op: Op) -> Reply {
 }
 
 /// Applies `command` at `index` with the leader's clock at `clock_ms`.
-pub(crate) fn apply_at(state: &mut State, index: u64, clock_ms: u64, command: Command) -> Applied {
-    let payload = EntryPayload::Normal(command.stamped(clock_ms));
+pub(crate) fn apply_at(state: &mut State, index: u64, clock_ms: u64, command: Command) -> ApplyResult {
+    let payload = EntryPayload::Normal(command.with_clock(clock_ms));
     let entry = Entry { log_id: LogId::new_term_index(1, index), payload };
     state.apply(entry, &mut Changes::default()).unwrap()
 }
@@ -63,7 +63,7 @@ pub(crate) fn age(name: &str, age: u8) -> Op {
     Op::AgeAppend { name: name.into(), age }
 }
 
-/// A small state with every kind of content.
+/// Returns a small state with every kind of content.
 pub(crate) fn sample_state() -> State {
     let mut state = state_after([
         put("a", b"1"),
@@ -82,7 +82,7 @@ pub(crate) fn sample_state() -> State {
     state
 }
 
-/// Everything in `state`, a line each, for comparing; values by length and checksum.
+/// Dumps `state` for comparison, one line per item. Values are represented by length and checksum.
 pub(crate) fn content(state: &State) -> Vec<String> {
     let mut lines = vec![format!(
         "{:?} clock {} bytes {} hash {:x}",
@@ -109,10 +109,10 @@ pub(crate) fn content(state: &State) -> Vec<String> {
     }
     lines.push(format!(
         "{:?} {:?} {:?}",
-        state.session_usage, state.answers.key_usage, state.answers.byte_usage
+        state.session_usage, state.cached_responses.key_usage, state.cached_responses.byte_usage
     ));
     lines.extend(state.expiries.iter().map(|expiry| format!("{expiry:?}")));
-    lines.extend(state.answers.iter().map(|answer| format!("{answer:?}")));
+    lines.extend(state.cached_responses.iter().map(|entry| format!("{entry:?}")));
     lines
 }
 
@@ -135,14 +135,14 @@ fn ages_keep_their_order() {
     let mut state = state_after([age("n", 3), age("m", 9), age("n", 1), age("n", 2)]);
     assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [3, 1, 2]);
     assert_eq!(state.data_bytes, 2 + 4);
-    let gone = Op::AgeDelete { name: "n".into() };
-    assert_eq!(apply(&mut state, 5, gone.clone()), Reply::Deleted { existed: true });
-    assert_eq!(apply(&mut state, 6, gone), Reply::Deleted { existed: false });
+    let delete = Op::AgeDelete { name: "n".into() };
+    assert_eq!(apply(&mut state, 5, delete.clone()), Reply::Deleted { existed: true });
+    assert_eq!(apply(&mut state, 6, delete), Reply::Deleted { existed: false });
     assert_eq!(state.data_bytes, 2);
 }
 
 #[test]
-fn a_view_is_frozen() {
+fn view_is_unaffected_by_later_writes() {
     let mut state = state_after([put("k", b"old"), age("n", 1)]);
     let view: View = Arc::new(state.clone());
     apply(&mut state, 3, put("k", b"new"));
@@ -153,24 +153,24 @@ fn a_view_is_frozen() {
 }
 
 #[test]
-fn the_clock_never_goes_back() {
+fn cluster_clock_is_monotonic() {
     let mut state = State::default();
     for (index, clock_ms, expected) in [(1, 50, 50), (2, 20, 50), (3, 51, 51)] {
-        let command = Command::encode(&age("n", 1)).unwrap().stamped(clock_ms);
+        let command = Command::encode(&age("n", 1)).unwrap().with_clock(clock_ms);
         let entry = Entry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Normal(command) };
         state.apply(entry, &mut Changes::default()).unwrap();
         assert_eq!(state.clock_ms, expected);
     }
 }
 
-/// The hash follows every change, whatever way led there, and what was deleted leaves nothing behind.
+/// The hash reflects every change, regardless of how the state was reached, and deleted data leaves no trace in it.
 #[test]
-fn the_hash_is_of_the_content_alone() {
+fn hash_depends_only_on_contents() {
     let mut state = sample_state();
     let recomputed = |state: &State| {
         let mut bytes = Vec::new();
         transfer::write(state, &mut bytes).unwrap();
-        let (fresh, _) = transfer::read(&bytes[..], |_| Nowhere).unwrap();
+        let (fresh, _) = transfer::read(&bytes[..], |_| NullSink).unwrap();
         (fresh.hash, fresh.data_bytes)
     };
     let mut seen = vec![state.hash];
@@ -185,7 +185,7 @@ fn the_hash_is_of_the_content_alone() {
     for (index, op) in (8..).zip(ops) {
         apply(&mut state, index, op);
         assert_eq!((state.hash, state.data_bytes), recomputed(&state));
-        assert!(!seen.contains(&state.hash), "a change left the hash as it was");
+        assert!(!seen.contains(&state.hash), "the hash did not change");
         seen.push(state.hash);
     }
     for (index, key) in (20..).zip(["a", "large", "z"]) {
@@ -195,26 +195,26 @@ fn the_hash_is_of_the_content_alone() {
     assert_eq!((state.hash, state.data_bytes), (0, 0));
 }
 
-/// Items that nobody keeps.
-pub(crate) struct Nowhere;
+/// An item sink that discards everything.
+pub(crate) struct NullSink;
 
-impl items::Items for Nowhere {
+impl items::ItemSink for NullSink {
     fn put(&mut self, _: &items::ItemV1<'_>) -> std::io::Result<()> {
         Ok(())
     }
 }
 
-/// One of each.
-fn expectations() -> Vec<Expect> {
-    vec![Expect::Exists, Expect::Absent, Expect::Revisions(vec![258]), Expect::NotRevisions(vec![1, 2])]
+/// Returns one precondition of each kind.
+fn expectations() -> Vec<Precondition> {
+    vec![Precondition::Exists, Precondition::Absent, Precondition::Revisions(vec![258]), Precondition::NotRevisions(vec![1, 2])]
 }
 
-/// One of each condition and operation.
-fn every_txn() -> Txn {
+/// Returns a transaction with every kind of condition and operation.
+fn full_txn() -> Txn {
     let (key, value) = ("a".to_owned(), Bytes::from_static(b"v"));
     let test = |test| Condition { key: "a".into(), test };
     Txn {
-        conditions: vec![test(Test::Expect(Expect::Exists)), test(Test::Value(value.clone()))],
+        conditions: vec![test(Predicate::Expect(Precondition::Exists)), test(Predicate::Value(value.clone()))],
         then: vec![
             TxnOp::Put {
                 key: key.clone(),
@@ -229,27 +229,27 @@ fn every_txn() -> Txn {
     }
 }
 
-/// A membership in which every field is set.
+/// Returns a membership in which every field is set.
 fn full_membership() -> Membership {
     let member = Member {
         http: "h:2".into(),
         role: Role::Learner,
         replaces: Some(258),
-        awaited: true,
+        reserved: true,
         public_key: vec![1],
         ..Member::new("n1", "h:1")
     };
     Membership::new(vec![[1].into()], BTreeMap::from([(1, member)])).unwrap()
 }
 
-/// Everything that is written to disk by this crate itself, but for what has its bytes beside it.
+/// Covers every on-disk format of this crate, except those that have golden bytes next to their own code.
 #[test]
-fn golden_bytes_at_rest() {
+fn golden_bytes_on_disk() {
     use crate::codec::encode_v2;
     use crate::consensus::memberships;
     use crate::golden;
-    use crate::snapshot::items::{AnswerV1, MetaV2};
-    use crate::state::answers::Remembered;
+    use crate::snapshot::items::{CachedResponseV1, MetaV2};
+    use crate::state::answers::CachedResponse;
 
     let state = sample_state();
     let mut written: Vec<(String, Vec<u8>)> = Vec::new();
@@ -271,7 +271,7 @@ fn golden_bytes_at_rest() {
         ),
         ("delete if", Op::DeleteIf { key: "a".into(), only_if: expectations() }),
         ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
-        ("txn", Op::Txn(every_txn())),
+        ("txn", Op::Txn(full_txn())),
         ("expire", Op::Expire { keys_max: 258 }),
         ("age delete if", Op::AgeDeleteIf { name: "n".into(), only_if: expectations() }),
         (
@@ -281,10 +281,10 @@ fn golden_bytes_at_rest() {
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
                 session: 258,
-                only_if: vec![Expect::Held { lock: "l".into(), token: 258 }],
+                only_if: vec![Precondition::Held { lock: "l".into(), token: 258 }],
             },
         ),
-        ("open session", Op::OpenSession { ttl_ms: 1000, about: Bytes::from_static(b"{}") }),
+        ("open session", Op::OpenSession { ttl_ms: 1000, metadata: Bytes::from_static(b"{}") }),
         ("end session", Op::EndSession { session: 258, expired: true }),
         (
             "acquire lock",
@@ -304,10 +304,10 @@ fn golden_bytes_at_rest() {
     ];
     let key = "k".parse().unwrap();
     let context = WriteContext { fences: vec![Fence { lock: "l".into(), token: 258 }], ..context_of("t") };
-    let once = Command::encode_once(&context, &put("a", b"v"), &key, Duration::from_millis(258)).unwrap();
-    line("command once", once.stamped(258).bytes().to_vec());
+    let idempotent = Command::encode_once(&context, &put("a", b"v"), &key, Duration::from_millis(258)).unwrap();
+    line("command once", idempotent.with_clock(258).bytes().to_vec());
     for (name, op) in ops {
-        // Without a wildcard: a new operation does not compile until it is in the list above.
+        // No wildcard arm: a new operation fails to compile here, as a reminder to add it to the list above.
         match op {
             Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
             Op::PutWith { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
@@ -316,20 +316,20 @@ fn golden_bytes_at_rest() {
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
         }
-        line(&format!("command {name}"), Command::encode(&op).unwrap().stamped(258).bytes().to_vec());
+        line(&format!("command {name}"), Command::encode(&op).unwrap().with_clock(258).bytes().to_vec());
     }
     let mut later = state.clone();
     later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
     line("membership", memberships::encode(later.membership.membership()).unwrap());
     line("meta row", encode_v2("meta row", &MetaV2::from(&later)).unwrap());
     let reply = Reply::Written { created: true };
-    let answer = Remembered { fingerprint: 1, revision: 2, expires_at_ms: 3, reply };
-    line("answer row", encode_v2("answer row", &AnswerV1::from(&answer)).unwrap());
+    let response = CachedResponse { fingerprint: 1, revision: 2, expires_at_ms: 3, reply };
+    line("answer row", encode_v2("answer row", &CachedResponseV1::from(&response)).unwrap());
     let mut stream = Vec::new();
     let small = state_after([put("a", b"1"), age("n", 9)]);
     transfer::write(&small, &mut stream).unwrap();
     line("snapshot", stream);
-    golden::check(golden::AT_REST, "", &written);
-    let frozen = golden::frozen(golden::AT_REST, "snapshot").unwrap();
-    assert_eq!(content(&transfer::read(&frozen[..], |_| Nowhere).unwrap().0), content(&small));
+    golden::check(golden::ON_DISK, "", &written);
+    let frozen = golden::expected_bytes(golden::ON_DISK, "snapshot").unwrap();
+    assert_eq!(content(&transfer::read(&frozen[..], |_| NullSink).unwrap().0), content(&small));
 }

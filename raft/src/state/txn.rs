@@ -1,21 +1,21 @@
-//! Transactions: conditions that choose a branch, and its operations, all or none.
+//! Transactions: conditions select a branch, whose operations are applied atomically.
 
 use std::sync::Arc;
 
-use crate::command::op::{Condition, Test, Txn, TxnOp};
-use crate::command::reply::{Got, Reply, TxnRefusal, TxnReply, TxnResult};
+use crate::command::op::{Condition, Predicate, Txn, TxnOp};
+use crate::command::reply::{TxnValue, Reply, TxnError, TxnReply, TxnResult};
 use crate::mutation;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::record::Metadata;
 
-/// The longest decimal integer of 64 bits, with its sign.
+/// Maximum length of a 64-bit integer in decimal, including the sign.
 const INTEGER_BYTES_MAX: usize = 20;
-/// The media type of a counter that an addition created.
+/// The media type of a counter created by an add operation.
 const COUNTER_CONTENT_TYPE: &str = "text/plain";
 
 impl State {
-    /// Applies one branch of `txn`, or nothing.
+    /// Atomically applies the selected branch of `txn`.
     pub(super) fn apply_txn(&mut self, changes: &mut Changes, txn: Txn, result_bytes_max: u64) -> Reply {
         let succeeded = self.conditions_hold(&txn);
         let mut ops = if succeeded { txn.then } else { txn.or_else };
@@ -26,13 +26,13 @@ impl State {
             let mut results = Vec::with_capacity(ops.len());
             let mut read_bytes = 0;
             for (operation, op) in (0..).zip(ops) {
-                let refused = |reason| Reply::TxnRefused { succeeded, operation, reason };
-                let result = state.apply_txn_op(changes, op).map_err(refused)?;
-                if let TxnResult::Got(Some(got)) = &result {
+                let rejected = |reason| Reply::TxnFailed { succeeded, operation, reason };
+                let result = state.apply_txn_op(changes, op).map_err(rejected)?;
+                if let TxnResult::Get(Some(got)) = &result {
                     read_bytes += got.value.len() as u64;
                 }
                 if read_bytes > result_bytes_max {
-                    return Err(refused(TxnRefusal::ResultTooLarge { bytes_max: result_bytes_max }));
+                    return Err(rejected(TxnError::ResultTooLarge { bytes_max: result_bytes_max }));
                 }
                 results.push(result);
             }
@@ -40,22 +40,22 @@ impl State {
         })
     }
 
-    /// Whether every condition of `txn` holds.
+    /// Returns whether every condition of `txn` holds.
     pub(super) fn conditions_hold(&self, txn: &Txn) -> bool {
         txn.conditions.iter().all(|Condition { key, test }| {
             let record = self.keys.get(key.as_str());
             match test {
-                Test::Expect(expect) => self.holds(expect, record.map(|record| record.revision)),
-                Test::Value(value) => record.is_some_and(|record| record.value() == *value),
+                Predicate::Expect(expect) => self.precondition_holds(expect, record.map(|record| record.revision)),
+                Predicate::Value(value) => record.is_some_and(|record| record.value() == *value),
             }
         })
     }
 
-    fn apply_txn_op(&mut self, changes: &mut Changes, op: TxnOp) -> Result<TxnResult, TxnRefusal> {
+    fn apply_txn_op(&mut self, changes: &mut Changes, op: TxnOp) -> Result<TxnResult, TxnError> {
         Ok(match op {
             TxnOp::Put { key, value, content_type, session: Some(session), .. } => {
                 let created = self.put_in_session(changes, key.into(), &value, &content_type, session);
-                TxnResult::Put { created: created.map_err(|refusal| TxnRefusal::Session(session, refusal))? }
+                TxnResult::Put { created: created.map_err(|rejection| TxnError::Session(session, rejection))? }
             }
             TxnOp::Put { key, value, content_type, ttl_ms, session: None } => {
                 TxnResult::Put { created: self.put(changes, key.into(), &value, &content_type, ttl_ms) }
@@ -63,7 +63,7 @@ impl State {
             TxnOp::Delete { key } => {
                 TxnResult::Deleted { existed: self.remove(changes, &key, Change::Deleted) }
             }
-            TxnOp::Get { key } => TxnResult::Got(self.keys.get(key.as_str()).map(|record| Got {
+            TxnOp::Get { key } => TxnResult::Get(self.keys.get(key.as_str()).map(|record| TxnValue {
                 value: record.to_value(),
                 content_type: record.content_type.to_string(),
                 revision: record.revision,
@@ -74,13 +74,13 @@ impl State {
         })
     }
 
-    pub(super) fn add(&mut self, changes: &mut Changes, key: &str, by: i64) -> Result<i64, TxnRefusal> {
+    pub(super) fn add(&mut self, changes: &mut Changes, key: &str, by: i64) -> Result<i64, TxnError> {
         let revision = changes.revision();
         let number = match self.keys.get(key) {
-            Some(old) => integer(old.value()).ok_or(TxnRefusal::NotAnInteger)?,
+            Some(old) => parse_integer(old.value()).ok_or(TxnError::NotAnInteger)?,
             None => 0,
         };
-        let sum = number.checked_add(by).ok_or(TxnRefusal::Overflow)?;
+        let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
         self.replace(changes, key.into(), sum.to_string().as_bytes(), |old| Metadata {
             content_type: old
                 .map_or_else(|| Arc::from(COUNTER_CONTENT_TYPE), |old| Arc::clone(&old.content_type)),
@@ -92,7 +92,7 @@ impl State {
         Ok(sum)
     }
 
-    /// At most this much more; what the operations before it do is not looked at.
+    /// Estimates the maximum growth caused by `op`, ignoring the effects of earlier operations in the transaction.
     pub(super) fn growth_of_txn_op(&self, op: &TxnOp) -> i64 {
         match op {
             TxnOp::Put { key, value, content_type, .. } => self.growth_of_put(key, value.len(), content_type),
@@ -110,7 +110,7 @@ impl State {
     }
 }
 
-fn integer(value: &[u8]) -> Option<i64> {
+fn parse_integer(value: &[u8]) -> Option<i64> {
     if value.len() > INTEGER_BYTES_MAX {
         return None;
     }

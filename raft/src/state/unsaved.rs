@@ -1,110 +1,104 @@
-//! What the next checkpoint has to write: the keys, lists and answers that changed since the last one.
+//! The dirty set: the keys, age lists and cached responses that changed since the last checkpoint.
 //!
-//! **Idea.** The state that entries are applied to notes what it changes. Comparing it with a view of the
-//! last checkpoint would find the same, but such a view keeps all values that were overwritten since in
-//! memory, and as long as it is there the first change in each node of the maps copies the node. Whether
-//! something is noted already is told by its revision: what is newer than the last checkpoint was changed
-//! since, and noted when it was. So a note is a push to a list, and no key that is only overwritten has two.
+//! **Design.** The live state records what it changes. Diffing it against a view of the last checkpoint would give the same result, but that view would keep all overwritten values in memory and force the first update to each map node to copy it. An item's revision shows whether it is already dirty: anything newer than the last checkpoint was recorded when it changed. Marking an item is therefore just a push to a list, and a key that is only overwritten is recorded once.
 //!
 //! **Invariants.**
-//! - Everything in which the state and the checkpoint at `since` differ is noted, or all notes
-//!   were given up.
-//! - The first of several notes of one name says what lies at rest of it.
-//! - Notes serve for the very checkpoint that they begin behind; on any other the state is written anew.
+//! - Every difference between the state and the checkpoint at `since` is recorded, unless tracking was abandoned.
+//! - If a name is recorded several times, the first record describes its checkpointed list.
+//! - A dirty set is valid only on top of the checkpoint at `since`. On top of any other, the full state is written.
 
 use smol_str::SmolStr;
 
 use crate::consensus::types::LogId;
 use crate::state::ages::AgeList;
-use crate::state::answers::Answer;
+use crate::state::answers::IdempotencyEntry;
 use crate::state::record::Record;
 
-/// Notes that are kept at least, in memory of 32 bytes each; beyond it as many as the state has entries,
-/// which `storage.data_bytes_max` bounds. To write more than that is to write the state anew.
-const NOTES_MAX: usize = 1 << 20;
+/// Maximum number of dirty records, at 32 bytes each. If the state has more entries than this, the limit is the number of entries, which `storage.data_bytes_max` limits in turn. Beyond that, writing the full state is no more expensive.
+const DIRTY_RECORDS_MAX: usize = 1 << 20;
 
-/// What is changed and not at rest yet.
+/// The items that have changed but are not yet checkpointed.
 #[derive(Debug, Default)]
-pub(crate) struct Unsaved {
-    /// The last entry that is at rest, or will be as soon as the checkpoint that is being written is.
+pub(crate) struct DirtySet {
+    /// The last entry covered by the latest checkpoint, which may still be in progress.
     pub(super) since: Option<LogId>,
     pub(super) keys: Vec<SmolStr>,
-    pub(super) names: Vec<(SmolStr, Option<ListAtRest>)>,
-    pub(super) answers: Vec<Answer>,
-    /// There were too many, or nothing is noted at all.
-    pub(super) given_up: bool,
+    pub(super) age_lists: Vec<(SmolStr, Option<CheckpointedList>)>,
+    pub(super) cached_responses: Vec<IdempotencyEntry>,
+    /// Whether tracking was abandoned, either because the set overflowed or because it belongs to a view.
+    pub(super) abandoned: bool,
 }
 
-/// What lies at rest of a list of ages.
+/// The checkpointed part of an age list.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ListAtRest {
+pub(super) struct CheckpointedList {
     pub(super) created_revision: u64,
     pub(super) len: usize,
 }
 
-/// Only the state that entries are applied to has something to note. A view is a clone of it.
-impl Clone for Unsaved {
+/// Only the live state tracks changes. A view is a clone of it, so cloning yields an empty set with tracking disabled.
+impl Clone for DirtySet {
     fn clone(&self) -> Self {
-        Self { given_up: true, ..Self::default() }
+        Self { abandoned: true, ..Self::default() }
     }
 }
 
-impl Unsaved {
-    /// Nothing is changed behind the entry `since`.
+impl DirtySet {
+    /// Creates an empty set that tracks changes after the entry `since`.
     pub(super) fn since(since: Option<LogId>) -> Self {
         Self { since, ..Self::default() }
     }
 
-    /// Whether what was written at `revision` was noted then.
-    fn knows(&self, revision: u64) -> bool {
-        self.given_up || revision > self.since.map_or(0, |id| id.index)
+    /// Returns whether an item last written at `revision` needs no further record.
+    fn is_covered(&self, revision: u64) -> bool {
+        self.abandoned || revision > self.since.map_or(0, |id| id.index)
     }
 
-    /// `key` is changed, and was `old` until now.
-    pub(super) fn note_key(&mut self, key: &SmolStr, old: Option<&Record>) {
+    /// Marks `key` as changed. `old` is its previous record.
+    pub(super) fn mark_key(&mut self, key: &SmolStr, old: Option<&Record>) {
         match old {
-            Some(old) if self.knows(old.revision) => {}
-            None if self.given_up => {}
+            Some(old) if self.is_covered(old.revision) => {}
+            None if self.abandoned => {}
             _ => self.keys.push(key.clone()),
         }
     }
 
-    /// The list of `name` is changed, and was `old` until now.
-    pub(super) fn note_ages(&mut self, name: &str, old: Option<&AgeList>) {
+    /// Marks the age list of `name` as changed. `old` is its previous value.
+    pub(super) fn mark_ages(&mut self, name: &str, old: Option<&AgeList>) {
         match old {
-            Some(old) if self.knows(old.revision()) => {}
-            None if self.given_up => {}
+            Some(old) if self.is_covered(old.revision()) => {}
+            None if self.abandoned => {}
             _ => {
-                let at_rest =
-                    old.map(|old| ListAtRest { created_revision: old.created_revision(), len: old.len() });
-                self.names.push((name.into(), at_rest));
+                let checkpointed =
+                    old.map(|old| CheckpointedList { created_revision: old.created_revision(), len: old.len() });
+                self.age_lists.push((name.into(), checkpointed));
             }
         }
     }
 
-    /// `answer` is new.
-    pub(super) fn note_answer(&mut self, answer: Answer) {
-        if !self.given_up {
-            self.answers.push(answer);
+    /// Records a newly cached response.
+    pub(super) fn mark_response_added(&mut self, entry: IdempotencyEntry) {
+        if !self.abandoned {
+            self.cached_responses.push(entry);
         }
     }
 
-    /// `answer` is not kept any more.
-    pub(super) fn note_forgotten(&mut self, answer: &Answer) {
-        if !self.knows(answer.revision()) {
-            self.answers.push(answer.clone());
+    /// Records the removal of a cached response.
+    pub(super) fn mark_response_removed(&mut self, entry: &IdempotencyEntry) {
+        if !self.is_covered(entry.revision()) {
+            self.cached_responses.push(entry.clone());
         }
     }
 
-    /// Gives up when there are more notes than a state of `entries` is worth.
-    pub(super) fn bound(&mut self, entries: usize) {
-        if self.len() > NOTES_MAX.max(entries) {
-            *self = Self { since: self.since, given_up: true, ..Self::default() };
+    /// Abandons tracking if the set has outgrown the limit for a state with `entries` entries.
+    pub(super) fn enforce_limit(&mut self, entries: usize) {
+        if self.len() > DIRTY_RECORDS_MAX.max(entries) {
+            *self = Self { since: self.since, abandoned: true, ..Self::default() };
         }
     }
 
     fn len(&self) -> usize {
-        self.keys.len() + self.names.len() + self.answers.len()
+        self.keys.len() + self.age_lists.len() + self.cached_responses.len()
     }
 }
 

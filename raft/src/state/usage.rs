@@ -5,8 +5,7 @@ use smol_str::SmolStr;
 
 use crate::command::context::principal_share;
 
-/// The use of one resource. The empty name stands for writes without a principal, which count towards
-/// the total only.
+/// Usage of one resource. The empty name represents writes without a principal, which count only towards the total.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Usage {
     total: u64,

@@ -1,17 +1,13 @@
-//! Watchers: who is told of changes of keys, and how they are woken.
+//! Watchers, and how they are notified of key changes.
 //!
-//! **Idea.** All watchers of a node read the same [`History`], each from a cursor of its own; none has a
-//! queue. One that has read everything waits under its prefix, and a change wakes those under the prefixes
-//! of its key: they are looked up, once for each length that a waiting prefix has, so that ten thousand
-//! watchers of other keys cost nothing. Who is woken learns at which event, and therefore misses nothing
-//! even if it slept while the history passed over it, and is behind only when events of its own are gone.
+//! **Design.** All watchers on a node read the same [`History`], each with its own cursor and without a queue. A watcher that has caught up waits under its prefix, and a change wakes the watchers registered under any prefix of its key. This takes one lookup per distinct prefix length, so ten thousand watchers of other keys cost nothing. A woken watcher is told which event woke it. It therefore misses nothing if unrelated events were evicted while it slept, and overflows only if its own events were evicted.
 //!
 //! **Invariants.**
-//! - A watcher is given each event of its keys once, in the order of the log, or is told that it cannot be.
-//! - What is given can be read by anyone: changes come here when views include them.
-//! - A watcher is waiting, or woken, or reading; it is in [`Waiting`] exactly while it waits.
+//! - A watcher receives each matching event exactly once and in log order, or is told that this is no longer possible.
+//! - Every delivered event is visible to reads, because changes are recorded only once views include them.
+//! - A watcher is waiting, woken or reading. It is in [`Waiting`] exactly while it is waiting.
 //!
-//! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs by who reads.
+//! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,48 +17,48 @@ use smol_str::SmolStr;
 
 use crate::mutation;
 use crate::state::event::{Changes, Event, EventId};
-use crate::state::history::{Cursor, Depth, History, HistoryLimits, Read};
+use crate::state::history::{Cursor, HistoryStats, History, HistoryLimits, ReadOutcome};
 use crate::state::record::Record;
 
-/// Watchers that are woken in one go.
-const WAKE_AT_ONCE: usize = 64;
-/// Changes of a batch for which room is kept until the next.
-const CHANGES_KEPT: usize = 8192;
+/// Maximum number of watchers woken before yielding.
+const WAKE_BATCH_SIZE: usize = 64;
+/// Capacity of the change list that is retained between batches.
+const RETAINED_CHANGES_CAPACITY: usize = 8192;
 
-/// The history, and who waits for it to go on.
+/// The watch history and the watchers that read it.
 pub(crate) struct Watches(Mutex<Shared>);
 
 struct Shared {
     history: History,
-    waiting: Waiting,
-    /// Where each watcher stands, by its number.
+    waiting: WaiterIndex,
+    /// The state of each watcher, by watcher number.
     watchers: HashMap<u64, WatcherState>,
     next_watcher: u64,
     /// Watchers with a lower number were interrupted because the node was stale.
     first_current_watcher: u64,
-    ended: bool,
+    stopped: bool,
 }
 
 enum WatcherState {
-    /// It needs the events from this number on.
+    /// The watcher needs the events from this sequence number on.
     Reading(u64),
-    /// It has read everything, and is in [`Waiting`] at `place`.
-    Waiting { waker: Waker, place: usize },
-    /// Since it began to wait, the event with this number was the first that concerns it.
+    /// The watcher has caught up and is registered in the `WaiterIndex` at `slot`.
+    Waiting { waker: Waker, slot: usize },
+    /// The watcher was woken. Holds the sequence number of the first matching event since it started waiting.
     Woken(u64),
 }
 
-/// Waiting watchers by what their keys begin with.
+/// Waiting watchers, indexed by key prefix.
 #[derive(Default)]
-struct Waiting {
-    /// No entry is empty.
+struct WaiterIndex {
+    /// Contains no empty lists.
     by_prefix: HashMap<SmolStr, Vec<u64>>,
-    /// How many of those prefixes have each length.
+    /// Number of prefixes in `by_prefix` of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
-impl Waiting {
-    /// Adds a watcher and says at which place under its prefix.
+impl WaiterIndex {
+    /// Adds a watcher and returns its slot under `prefix`.
     fn add(&mut self, prefix: &SmolStr, watcher: u64) -> usize {
         let watchers = match self.by_prefix.get_mut(prefix) {
             Some(watchers) => watchers,
@@ -75,18 +71,18 @@ impl Waiting {
         watchers.len() - 1
     }
 
-    /// Takes a watcher away, and says who has its place now.
-    fn remove(&mut self, prefix: &str, place: usize) -> Option<u64> {
+    /// Removes the watcher at `slot` and returns the watcher that moved into that slot, if any.
+    fn remove(&mut self, prefix: &str, slot: usize) -> Option<u64> {
         let watchers = self.by_prefix.get_mut(prefix)?;
-        watchers.swap_remove(place);
-        let moved = watchers.get(place).copied();
+        watchers.swap_remove(slot);
+        let moved = watchers.get(slot).copied();
         if watchers.is_empty() {
             self.take(prefix);
         }
         moved
     }
 
-    /// Takes away all that wait under exactly this prefix.
+    /// Removes and returns all watchers registered under exactly this prefix.
     fn take(&mut self, prefix: &str) -> Option<Vec<u64>> {
         let watchers = self.by_prefix.remove(prefix)?;
         if let Some(prefixes) = self.lengths.get_mut(&prefix.len()) {
@@ -98,16 +94,16 @@ impl Waiting {
         Some(watchers)
     }
 
-    /// Takes away all that wait for a change of `key`, and gives each to `take`.
-    fn take_matching(&mut self, key: &str, mut take: impl FnMut(u64)) {
+    /// Removes all watchers whose prefix matches `key`, and passes each to `on_match`.
+    fn take_matching(&mut self, key: &str, mut on_match: impl FnMut(u64)) {
         let mut from = 0;
         while let Some((&length, _)) = self.lengths.range(from..).next()
             && length <= key.len()
         {
             from = length + 1;
-            // A prefix never ends within a character.
+            // A prefix always ends at a character boundary.
             let prefix = key.get(..length);
-            prefix.and_then(|prefix| self.take(prefix)).into_iter().flatten().for_each(&mut take);
+            prefix.and_then(|prefix| self.take(prefix)).into_iter().flatten().for_each(&mut on_match);
         }
     }
 }
@@ -128,29 +124,29 @@ impl Shared {
         old
     }
 
-    /// Takes all who wait for a change of `key`, which is event `number`.
-    fn wake_matching(&mut self, key: &str, number: u64, woken: &mut Woken) {
+    /// Collects the wakers of all watchers that match `key`, whose event has sequence number `number`.
+    fn wake_matching(&mut self, key: &str, number: u64, wakeups: &mut Wakeups) {
         let Self { waiting, watchers, history, .. } = self;
-        waiting.take_matching(key, |watcher| woken.take(watchers, history, watcher, number));
+        waiting.take_matching(key, |watcher| wakeups.add(watchers, history, watcher, number));
     }
 
-    /// Takes all who wait.
-    fn wake_all(&mut self) -> Woken {
-        let (mut woken, number) = (Woken::default(), self.history.end());
+    /// Collects the wakers of all waiting watchers.
+    fn wake_all(&mut self) -> Wakeups {
+        let (mut wakeups, number) = (Wakeups::default(), self.history.end());
         for watcher in std::mem::take(&mut self.waiting).by_prefix.into_values().flatten() {
-            woken.take(&mut self.watchers, &mut self.history, watcher, number);
+            wakeups.add(&mut self.watchers, &mut self.history, watcher, number);
         }
-        woken
+        wakeups
     }
 }
 
-/// Watchers that are to be woken, after the locks are given up and the writes are answered.
+/// Wakers to call after the locks are released and the write replies are sent.
 #[derive(Default)]
 #[must_use]
-pub(crate) struct Woken(Vec<Waker>);
+pub(crate) struct Wakeups(Vec<Waker>);
 
-impl Woken {
-    fn take(
+impl Wakeups {
+    fn add(
         &mut self,
         watchers: &mut HashMap<u64, WatcherState>,
         history: &mut History,
@@ -165,14 +161,14 @@ impl Woken {
         }
     }
 
-    /// Wakes them; many of them bit by bit, so that nobody waits for it.
+    /// Wakes the watchers. A large set is woken in batches on a separate task, so that the caller is not delayed.
     pub(crate) fn wake(mut self) {
-        if self.0.len() <= WAKE_AT_ONCE {
+        if self.0.len() <= WAKE_BATCH_SIZE {
             return self.0.into_iter().for_each(Waker::wake);
         }
         tokio::spawn(async move {
             while !self.0.is_empty() {
-                let rest = self.0.len().saturating_sub(WAKE_AT_ONCE);
+                let rest = self.0.len().saturating_sub(WAKE_BATCH_SIZE);
                 self.0.drain(rest..).for_each(Waker::wake);
                 tokio::task::yield_now().await;
             }
@@ -181,74 +177,73 @@ impl Woken {
 }
 
 impl Watches {
-    /// Begins behind log index `revision`.
+    /// Creates an instance whose history starts after log index `revision`.
     pub(crate) fn new(limits: HistoryLimits, revision: u64) -> Arc<Self> {
         Arc::new(Self(Mutex::new(Shared {
             history: History::new(limits, revision),
-            waiting: Waiting::default(),
+            waiting: WaiterIndex::default(),
             watchers: HashMap::new(),
             next_watcher: 0,
             first_current_watcher: 0,
-            ended: false,
+            stopped: false,
         })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        // Nothing under this lock calls out; should it panic all the same, the history is whole.
+        // No external code runs under this lock. Even after a panic, the history remains consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds what the entries up to log index `revision` changed, and empties `changes`. To be called when
-    /// every view includes them: a watcher must not hear of what it cannot read.
-    pub(crate) fn record(&self, revision: u64, changes: &mut Changes) -> Woken {
-        let mut woken = Woken::default();
-        // Others on each node.
+    /// Records the changes of the entries up to log index `revision`, and drains `changes`. Call this only once every view includes them, because a watcher must not receive a change that it cannot read.
+    pub(crate) fn record(&self, revision: u64, changes: &mut Changes) -> Wakeups {
+        let mut wakeups = Wakeups::default();
+        // Each node drops different events.
         if mutation::is("lost-event") && revision % 101 == u64::from(std::process::id()) % 101 {
             changes.list.clear();
         }
         {
             let mut shared = self.lock();
             for (number, changed) in (shared.history.end()..).zip(&changes.list) {
-                shared.wake_matching(&changed.key, number, &mut woken);
+                shared.wake_matching(&changed.key, number, &mut wakeups);
             }
             shared.history.record(revision, changes.list.drain(..));
         }
-        changes.list.shrink_to(CHANGES_KEPT);
-        woken
+        changes.list.shrink_to(RETAINED_CHANGES_CAPACITY);
+        wakeups
     }
 
-    /// Begins anew behind log index `revision`, because the state was replaced.
-    pub(crate) fn restart(&self, revision: u64) -> Woken {
+    /// Restarts the history after log index `revision`, because the state was replaced.
+    pub(crate) fn restart(&self, revision: u64) -> Wakeups {
         let mut shared = self.lock();
-        // Before the history begins anew: what they are woken for is then not there any more.
-        let woken = shared.wake_all();
+        // Wake the watchers before the restart, so that their position is then outside the history and they overflow.
+        let wakeups = shared.wake_all();
         shared.history.restart(revision);
-        woken
+        wakeups
     }
 
-    /// How far back watches can begin.
-    pub(crate) fn depth(&self) -> Depth {
-        self.lock().history.depth()
+    /// Returns the current size of the history.
+    pub(crate) fn history_stats(&self) -> HistoryStats {
+        self.lock().history.stats()
     }
 
-    /// Ends all watchers, now and later.
-    pub(crate) fn end(&self) {
-        let woken = {
+    /// Stops all current and future watchers.
+    pub(crate) fn stop(&self) {
+        let wakeups = {
             let mut shared = self.lock();
-            shared.ended = true;
+            shared.stopped = true;
             shared.wake_all()
         };
-        woken.wake();
+        wakeups.wake();
     }
 
-    /// Ends the open watchers with [`Watched::Stale`]. Later ones are not affected.
+    /// Ends the open watchers with [`WatchOutcome::Stale`]. Later ones are not affected.
     pub(crate) fn interrupt(&self) {
-        let woken = {
+        let wakeups = {
             let mut shared = self.lock();
             shared.first_current_watcher = shared.next_watcher;
             shared.wake_all()
         };
-        woken.wake();
+        wakeups.wake();
     }
 
     /// Returns whether a watcher may be open that [`Watches::interrupt`] would affect.
@@ -263,7 +258,7 @@ impl Watches {
     /// The oldest revision that a watch can resume after, if `after` is older.
     pub(crate) fn watch(self: &Arc<Self>, prefix: &str, after: Option<EventId>) -> Result<Watcher, u64> {
         let mut shared = self.lock();
-        let mut cursor = shared.history.cursor(after.unwrap_or(EventId::whole(shared.history.revision())))?;
+        let mut cursor = shared.history.cursor(after.unwrap_or(EventId::end_of(shared.history.revision())))?;
         let number = shared.next_watcher;
         shared.next_watcher += 1;
         let state = WatcherState::Reading(shared.history.suspend(&mut cursor, &VecDeque::new()));
@@ -272,12 +267,12 @@ impl Watches {
     }
 }
 
-/// What a watcher gets.
+/// The outcome of polling a watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Watched {
-    /// Events.
+pub enum WatchOutcome {
+    /// Events were delivered.
     Events,
-    /// Some events, perhaps, and then no more: it was so slow that the history has passed over it.
+    /// No more events after any that this poll returned: the watcher was too slow, and its next events were evicted.
     Overflow,
     /// No more events: the store is closing or quarantined.
     Stopped,
@@ -285,7 +280,7 @@ pub enum Watched {
     Stale,
 }
 
-/// Reads the changes of the keys that begin with its prefix.
+/// A reader of the changes to keys with a given prefix.
 pub struct Watcher {
     watches: Arc<Watches>,
     number: u64,
@@ -294,50 +289,48 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Adds the next events to `events`, which is empty: `events_max` at most, and fewer when their values are
-    /// large. Waits until there is at least one.
+    /// Polls for the next events and appends them to `events`, which must be empty. Returns at most `events_max` events, or fewer if their values are large. Stays pending until there is at least one.
     ///
-    /// Does not return `Ready` again after anything but [`Watched::Events`] in any useful way: the
-    /// watcher is to be dropped.
+    /// After any outcome other than [`WatchOutcome::Events`], the watcher is finished and should be dropped.
     pub fn poll_events(
         &mut self,
         cx: &mut Context<'_>,
         events_max: usize,
         events: &mut VecDeque<Event>,
-    ) -> Poll<Watched> {
+    ) -> Poll<WatchOutcome> {
         let mut shared = self.watches.lock();
         let shared = &mut *shared;
-        if shared.ended {
-            return Poll::Ready(Watched::Stopped);
+        if shared.stopped {
+            return Poll::Ready(WatchOutcome::Stopped);
         }
         if self.number < shared.first_current_watcher {
-            return Poll::Ready(Watched::Stale);
+            return Poll::Ready(WatchOutcome::Stale);
         }
         match shared.watchers.get_mut(&self.number) {
             Some(WatcherState::Waiting { waker, .. }) => {
                 waker.clone_from(cx.waker());
                 return Poll::Pending;
             }
-            Some(WatcherState::Woken(at)) => self.cursor.skip_to(*at),
+            Some(WatcherState::Woken(sequence)) => self.cursor.skip_to(*sequence),
             Some(WatcherState::Reading(_)) | None => {}
         }
         let state = match shared.history.read(&mut self.cursor, &self.prefix, events_max, events) {
-            Read::Lost => return Poll::Ready(Watched::Overflow),
-            Read::More => {
+            ReadOutcome::Lost => return Poll::Ready(WatchOutcome::Overflow),
+            ReadOutcome::More => {
                 if events.is_empty() {
-                    // Others want the lock too.
+                    // Yield, so that other tasks can take the lock.
                     cx.waker().wake_by_ref();
                 }
                 WatcherState::Reading(shared.history.suspend(&mut self.cursor, events))
             }
-            Read::End if events.is_empty() => {
-                let place = shared.waiting.add(&self.prefix, self.number);
-                WatcherState::Waiting { waker: cx.waker().clone(), place }
+            ReadOutcome::End if events.is_empty() => {
+                let slot = shared.waiting.add(&self.prefix, self.number);
+                WatcherState::Waiting { waker: cx.waker().clone(), slot }
             }
-            Read::End => WatcherState::Reading(shared.history.suspend(&mut self.cursor, events)),
+            ReadOutcome::End => WatcherState::Reading(shared.history.suspend(&mut self.cursor, events)),
         };
         shared.set_state(self.number, Some(state));
-        if events.is_empty() { Poll::Pending } else { Poll::Ready(Watched::Events) }
+        if events.is_empty() { Poll::Pending } else { Poll::Ready(WatchOutcome::Events) }
     }
 
     /// Returns the record of a large put from the last [`Watcher::poll_events`], unless the watcher has overflowed.
@@ -346,19 +339,18 @@ impl Watcher {
     }
 
     /// Waits for events and discards them, for callers that read the state instead.
-    pub async fn changed(&mut self) -> Watched {
+    pub async fn changed(&mut self) -> WatchOutcome {
         let mut events = VecDeque::new();
         std::future::poll_fn(|cx| self.poll_events(cx, usize::MAX, &mut events)).await
     }
 
-    /// What to resume after: the last event that was given, or, while nothing else happened to its keys, the
-    /// newest revision.
+    /// Returns the position to resume after: the last delivered event, or the latest revision if no matching key has changed since.
     pub fn position(&mut self) -> EventId {
         let shared = self.watches.lock();
         if let Some(WatcherState::Waiting { .. }) = shared.watchers.get(&self.number) {
-            shared.history.note_quiet(&mut self.cursor);
+            shared.history.mark_caught_up(&mut self.cursor);
         }
-        self.cursor.given()
+        self.cursor.delivered()
     }
 }
 
@@ -366,12 +358,12 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         let mut shared = self.watches.lock();
         let shared = &mut *shared;
-        let Some(WatcherState::Waiting { place, .. }) = shared.set_state(self.number, None) else { return };
-        let moved = shared.waiting.remove(&self.prefix, place);
+        let Some(WatcherState::Waiting { slot, .. }) = shared.set_state(self.number, None) else { return };
+        let moved = shared.waiting.remove(&self.prefix, slot);
         if let Some(moved) = moved
-            && let Some(WatcherState::Waiting { place: of_moved, .. }) = shared.watchers.get_mut(&moved)
+            && let Some(WatcherState::Waiting { slot: moved_slot, .. }) = shared.watchers.get_mut(&moved)
         {
-            *of_moved = place;
+            *moved_slot = slot;
         }
     }
 }

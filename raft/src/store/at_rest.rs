@@ -1,4 +1,4 @@
-//! What a node has on disk: its log, its state, and whether they are all there and fit each other.
+//! Creates and opens a node's on-disk log and state, and checks that they are complete and consistent.
 
 use std::io;
 use std::path::Path;
@@ -15,21 +15,21 @@ use crate::state::metrics::StateMetrics;
 use crate::store::errors::OpenError;
 use crate::threads;
 
-/// Log and state, opened.
-pub(crate) struct AtRest {
+/// The opened log and state.
+pub(crate) struct OpenedStorage {
     pub(crate) log: LogStore,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) view: View,
 }
 
-/// Makes an empty log and an empty state for a node that has no identity yet.
+/// Creates an empty log and an empty state for a node that has no identity yet.
 ///
 /// # Errors
-/// When there is something in them already: then the identity was lost.
+/// Fails if either already contains data, which means that the node's identity was lost.
 pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     let (log_dir, state_dir) = (data_dir.subdirectory(LOG)?, data_dir.subdirectory(STATE)?);
-    let blank = blocking(move || {
-        LogStore::create(&log_dir).map_err(|error| named(LOG, &log_dir, error))?;
+    let is_empty = blocking(move || {
+        LogStore::create(&log_dir).map_err(|error| with_path(LOG, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
         if !log.is_blank() {
             return Ok(false);
@@ -41,48 +41,48 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         checkpoints.close();
         Ok(view.last_applied.is_none())
     });
-    match blank.await? {
+    match is_empty.await? {
         true => Ok(()),
         false => Err(DataDirError::IdentityMissing { path: data_dir.path().display().to_string() }.into()),
     }
 }
 
-/// Opens both. Nothing that is missing is made anew.
+/// Opens the log and the state. Never recreates anything that is missing.
 ///
 /// # Errors
-/// [`OpenError::Damaged`] when something is missing, damaged, or does not fit.
+/// Returns [`OpenError::Damaged`] if data is missing, corrupt or inconsistent.
 pub(crate) async fn open(
     data_dir: Arc<DataDir>,
     registry: &Registry,
     metrics: &StateMetrics,
-) -> Result<AtRest, OpenError> {
+) -> Result<OpenedStorage, OpenError> {
     let (registry, metrics) = (registry.clone(), metrics.clone());
     blocking(move || {
         let (log_dir, state_dir) = (data_dir.path().join(LOG), data_dir.path().join(STATE));
         let log = open_log(&log_dir, &registry)?;
         let (checkpoints, view) = open_state(&state_dir, &metrics)?;
-        // Entries are purged only behind a durable state (invariant 4).
+        // Entries are purged only once a durable checkpoint covers them (invariant 4).
         let (purged, applied) = (log.purged(), view.last_applied);
         if purged > applied {
             let index = |id: Option<crate::consensus::types::LogId>| id.map_or(0, |id| id.index);
             let reason = format!(
-                "state in {}: it ends at log index {}, but the log was purged up to {}: it is an older state",
+                "state in {} is older than the log: it ends at log index {}, but the log was purged up to index {}",
                 state_dir.display(),
                 index(applied),
                 index(purged)
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        Ok(AtRest { log, checkpoints, view })
+        Ok(OpenedStorage { log, checkpoints, view })
     })
     .await
 }
 
-/// The last membership that the state at rest has. Does no more to it than a start.
+/// Returns the latest membership in the checkpoint. Modifies the on-disk state no more than a normal startup does.
 ///
 /// # Errors
-/// As [`open`].
-pub(super) async fn membership(data_dir: Arc<DataDir>) -> Result<Arc<StoredMembership>, OpenError> {
+/// See [`open`].
+pub(super) async fn load_membership(data_dir: Arc<DataDir>) -> Result<Arc<StoredMembership>, OpenError> {
     blocking(move || {
         let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
         let (checkpoints, view) = open_state(&data_dir.path().join(STATE), &metrics)?;
@@ -95,15 +95,15 @@ pub(super) async fn membership(data_dir: Arc<DataDir>) -> Result<Arc<StoredMembe
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
-    let done = threads::blocking::blocking(work).await;
-    done.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(|error| match error.kind() {
+    let result = threads::blocking::blocking(work).await;
+    result.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => OpenError::Damaged(error),
         _ => OpenError::Storage(error),
     })
 }
 
 fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
-    LogStore::open(dir, &LogOptions::default(), registry).map_err(|error| named(LOG, dir, error))
+    LogStore::open(dir, &LogOptions::default(), registry).map_err(|error| with_path(LOG, dir, error))
 }
 
 fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, View)> {
@@ -113,15 +113,14 @@ fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, Vi
         metrics.checkpoint_written_unix_seconds.clone(),
     );
     opened.map_err(|error| match error.kind() {
-        // It names what is damaged.
+        // The error already names the corrupt file.
         io::ErrorKind::InvalidData => error,
         kind => io::Error::new(kind, format!("{STATE} in {}: {error}", dir.display())),
     })
 }
 
-/// `error` with its place. What the kernel did not say is about what is on the disk, unless its kind tells that
-/// the disk is all right and this process may not, or cannot now, use it: nobody is to throw data away for that.
-fn named(what: &str, path: &Path, error: io::Error) -> io::Error {
+/// Adds the path to `error` and classifies it. An error that did not come from the OS counts as corruption, unless its kind shows that the disk is healthy but inaccessible or temporarily unavailable. Such errors must not lead an operator to discard data.
+fn with_path(component: &str, path: &Path, error: io::Error) -> io::Error {
     use io::ErrorKind::{
         InvalidData, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, WouldBlock,
     };
@@ -130,7 +129,7 @@ fn named(what: &str, path: &Path, error: io::Error) -> io::Error {
         kind @ (PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull | WouldBlock) => kind,
         _ => InvalidData,
     };
-    io::Error::new(kind, format!("{what} in {}: {error}", path.display()))
+    io::Error::new(kind, format!("{component} in {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -138,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_on_the_disk_is_damage() {
-        let of_kernel = io::Error::from_raw_os_error(libc::EIO);
+    fn access_errors_are_not_classified_as_corruption() {
+        let os_error = io::Error::from_raw_os_error(libc::EIO);
         let wrapped = |kind| io::Error::new(kind, "Permission denied (os error 13); when:(create lock file)");
         for (error, kind) in [
             (wrapped(io::ErrorKind::PermissionDenied), io::ErrorKind::PermissionDenied),
@@ -149,10 +148,10 @@ mod tests {
             (wrapped(io::ErrorKind::UnexpectedEof), io::ErrorKind::InvalidData),
             (wrapped(io::ErrorKind::InvalidData), io::ErrorKind::InvalidData),
         ] {
-            let named = named(LOG, Path::new("/d/log"), error);
-            assert_eq!(named.kind(), kind);
-            assert!(named.to_string().starts_with("log in /d/log: Permission denied"), "{named}");
+            let classified = with_path(LOG, Path::new("/d/log"), error);
+            assert_eq!(classified.kind(), kind);
+            assert!(classified.to_string().starts_with("log in /d/log: Permission denied"), "{classified}");
         }
-        assert_ne!(named(LOG, Path::new("/d/log"), of_kernel).kind(), io::ErrorKind::InvalidData);
+        assert_ne!(with_path(LOG, Path::new("/d/log"), os_error).kind(), io::ErrorKind::InvalidData);
     }
 }

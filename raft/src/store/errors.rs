@@ -1,33 +1,33 @@
-//! What the store answers, and why it does not.
+//! The store's error types.
 
 use std::time::Duration;
 
 use crate::command::reply::Rejection;
 use crate::disk::data_dir::DataDirError;
 use crate::membership::initial::BootstrapError;
-use crate::peer::hello::Refusal;
+use crate::peer::hello::HandshakeRejection;
 use crate::state::event::EventId;
-use crate::state::quarantine::Difference;
+use crate::state::quarantine::Divergence;
 
-/// Why a store could not be opened. Each message is one line that names what to change.
+/// An error from opening a store. Each message is a single line that names the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The data directory.
+    /// The data directory is unusable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// Forming or joining the cluster.
+    /// Bootstrapping or joining the cluster failed.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// The data belong to another cluster than the one at the configured addresses.
+    /// The data belongs to a different cluster than the nodes at the configured addresses.
     #[error(
-        "data_dir {path} belongs to cluster {cluster_id:032x}, but {others} to another one: it is another cluster's directory, or initial_cluster or join has another cluster's addresses"
+        "data_dir {path} belongs to cluster {cluster_id:032x}, but these peers belong to a different cluster: {others}. Check that data_dir is the right directory and that initial_cluster and join list the right addresses"
     )]
     OtherCluster {
-        /// The directory.
+        /// The data directory.
         path: String,
-        /// The cluster in the directory.
+        /// The cluster ID stored in the data directory.
         cluster_id: u128,
-        /// The peers that belong to another one.
+        /// The peers that belong to a different cluster.
         others: String,
     },
     /// This node bootstrapped a cluster although it was a member of an existing one.
@@ -37,130 +37,129 @@ pub enum OpenError {
     Superseded {
         /// The file that blocks startup.
         marker: String,
-        /// The name and IP address of the node that called.
+        /// The name and IP address of the node that connected.
         caller: String,
     },
-    /// This node runs already, with the original of its data directory or a copy.
-    #[error("data_dir {path}: refused by {by}: {refusal}")]
-    Copy {
-        /// The directory.
+    /// Another instance of this node is already running, from the original data directory or a copy of it.
+    #[error("data_dir {path}: rejected by {by}: {rejection}")]
+    DuplicateNode {
+        /// The data directory.
         path: String,
-        /// The member that said so.
+        /// The member that rejected this node.
         by: String,
-        /// What it said.
-        refusal: Refusal,
+        /// The reason for the rejection.
+        rejection: HandshakeRejection,
     },
     /// The disk cannot be read or written.
     #[error("{0}")]
     Storage(std::io::Error),
-    /// Something on disk is damaged; the text names the file and the place.
+    /// Data on disk is corrupt. The message names the file and the offset.
     #[error(
-        "{0}; this node cannot prove its disk intact and does not start: start it once with --rejoin, and it keeps its data aside and gets all of it anew from the other nodes"
+        "{0}. The data on disk failed verification, so the node does not start. To recover, start it once with --rejoin, which moves its data aside and fetches a new copy from the other nodes"
     )]
     Damaged(std::io::Error),
-    /// A combination of timeouts that Raft cannot work with.
+    /// Raft rejected the configured timeouts.
     #[error("raft timeouts: {0}")]
     Timeouts(#[from] openraft::ConfigError),
-    /// A metric is registered twice.
+    /// A metric was registered twice.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-    /// Raft did not start.
+    /// Raft failed to start.
     #[error("raft: {0}")]
     Raft(String),
 }
 
-/// Why a write was not acknowledged.
+/// The reason that a write was not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// There was no leader to send it to in time. It was not applied.
+    /// No leader was available before the timeout. The write was not applied.
     #[error("no leader within {waited:?}")]
     NoLeader {
-        /// How long this node tried.
+        /// The time spent waiting for a leader.
         waited: Duration,
     },
-    /// This node was removed from the cluster, for this reason it has no leader. It was not applied.
-    #[error("this node is no member any more ({0}): ask another one")]
+    /// This node was removed from the cluster and therefore has no leader. The write was not applied.
+    #[error("this node is no longer a cluster member ({0}). Send the request to another node")]
     Removed(String),
-    /// The leader works on as many writes as it may. It was not applied.
-    #[error("the leader has as many writes in flight as it may")]
+    /// The leader has reached its limit of in-flight writes. The write was not applied.
+    #[error("the leader has reached its limit of in-flight writes. Retry later")]
     Overloaded,
-    /// The replicated state does not permit the write. It was not applied.
+    /// The replicated state does not permit the write. The write was not applied.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The leader's disk is nearly full. It was not applied.
+    /// The leader's disk is nearly full. The write was not applied.
     #[error(
-        "the leader's disk has {free_bytes} bytes left, less than storage.disk_free_min, {disk_free_min}"
+        "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min ({disk_free_min} bytes). Free up disk space on the leader"
     )]
     DiskLow {
-        /// What is free, in bytes.
+        /// Free space in bytes.
         free_bytes: u64,
-        /// What must be, in bytes.
+        /// Minimum required free space in bytes.
         disk_free_min: u64,
     },
-    /// It has an idempotency key, and there is no room to keep its answer. It was not applied.
+    /// The write has an idempotency key, but the idempotency table is full. The write was not applied.
     #[error(
-        "the idempotency table ({answers} responses) or this principal's share of it is full. Retry in {ends_in:.0?}, omit the key, or raise idempotency.bytes_max or .keys_max"
+        "the idempotency table ({cached_responses} responses) or this principal's share of it is full. Retry in {retry_after:.0?}, omit the key, or raise idempotency.bytes_max or .keys_max"
     )]
-    AnswersFull {
-        /// How many answers are kept.
-        answers: u64,
-        /// Until the oldest is forgotten.
-        ends_in: Duration,
+    IdempotencyTableFull {
+        /// Number of cached responses.
+        cached_responses: u64,
+        /// Time until the oldest cached response expires.
+        retry_after: Duration,
     },
-    /// It was proposed, and what became of it is not known.
-    #[error("the write was proposed, but its outcome is not known: {reason}")]
+    /// The write was proposed, but its outcome is unknown.
+    #[error("the write was proposed, but its outcome is unknown: {reason}")]
     OutcomeUnknown {
-        /// What this node saw last.
+        /// The last failure that this node observed.
         reason: String,
     },
-    /// The command exceeds a limit, or not every member knows its operation. The text begins with the field. It was
-    /// not applied.
+    /// The command exceeds a limit, or some member does not support its operation. The message starts with the field name. The write was not applied.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// Why a linearizable read was not answered.
+/// The reason that a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed a read index in time.
     #[error("no leader within {waited:?}")]
     NoLeader {
-        /// How long this node tried.
+        /// The time spent waiting for a leader.
         waited: Duration,
     },
     /// This node was removed from the cluster.
-    #[error("this node is no member any more ({0}): ask another one")]
+    #[error("this node is no longer a cluster member ({0}). Send the request to another node")]
     Removed(String),
-    /// This node did not get as far as the read wants in time.
-    #[error("this node is at revision {applied}, and did not reach {wanted} in time")]
-    Behind {
-        /// The revision asked for.
-        wanted: u64,
-        /// What this node has.
+    /// This node did not reach the requested revision in time.
+    #[error("this node is at revision {applied} and did not reach revision {requested} in time")]
+    RevisionNotReached {
+        /// The requested revision.
+        requested: u64,
+        /// This node's applied revision.
         applied: u64,
     },
-    /// This node's data differs from that of the majority.
+    /// This node's data differs from the majority's.
     #[error("this node is out of service: {0}")]
-    Quarantined(Difference),
+    Quarantined(Divergence),
 }
 
-/// Closing took too long. Nothing that was acknowledged is lost: it is in the log.
+/// Closing the store timed out. No acknowledged write is lost, because all of them are in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the store did not close within {timeout:?}, it still waits for {waiting_for}: does the disk hang?")]
+#[error("the store did not close within {timeout:?}: still waiting for {waiting_for}. Check whether the disk is stalled")]
 pub struct CloseError {
     pub(crate) waiting_for: &'static str,
     pub(crate) timeout: Duration,
 }
 
-/// Why there is no watcher.
+/// The reason that a watch could not be started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// This node's history does not go back that far.
+    /// The requested position is older than this node's history.
     #[error("{after} is older than this node's history; the oldest revision to resume after is {oldest}")]
     Compacted {
-        /// The place asked for.
+        /// The requested position.
         after: EventId,
-        /// The oldest revision that can be resumed after on this node.
+        /// The oldest revision that a watch can resume after on this node.
         oldest: u64,
     },
     /// This node cannot serve reads.
@@ -168,8 +167,8 @@ pub enum WatchError {
     Read(#[from] ReadError),
 }
 
-/// What it means that a small file beside log and state could not be read.
-pub(crate) fn unreadable(error: std::io::Error) -> OpenError {
+/// Converts an error from reading a marker file in the data directory into an [`OpenError`].
+pub(crate) fn marker_read_error(error: std::io::Error) -> OpenError {
     match error.kind() {
         std::io::ErrorKind::InvalidData => OpenError::Damaged(error),
         _ => OpenError::Storage(error),

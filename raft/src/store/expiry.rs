@@ -1,4 +1,4 @@
-//! The leader's proposals that end times to live.
+//! The leader's task that proposes the removal of expired keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,33 +7,33 @@ use tokio::sync::watch;
 
 use crate::command::Command;
 use crate::command::op::{EXPIRE_KEYS_MAX, Op};
-use crate::consensus::local::Local;
+use crate::consensus::local::LocalRaft;
 use crate::store::leader::Leadership;
 
-/// How often what is due is looked for.
+/// Interval between checks for expired keys.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Proposes the end of what is due while this node leads.
-pub(super) async fn expire(local: Arc<Local>, leadership: watch::Receiver<Leadership>) {
+/// Proposes the removal of expired keys while this node is the leader.
+pub(super) async fn expire(local: Arc<LocalRaft>, leadership: watch::Receiver<Leadership>) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        if leadership.borrow().here {
-            // Commands cannot set the clock back, so one that is behind them would stand still.
-            local.clock.raise(local.published.clock_ms());
+        if leadership.borrow().is_leader {
+            // The cluster clock never goes backwards, so it would stall if the local clock lagged the applied commands.
+            local.clock.advance_to(local.published.clock_ms());
         }
-        while leadership.borrow().here && is_due(&local) {
+        while leadership.borrow().is_leader && has_expired_keys(&local) {
             let Ok(command) = Command::encode(&Op::Expire { keys_max: EXPIRE_KEYS_MAX }) else { break };
-            if let Err(refusal) = local.propose(command).await {
-                // Overloaded, or not the leader any more: the next look decides.
-                tracing::debug!(?refusal, "what is due was not expired");
+            if let Err(rejection) = local.propose(command).await {
+                // The node is overloaded or no longer the leader. Retry on the next tick.
+                tracing::debug!(?rejection, "failed to propose key expiry");
                 break;
             }
         }
     }
 }
 
-fn is_due(local: &Local) -> bool {
-    local.clock.now_ms().is_some_and(|now_ms| local.published.due_ms() <= now_ms)
+fn has_expired_keys(local: &LocalRaft) -> bool {
+    local.clock.now_ms().is_some_and(|now_ms| local.published.next_expiry_ms() <= now_ms)
 }

@@ -1,4 +1,4 @@
-//! Where Raft stands, for Prometheus.
+//! Prometheus metrics for the Raft status.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 use crate::consensus::types::{LogId, TypeConfig};
 use crate::disk::metrics::DiskGauges;
 use crate::log::metrics::LogGauges;
-use crate::metrics::{by_peer, counter, gauge};
+use crate::metrics::{peer_gauge_vec, counter, gauge};
 use crate::state::metrics::HistoryGauges;
 
-/// Prometheus' numbers are floats: they hold integers of 53 bits.
+/// Prometheus values are floats, which represent integers exactly only up to 53 bits.
 pub(crate) const STATE_HASH_MASK: u64 = (1 << 52) - 1;
 
-/// How long a peer may be silent and still count as reachable: a hundred heartbeats.
+/// Maximum time without a response for a peer to count as reachable, equal to 100 heartbeats.
 pub(crate) const PEER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Where Raft stands; brought up to date when somebody looks.
+/// Gauges for the Raft status, updated when metrics are read.
 #[derive(Clone)]
 pub(crate) struct RaftGauges {
     pub(crate) history: HistoryGauges,
@@ -27,7 +27,7 @@ pub(crate) struct RaftGauges {
     pub(crate) disk: DiskGauges,
     pub(crate) elections: IntCounter,
     pub(crate) leader_changes: IntCounter,
-    pub(crate) stall_hand_overs: IntCounter,
+    pub(crate) stall_transfers: IntCounter,
     term: IntGauge,
     is_leader: IntGauge,
     has_leader: IntGauge,
@@ -52,78 +52,78 @@ impl RaftGauges {
             elections: counter(
                 registry,
                 "hearth_raft_elections_total",
-                "Elections in which this node stood, whether or not it won.",
+                "Number of elections in which this node campaigned, whether or not it won.",
             )?,
             leader_changes: counter(
                 registry,
                 "hearth_raft_leader_changes_total",
-                "Times that this node learnt of a new leader or term.",
+                "Number of times this node learned of a new leader or term.",
             )?,
-            stall_hand_overs: counter(
+            stall_transfers: counter(
                 registry,
                 "hearth_raft_stall_hand_overs_total",
-                "Times that this node, as the leader, asked another one to take over because its disk stalled.",
+                "Number of leadership transfers that this node started because its disk stalled.",
             )?,
             term: gauge(registry, "hearth_raft_term", "Current term.")?,
-            is_leader: gauge(registry, "hearth_raft_is_leader", "1 on the leader.")?,
-            has_leader: gauge(registry, "hearth_raft_has_leader", "1 while this node knows a leader.")?,
-            last_log_index: gauge(registry, "hearth_raft_last_log_index", "Last entry in the log.")?,
-            commit_index: gauge(registry, "hearth_raft_commit_index", "Last entry known to be committed.")?,
-            applied_index: gauge(registry, "hearth_raft_applied_index", "Last entry applied.")?,
+            is_leader: gauge(registry, "hearth_raft_is_leader", "1 if this node is the leader, 0 otherwise.")?,
+            has_leader: gauge(registry, "hearth_raft_has_leader", "1 if this node knows the current leader, 0 otherwise.")?,
+            last_log_index: gauge(registry, "hearth_raft_last_log_index", "Index of the last entry in the log.")?,
+            commit_index: gauge(registry, "hearth_raft_commit_index", "Index of the last entry known to be committed.")?,
+            applied_index: gauge(registry, "hearth_raft_applied_index", "Index of the last applied entry.")?,
             snapshot_index: gauge(
                 registry,
                 "hearth_raft_snapshot_index",
-                "Last entry that a checkpoint on disk includes.",
+                "Index of the last entry included in an on-disk checkpoint.",
             )?,
-            purged_index: gauge(registry, "hearth_raft_purged_index", "Last entry purged from the log.")?,
+            purged_index: gauge(registry, "hearth_raft_purged_index", "Index of the last entry purged from the log.")?,
             state_hash: gauge(
                 registry,
                 "hearth_store_state_hash",
-                "The lower 52 bits of the hash of the state at hearth_raft_applied_index; equal on all nodes at the same index.",
+                "Lower 52 bits of the state hash at hearth_raft_applied_index. Identical on all nodes at the same index.",
             )?,
-            voters: gauge(registry, "hearth_raft_voters", "Voters in the membership that this node knows.")?,
+            voters: gauge(registry, "hearth_raft_voters", "Number of voters in this node's view of the membership.")?,
             voters_reachable: gauge(
                 registry,
                 "hearth_raft_voters_reachable",
-                "On the leader: voters that answered within the last 5 s, itself included; 0 on others.",
+                "Number of voters that responded within the last 5 s, including the leader itself. Always 0 on other nodes.",
             )?,
-            replication_lag: by_peer(
+            replication_lag: peer_gauge_vec(
                 registry,
                 "hearth_raft_replication_lag",
-                "On the leader: entries that a peer does not have yet.",
+                "Number of log entries not yet replicated to the peer. Reported by the leader only.",
             )?,
-            peer_reachable: by_peer(
+            peer_reachable: peer_gauge_vec(
                 registry,
                 "hearth_raft_peer_reachable",
-                "On the leader: 1 if a peer answered within the last 5 s.",
+                "1 if the peer responded within the last 5 s, 0 otherwise. Reported by the leader only.",
             )?,
         })
     }
 
     pub(crate) fn observe(&self, metrics: &RaftMetrics<TypeConfig>, applied_index: u64, state_hash: u64) {
         let index = |gauge: &IntGauge, index: u64| gauge.set(i64::try_from(index).unwrap_or(i64::MAX));
-        let of = |id: &Option<LogId>| id.map_or(0, |id| id.index);
+        let index_of = |id: &Option<LogId>| id.map_or(0, |id| id.index);
         index(&self.term, metrics.current_term);
         self.is_leader.set(i64::from(metrics.state == ServerState::Leader));
         self.has_leader.set(i64::from(metrics.current_leader.is_some()));
         let last = metrics.last_log_index.unwrap_or(0);
         index(&self.last_log_index, last);
-        index(&self.commit_index, of(&metrics.local_committed));
+        index(&self.commit_index, index_of(&metrics.local_committed));
         index(&self.applied_index, applied_index);
         index(&self.state_hash, state_hash & STATE_HASH_MASK);
-        index(&self.snapshot_index, of(&metrics.snapshot));
-        index(&self.purged_index, of(&metrics.purged));
+        index(&self.snapshot_index, index_of(&metrics.snapshot));
+        index(&self.purged_index, index_of(&metrics.purged));
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         self.voters.set(i64::try_from(voters.len()).unwrap_or(i64::MAX));
         let mut voters_reachable = i64::from(metrics.replication.is_some() && voters.contains(&metrics.id));
-        // A follower knows nothing of the others.
+        // Only the leader has per-peer data, so clear values from an earlier term.
         self.replication_lag.reset();
         self.peer_reachable.reset();
         for (peer, matched) in metrics.replication.iter().flatten().filter(|(peer, _)| **peer != metrics.id) {
             let Some(member) = membership.get_node(peer) else { continue };
             let lag = self.replication_lag.with_label_values(&[&member.name]);
-            index(&lag, last.saturating_sub(of(matched)));
+            index(&lag, last.saturating_sub(index_of(matched)));
             let contact =
                 metrics.heartbeat.as_ref().and_then(|contacts| contacts.get(peer).cloned().flatten());
             let is_reachable = contact.is_some_and(|at| at.into_inner().elapsed() < PEER_SILENCE_MAX);

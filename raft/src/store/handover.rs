@@ -1,4 +1,4 @@
-//! Handing leadership over: at a stop, and when the leader's disk stalls.
+//! Leadership transfer, used at shutdown and when the leader's disk stalls.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -9,57 +9,55 @@ use tokio::sync::watch;
 
 use crate::peer::peers::Peers;
 use crate::state::machine::Raft;
-use crate::store::leader::{Leadership, Routes};
+use crate::store::leader::{Leadership, LeaderRouter};
 
-/// How long a leader that stops waits for its successor; [`Store::hand_over`](crate::store::Store::hand_over) takes no longer.
+/// Maximum time that a stopping leader waits for its successor. This is the timeout of [`Store::transfer_leadership`](crate::store::Store::transfer_leadership).
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a voter may take to say whether it trusts its data.
-const SOUND_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for a voter to report whether it is quarantined.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Asks another voter to take over.
-pub(crate) struct HandOver {
+/// A helper that transfers leadership to another voter.
+pub(crate) struct LeadershipTransfer {
     raft: Raft,
     peers: Arc<Peers>,
     leadership: watch::Receiver<Leadership>,
 }
 
-impl HandOver {
+impl LeadershipTransfer {
     pub(super) fn new(raft: Raft, peers: Arc<Peers>, leadership: watch::Receiver<Leadership>) -> Self {
         Self { raft, peers, leadership }
     }
 
-    /// Whether this node leads.
-    pub(crate) fn leads(&self) -> bool {
-        self.leadership.borrow().here
+    /// Returns whether this node is the leader.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leadership.borrow().is_leader
     }
 
-    /// If this node leads: asks the voter that is furthest to take over, and waits for it, bounded. When that one goes
-    /// away meanwhile, as when all nodes are stopped together, it asks the next; none is left to wait for then.
-    pub(super) async fn and_wait(&self, routes: &Routes) {
+    /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for completion, with a timeout. If that voter becomes unreachable, for example because all nodes are stopping, tries the next one. Returns when no candidate is left.
+    pub(super) async fn transfer_and_wait(&self, routes: &LeaderRouter) {
         let mut leadership = self.leadership.clone();
-        let moved = leadership.wait_for(|now| !now.here && now.leader.is_some());
-        let asking = async {
+        let transferred = leadership.wait_for(|current| !current.is_leader && current.leader.is_some());
+        let attempts = async {
             let mut tried = Vec::new();
-            while let Some(successor) = self.ask(&tried).await {
-                routes.gone(successor).await;
+            while let Some(successor) = self.start(&tried).await {
+                routes.wait_until_unreachable(successor).await;
                 tried.push(successor);
             }
         };
         tokio::select! {
-            _ = moved => {}
-            () = asking => {}
+            _ = transferred => {}
+            () = attempts => {}
             () = tokio::time::sleep(TRANSFER_TIMEOUT) => {
-                tracing::warn!("no other node took leadership over in {TRANSFER_TIMEOUT:?}");
+                tracing::warn!("leadership transfer did not complete within {TRANSFER_TIMEOUT:?}");
             }
         }
     }
 
-    /// If this node leads: asks the voter that is furthest, other than those in `tried` and in quarantine, and says
-    /// which one that is. It takes over as soon as its log is on its disk.
-    pub(crate) async fn ask(&self, tried: &[u64]) -> Option<u64> {
+    /// If this node is the leader, starts a transfer to the most up-to-date voter that is neither in `tried` nor quarantined, and returns that voter's ID. The voter takes over as soon as its log is durable.
+    pub(crate) async fn start(&self, tried: &[u64]) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let replication = metrics.replication.filter(|_| self.leadership.borrow().here)?;
+        let replication = metrics.replication.filter(|_| self.leadership.borrow().is_leader)?;
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let mut others: Vec<_> = replication
@@ -70,8 +68,8 @@ impl HandOver {
         let mut successor = None;
         for (id, _) in others {
             let Some(member) = membership.get_node(&id) else { continue };
-            // openraft never takes the question back, so it is not put to one that refuses. A silent one may only be busy.
-            if !matches!(self.peers.is_sound(id, &member.peer, SOUND_TIMEOUT).await, Ok(false)) {
+            // openraft cannot cancel a transfer, so skip voters that would reject it. A voter that does not respond may just be busy.
+            if !matches!(self.peers.is_healthy(id, &member.peer, HEALTH_CHECK_TIMEOUT).await, Ok(false)) {
                 successor = Some(id);
                 break;
             }
@@ -80,7 +78,7 @@ impl HandOver {
         match self.raft.trigger().transfer_leader(successor).await {
             Ok(()) => Some(successor),
             Err(error) => {
-                tracing::warn!(%error, "cannot hand leadership over");
+                tracing::warn!(%error, "failed to transfer leadership");
                 None
             }
         }

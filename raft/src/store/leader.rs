@@ -1,4 +1,4 @@
-//! The way to the leader, wherever it is.
+//! Routes requests to the leader, whether it is this node or a peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::consensus::local::Local;
+use crate::consensus::local::LocalRaft;
 use crate::consensus::member::Member;
-use crate::consensus::outcome::{Outcome, WriteRefusal};
-use crate::membership::change::{ChangeRequest, Changed};
-use crate::membership::leading::Leading;
-use crate::membership::refusal::ChangeRefusal;
-use crate::peer::hello::Lane;
+use crate::consensus::outcome::{ProposeResult, ProposeError};
+use crate::membership::change::{ChangeRequest, ChangeOutcome};
+use crate::membership::leading::MembershipManager;
+use crate::membership::refusal::ChangeError;
+use crate::peer::hello::Channel;
 use crate::peer::link::CallError;
 use crate::peer::message::{RequestV1, ResponseV1};
 use crate::peer::peers::Peers;
@@ -26,145 +26,144 @@ use crate::state::machine::Raft;
 use crate::store::gauges::RaftGauges;
 use crate::store::status::MemberReport;
 
-/// How long a member may take to report on itself.
+/// Timeout for a member's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a member is asked whether it is still there.
-const GONE_TICK: Duration = Duration::from_millis(50);
+/// Polling interval while waiting for a member to become unreachable.
+const REACHABILITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long one question for a read index may take: everybody who waits shares it, so a leader that
-/// hangs must not hold them for their whole time.
+/// Timeout for one read index request. All waiting reads share the request, so an unresponsive leader must not use up their entire timeout.
 pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before the leader that is known is tried again, when nothing changed meanwhile.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Delay before retrying the known leader if leadership has not changed.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Who leads, as far as this node knows.
+/// This node's view of the current leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Leadership {
     pub(super) term: u64,
-    /// Shared: every write looks.
+    /// The leader's ID and member record. The record is shared because every write reads it.
     pub(super) leader: Option<(u64, Arc<Member>)>,
-    pub(super) here: bool,
+    pub(super) is_leader: bool,
 }
 
-/// Finds the leader, for writes and for read indexes.
-pub(super) struct Routes {
+/// A router that sends writes and read index requests to the leader.
+pub(super) struct LeaderRouter {
     pub(super) leadership: watch::Receiver<Leadership>,
-    pub(super) local: Arc<Local>,
+    pub(super) local: Arc<LocalRaft>,
     pub(super) peers: Arc<Peers>,
-    /// Takes the parts of requests that are traced.
+    /// The tracer that records the spans of traced requests.
     pub(super) tracer: Option<Arc<Tracer>>,
 }
 
-impl Routes {
-    /// One attempt to have `command` applied. `NotLeader` means that it was not proposed.
-    pub(super) async fn write_once(&self, command: Command, deadline: Instant) -> Outcome {
-        // This process may have been stopped since the time was looked at, and the answers to repeated writes forgotten.
+impl LeaderRouter {
+    /// Makes one attempt to apply `command`. `NotLeader` means that the command was not proposed.
+    pub(super) async fn try_write(&self, command: Command, deadline: Instant) -> ProposeResult {
+        // The process may have been paused since the caller checked the deadline, and the cached response for a retried write may have expired in the meantime.
         if Instant::now() >= deadline {
-            return Err(WriteRefusal::NotLeader(None));
+            return Err(ProposeError::NotLeader(None));
         }
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.here => return self.local.propose_until(command, deadline).await,
+            _ if leadership.is_leader => return self.local.propose_until(command, deadline).await,
             Some(leader) => leader,
-            None => return Err(WriteRefusal::NotLeader(None)),
+            None => return Err(ProposeError::NotLeader(None)),
         };
-        let link = self.peers.link(Lane::Forward, id, &member.peer);
+        let link = self.peers.link(Channel::Forward, id, &member.peer);
         let request = RequestV1::Write { command: command.bytes() };
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let span = self.tracer.as_ref().and_then(|tracer| tracer.current_part("forward"));
-        let answer = match span {
+        let span = self.tracer.as_ref().and_then(|tracer| tracer.current_child_span("forward"));
+        let response = match span {
             None => link.call(&request, timeout).await,
             Some(mut span) => {
-                span.asks_another();
-                span.note("hearth.leader", member.name.clone());
+                span.set_client_kind();
+                span.set_attribute("hearth.leader", member.name.clone());
                 let TraceContext { trace_id, span_id } = span.context();
                 let traced = RequestV1::WriteTraced { command: command.bytes(), trace_id, span_id };
                 link.call(&traced, timeout).await
             }
         };
-        let (result, label) = match answer {
+        let (result, label) = match response {
             Ok(ResponseV1::Write(Ok(written))) => (Ok(written.into()), "applied"),
-            Ok(ResponseV1::Write(Err(refusal))) => (Err(refusal.into()), "refused"),
+            Ok(ResponseV1::Write(Err(rejection))) => (Err(rejection.into()), "refused"),
             Ok(other) => {
-                let reason = format!("{member}: unexpected answer to a write: {other:?}");
-                (Err(WriteRefusal::OutcomeUnknown(reason)), "unknown")
+                let reason = format!("{member}: unexpected response to a write: {other:?}");
+                (Err(ProposeError::OutcomeUnknown(reason)), "unknown")
             }
             Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => {
-                tracing::debug!(leader = %member, reason, "a write could not be forwarded");
-                (Err(WriteRefusal::NotLeader(None)), "not_sent")
+                tracing::debug!(leader = %member, reason, "failed to forward a write");
+                (Err(ProposeError::NotLeader(None)), "not_sent")
             }
-            Err(CallError::Unanswered(reason)) => (Err(WriteRefusal::OutcomeUnknown(reason)), "unknown"),
+            Err(CallError::NoResponse(reason)) => (Err(ProposeError::OutcomeUnknown(reason)), "unknown"),
         };
-        self.local.note_forwarded(label);
+        self.local.record_forwarded(label);
         result
     }
 
-    /// One attempt to have the leader make a change of the members.
-    pub(super) async fn change_once(
+    /// Makes one attempt to perform a membership change through the leader.
+    pub(super) async fn try_change_membership(
         &self,
-        leading: &Leading,
+        coordinator: &MembershipManager,
         request: &ChangeRequest,
         deadline: Instant,
-    ) -> Result<Changed, ChangeRefusal> {
+    ) -> Result<ChangeOutcome, ChangeError> {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.here => return leading.make(request, deadline).await,
+            _ if leadership.is_leader => return coordinator.execute(request, deadline).await,
             Some(leader) => leader,
-            None => return Err(ChangeRefusal::NotLeader(None)),
+            None => return Err(ChangeError::NotLeader(None)),
         };
-        let link = self.peers.link(Lane::Vital, id, &member.peer);
+        let link = self.peers.link(Channel::Control, id, &member.peer);
         let timeout = deadline.saturating_duration_since(Instant::now());
         match link.call(&RequestV1::Change(request.clone()), timeout).await {
-            Ok(ResponseV1::Change(made)) => made,
+            Ok(ResponseV1::Change(result)) => result,
             Ok(other) => {
-                Err(ChangeRefusal::OutcomeUnknown(format!("{member}: unexpected answer: {other:?}")))
+                Err(ChangeError::OutcomeUnknown(format!("{member}: unexpected response: {other:?}")))
             }
-            Err(CallError::NotSent(_)) => Err(ChangeRefusal::NotLeader(None)),
+            Err(CallError::NotSent(_)) => Err(ChangeError::NotLeader(None)),
             Err(CallError::TooOld(_)) => {
-                let reason = format!("{member} leads, and runs an earlier release: upgrade it first");
-                Err(ChangeRefusal::Level(reason))
+                let reason = format!("the leader {member} runs an earlier release. Upgrade it first");
+                Err(ChangeError::LevelTooLow(reason))
             }
-            Err(CallError::Unanswered(reason)) => Err(ChangeRefusal::OutcomeUnknown(reason)),
+            Err(CallError::NoResponse(reason)) => Err(ChangeError::OutcomeUnknown(reason)),
         }
     }
 
-    /// One question for a read index, here or at the leader.
-    pub(super) async fn read_index_once(&self) -> Result<u64, ()> {
+    /// Makes one attempt to get a read index, locally or from the leader.
+    pub(super) async fn try_read_index(&self) -> Result<u64, ()> {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.here => return self.local.read_index.get_for_all().await.map_err(|_| ()),
+            _ if leadership.is_leader => return self.local.read_index.get_uncoalesced().await.map_err(|_| ()),
             Some(leader) => leader,
             None => return Err(()),
         };
-        let link = self.peers.link(Lane::Vital, id, &member.peer);
+        let link = self.peers.link(Channel::Control, id, &member.peer);
         match link
-            .call(&RequestV1::ReadIndex { held: self.local.read_index.held_vote() }, READ_INDEX_TIMEOUT)
+            .call(&RequestV1::ReadIndex { sender_vote: self.local.read_index.held_vote() }, READ_INDEX_TIMEOUT)
             .await
         {
             Ok(ResponseV1::ReadIndex(Ok(index))) => Ok(index),
-            refused => {
-                tracing::debug!(leader = %member, ?refused, "no read index");
+            response => {
+                tracing::debug!(leader = %member, ?response, "failed to get a read index");
                 Err(())
             }
         }
     }
 
-    pub(super) async fn report(&self, id: u64, member: &Member) -> Result<MemberReport, String> {
-        let link = self.peers.link(Lane::Vital, id, &member.peer);
+    pub(super) async fn fetch_report(&self, id: u64, member: &Member) -> Result<MemberReport, String> {
+        let link = self.peers.link(Channel::Control, id, &member.peer);
         match link.call(&RequestV1::Status, REPORT_TIMEOUT).await {
             Ok(ResponseV1::Status(status)) => Ok((*status).into()),
-            Ok(other) => Err(format!("unexpected answer: {other:?}")),
+            Ok(other) => Err(format!("unexpected response: {other:?}")),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Asks a member something that is not Raft's business; see [`crate::peer::questions`].
+    /// Sends an application-level request to a member. See [`crate::peer::questions`].
     ///
     /// # Errors
-    /// Why there is no answer, as a phrase.
-    pub(super) async fn ask(
+    /// Returns a short description of the failure.
+    pub(super) async fn query(
         &self,
         id: u64,
         member: &Member,
@@ -172,34 +171,34 @@ impl Routes {
         question: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, String> {
-        let link = self.peers.link(Lane::Ask, id, &member.peer);
-        match link.call(&RequestV1::Ask { topic, question }, timeout).await {
-            Ok(ResponseV1::Answer(answer)) => Ok(answer),
+        let link = self.peers.link(Channel::Admin, id, &member.peer);
+        match link.call(&RequestV1::Admin { topic, payload: question }, timeout).await {
+            Ok(ResponseV1::Admin(response)) => Ok(response),
             Ok(ResponseV1::Failed(reason)) => Err(reason),
-            Ok(other) => Err(format!("unexpected answer: {other:?}")),
+            Ok(other) => Err(format!("unexpected response: {other:?}")),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Waits until a member does not answer.
-    pub(super) async fn gone(&self, id: u64) {
+    /// Waits until a member stops responding.
+    pub(super) async fn wait_until_unreachable(&self, id: u64) {
         let member = self.local.raft.metrics().borrow_watched().membership_config.get_node(&id).cloned();
         let Some(member) = member else { return };
-        while self.report(id, &member).await.is_ok() {
-            tokio::time::sleep(GONE_TICK).await;
+        while self.fetch_report(id, &member).await.is_ok() {
+            tokio::time::sleep(REACHABILITY_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until who leads changes, or a moment.
-    pub(super) async fn pause(&self) {
+    /// Waits for a leadership change or a short delay, whichever comes first.
+    pub(super) async fn wait_before_retry(&self) {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
-        // A change, its end, or the pause: each is a reason to look again.
-        drop(tokio::time::timeout(RETRY_PAUSE, leadership.changed()).await);
+        // The caller retries whether leadership changed, the channel closed or the delay elapsed.
+        drop(tokio::time::timeout(RETRY_DELAY, leadership.changed()).await);
     }
 }
 
-/// Follows openraft's metrics with what routing needs. `last_term` is the one of the last vote before this start.
+/// Spawns a task that derives the leadership status from openraft's metrics. `last_term` is the term of the last vote before this startup.
 pub(super) fn watch_leadership(
     raft: &Raft,
     gauges: &RaftGauges,
@@ -209,32 +208,32 @@ pub(super) fn watch_leadership(
     let mut metrics = raft.server_metrics();
     let own_id = *raft.node_id();
     let (elections, leader_changes) = (gauges.elections.clone(), gauges.leader_changes.clone());
-    let mut stood_in_term = last_term;
+    let mut last_campaign_term = last_term;
     let task = tokio::spawn(async move {
         loop {
-            let now = metrics.borrow_watched().clone();
-            // Who stands votes for itself, in a term that is new.
-            let vote = &now.vote.leader_id;
-            if vote.voted_for == own_id && vote.term > stood_in_term {
-                stood_in_term = vote.term;
+            let current = metrics.borrow_watched().clone();
+            // A candidate votes for itself in a new term.
+            let vote = &current.vote.leader_id;
+            if vote.voted_for == own_id && vote.term > last_campaign_term {
+                last_campaign_term = vote.term;
                 elections.inc();
             }
-            let leader = now.current_leader.and_then(|id| {
-                now.membership_config.get_node(&id).map(|member| (id, Arc::new(member.clone())))
+            let leader = current.current_leader.and_then(|id| {
+                current.membership_config.get_node(&id).map(|member| (id, Arc::new(member.clone())))
             });
             let leadership = Leadership {
-                term: now.vote.leader_id.term,
-                here: now.state == ServerState::Leader && now.current_leader == Some(own_id),
+                term: current.vote.leader_id.term,
+                is_leader: current.state == ServerState::Leader && current.current_leader == Some(own_id),
                 leader,
             };
-            // openraft names a leader before its term is on disk, beside the term before. Both are there a moment later.
-            let is_settled = now.current_leader.is_none_or(|id| id == vote.voted_for);
+            // openraft reports a new leader together with the previous term until the new term is durable. The two become consistent shortly afterwards.
+            let is_settled = current.current_leader.is_none_or(|id| id == vote.voted_for);
             sender.send_if_modified(|before| {
                 if *before == leadership {
                     return false;
                 }
-                // A leader whose address has changed is the same one.
-                let id = |of: &Leadership| of.leader.as_ref().map(|(id, _)| *id);
+                // An address change alone is not a leader change.
+                let id = |status: &Leadership| status.leader.as_ref().map(|(id, _)| *id);
                 if id(&leadership).is_some()
                     && (id(before), before.term) != (id(&leadership), leadership.term)
                     && is_settled
@@ -243,7 +242,7 @@ pub(super) fn watch_leadership(
                     let leader = leadership.leader.as_ref().map(|(_, member)| member.name.as_str());
                     tracing::info!(leader, term = leadership.term, "a leader was elected");
                 } else if before.leader.is_some() && leadership.leader.is_none() {
-                    tracing::warn!(term = leadership.term, "the leader is lost");
+                    tracing::warn!(term = leadership.term, "lost the leader");
                 }
                 *before = leadership;
                 true

@@ -1,4 +1,4 @@
-//! How a store is opened: which node this is, what it has, and all that runs from then on.
+//! Store startup: establishes the node's identity, loads its data and spawns the background tasks.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,62 +7,60 @@ use prometheus::Registry;
 use tokio::sync::watch;
 
 use crate::command::level::LEVEL_LATEST;
-use crate::consensus::answer_room::AnswerLimits;
-use crate::consensus::elections::{Elections, Obstacle};
-use crate::consensus::local::{Limits, Local};
+use crate::consensus::answer_room::IdempotencyLimits;
+use crate::consensus::elections::{ElectionGate, ElectionBlocker};
+use crate::consensus::local::{ProposalLimits, LocalRaft};
 use crate::consensus::metrics::StoreMetrics;
 use crate::consensus::read_index::ReadIndex;
 use crate::disk::data_dir::{BOOTSTRAP, CLOCK, DataDir, DataDirError, Identity, LOG, QUARANTINE};
-use crate::disk::room::Disk;
-use crate::log::underway::Stall;
-use crate::membership::bootstrap::{self, Blank};
-use crate::membership::founding::Founding;
-use crate::membership::initial::{BootstrapError, BootstrapPolicy, ranked};
-use crate::membership::join::Join;
-use crate::membership::joining::Joining;
-use crate::membership::leading::Leading;
-use crate::peer::members::{Places, Processes};
+use crate::disk::room::DiskMonitor;
+use crate::log::underway::StallDetector;
+use crate::membership::bootstrap::{self, EmptyNode};
+use crate::membership::founding::BootstrapAdmission;
+use crate::membership::initial::{BootstrapError, BootstrapPolicy, assign_ids};
+use crate::membership::join::JoinRequest;
+use crate::membership::joining::JoinClient;
+use crate::membership::leading::MembershipManager;
+use crate::peer::members::{NodeAddresses, PeerRegistry};
 use crate::peer::metrics::PeerMetrics;
 use crate::peer::net::TcpListener;
-use crate::peer::network::Factory;
+use crate::peer::network::NetworkFactory;
 use crate::peer::peers::Peers;
-use crate::peer::questions::Questions;
-use crate::peer::server::{self, Service};
-use crate::peer::snapshot_turn::Receiving;
+use crate::peer::questions::AdminDispatcher;
+use crate::peer::server::{self, PeerService};
+use crate::peer::snapshot_turn::SnapshotSlot;
 use crate::recovery::renewal;
-use crate::stages::Stages;
+use crate::stages::StageTracker;
 use crate::state::history::HistoryLimits;
-use crate::state::machine::{Published, Raft, StateMachine};
+use crate::state::machine::{StateHandle, Raft, StateMachine};
 use crate::state::metrics::StateMetrics;
 use crate::state::quarantine;
 use crate::state::watch::Watches;
-use crate::store::at_rest::{self, AtRest};
-use crate::store::errors::{OpenError, unreadable};
+use crate::store::at_rest::{self, OpenedStorage};
+use crate::store::errors::{OpenError, marker_read_error};
 use crate::store::gauges::RaftGauges;
-use crate::store::handover::HandOver;
-use crate::store::leader::{self, Routes};
-use crate::store::leader_death::Deaths;
+use crate::store::handover::LeadershipTransfer;
+use crate::store::leader::{self, LeaderRouter};
+use crate::store::leader_death::FailureDetector;
 use crate::store::options::{self, StoreOptions};
-use crate::store::reads::Reads;
-use crate::store::sessions::Renewals;
+use crate::store::reads::ReadCoordinator;
+use crate::store::sessions::RenewalBatcher;
 use crate::store::verifying::metrics::VerifyMetrics;
-use crate::store::verifying::quarantine::{Keeper, keep};
+use crate::store::verifying::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{
     Store, expiry, same_cluster, sessions, shortened, staleness, stall, superseded, tasks, timekeeping,
     verifying,
 };
 use crate::time::clock::Clock;
-use crate::time::note::Note;
+use crate::time::note::ClockAnchor;
 
 impl Store {
-    /// Opens the data directory, forms or finds the cluster if the directory is empty, loads the
-    /// state and starts Raft. `listener` is where peers connect. Metric families go into `registry`.
+    /// Opens the data directory, bootstraps or joins a cluster if the directory is empty, loads the state and starts Raft. Peers connect to `listener`. Metrics are registered in `registry`.
     ///
-    /// Returns when Raft runs; there need not be a leader yet. On an empty directory that is when
-    /// the cluster was formed, which can take as long as the other nodes need to start.
+    /// Returns once Raft is running, which may be before there is a leader. With an empty directory, the cluster must be formed first, which can take as long as the other nodes need to start.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing is changed on disk before the directory was found to be this node's.
+    /// Returns an [`OpenError`]. Nothing on disk is changed until the directory is confirmed to belong to this node.
     pub fn open(
         options: StoreOptions,
         listener: TcpListener,
@@ -75,29 +73,28 @@ impl Store {
 
     /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup instead.
     ///
-    /// Returns `false` if the node already has a cluster, is to join one, or is not the initial member
-    /// that bootstraps. A manual bootstrap policy does not apply.
+    /// Returns `false` if the node already has a cluster, is configured to join one, or is not the bootstrap node. A manual bootstrap policy is ignored.
     ///
     /// # Errors
-    /// As [`Store::open`], in particular if a cluster exists that this node was a member of.
+    /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
     pub async fn await_bootstrap(options: &StoreOptions, listener: &TcpListener) -> Result<bool, OpenError> {
-        match renewal::settle(&options.data_dir) {
+        match renewal::finish_interrupted(&options.data_dir) {
             // The caller repeats the interrupted restore.
-            Err(DataDirError::Unfinished { .. }) => {}
-            settled => settled?,
+            Err(DataDirError::IncompleteRestore { .. }) => {}
+            result => result?,
         }
         let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
         if identity.is_some() || !options.join.is_empty() {
             return Ok(false);
         }
-        let places = Places { peer: options.peer_advertise.clone(), http: options.http_advertise.clone() };
-        let blank =
-            blank(options, Arc::new(dir), None, &Processes::new(places, options.peer_security.clone()))?;
-        if blank.members.first().is_none_or(|(_, founder)| founder.name != options.name) {
+        let advertised = NodeAddresses { peer: options.peer_advertise.clone(), http: options.http_advertise.clone() };
+        let node =
+            empty_node(options, Arc::new(dir), None, &PeerRegistry::new(advertised, options.peer_security.clone()))?;
+        if node.members.first().is_none_or(|(_, bootstrap_node)| bootstrap_node.name != options.name) {
             return Ok(false);
         }
         let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
-        match bootstrap::await_clearance(Blank { policy, ..blank }, listener).await {
+        match bootstrap::await_clearance(EmptyNode { policy, ..node }, listener).await {
             Ok(()) => Ok(true),
             Err(BootstrapError::Restored(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -110,37 +107,37 @@ impl Store {
         registry: &Registry,
     ) -> Result<Self, OpenError> {
         let config = Arc::new(options::raft_config(&options)?);
-        renewal::settle(&options.data_dir)?;
+        renewal::finish_interrupted(&options.data_dir)?;
         let (data_dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
         let data_dir = Arc::new(data_dir);
         let (identity, invited) = match identity {
             Some(invited) if !invited.has_joined() => (None, Some(invited)),
             identity => (identity, None),
         };
-        let places = Places { peer: options.peer_advertise.clone(), http: options.http_advertise.clone() };
-        let processes = Processes::new(places, options.peer_security.clone());
+        let advertised = NodeAddresses { peer: options.peer_advertise.clone(), http: options.http_advertise.clone() };
+        let processes = PeerRegistry::new(advertised, options.peer_security.clone());
         if let Some(identity) = &identity {
             shortened::check(data_dir.path())?;
             superseded::check(data_dir.path())?;
-            let own = identity.own();
-            // The others may be starting as well, and ask the same at this moment.
+            let own = identity.handshake_identity();
+            // Serve handshakes meanwhile, because the other nodes may be starting too and running the same check.
             tokio::select! {
                 checked = same_cluster::check(&options, identity, &data_dir, &processes) => checked?,
-                never = server::answer_hellos(&listener, &own, &processes) => match never {},
+                never = server::serve_handshakes(&listener, &own, &processes) => match never {},
             }
         }
-        // Before anything is opened: that may need the ballast.
-        let disk = Disk::new(&options.data_dir, options.disk_free_min).map_err(OpenError::Storage)?;
+        // Do this before opening any storage, which may need the space reserved by the ballast file.
+        let disk = DiskMonitor::new(&options.data_dir, options.disk_free_min).map_err(OpenError::Storage)?;
         let identity = match identity {
             Some(identity) => identity,
             None => {
-                // Nothing is made for a node that is refused.
+                // Validate the configuration first, so that nothing is created for a node whose start is refused.
                 if options.join.is_empty() && invited.is_none() && !data_dir.path().join(LOG).exists() {
-                    ranked(&options.name, &options.initial_cluster)?;
+                    assign_ids(&options.name, &options.initial_cluster)?;
                 }
                 at_rest::create(Arc::clone(&data_dir)).await?;
                 let dir = Arc::clone(&data_dir);
-                begin(&options, dir, invited, &processes, &listener).await?
+                join_or_bootstrap(&options, dir, invited, &processes, &listener).await?
             }
         };
         match std::fs::remove_file(data_dir.path().join(BOOTSTRAP)) {
@@ -152,22 +149,22 @@ impl Store {
         let metrics = StoreMetrics::register(registry)?;
         let gauges = RaftGauges::register(registry)?;
         let peer_metrics = PeerMetrics::register(registry)?;
-        let AtRest { log, checkpoints, view } =
+        let OpenedStorage { log, checkpoints, view } =
             at_rest::open(Arc::clone(&data_dir), registry, &state_metrics).await?;
         let checkpoints = Arc::new(checkpoints);
-        let published = Published::new(view);
+        let state = StateHandle::new(view);
         let history = HistoryLimits {
             events_max: options.history_events,
             bytes_max: options.history_bytes,
             backlog_bytes_max: options.backlog_bytes,
         };
-        let watches = Watches::new(history, published.applied_index());
-        let stages = options.tracer.clone().map(Stages::new);
+        let watches = Watches::new(history, state.applied_index());
+        let stages = options.tracer.clone().map(StageTracker::new);
         if let Some(stages) = &stages {
-            log.trace(Arc::clone(stages));
+            log.enable_tracing(Arc::clone(stages));
         }
         let machine = StateMachine::new(
-            published.clone(),
+            state.clone(),
             Arc::clone(&checkpoints),
             Arc::clone(&watches),
             state_metrics,
@@ -182,34 +179,34 @@ impl Store {
             Arc::clone(&processes),
             peer_metrics.clone(),
         );
-        let last_term = log.held_vote().get().term;
-        let raft = Raft::new(identity.node_id, config, Factory(Arc::clone(&peers)), log.clone(), machine)
+        let last_term = log.current_vote().get().term;
+        let raft = Raft::new(identity.node_id, config, NetworkFactory(Arc::clone(&peers)), log.clone(), machine)
             .await
             .map_err(|error| OpenError::Raft(error.to_string()))?;
-        let elections = Arc::new(Elections::of(raft.clone()));
-        let quarantine_note = data_dir.path().join(QUARANTINE);
-        if let Some(difference) = quarantine::noted(&quarantine_note).map_err(unreadable)? {
-            // Before the first election: that begins some hundred milliseconds after a start.
-            elections.hold_off(Obstacle::Quarantine);
-            published.quarantine().enter(difference);
+        let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
+        let quarantine_marker = data_dir.path().join(QUARANTINE);
+        if let Some(divergence) = quarantine::read_marker(&quarantine_marker).map_err(marker_read_error)? {
+            // This must happen before the first election, which starts a few hundred milliseconds after startup.
+            elections.block(ElectionBlocker::Quarantine);
+            state.quarantine().enter(divergence);
         }
-        published.started();
-        let limits = Limits {
+        state.mark_started();
+        let limits = ProposalLimits {
             data_bytes_max: options.data_bytes_max,
             proposals_max: options.proposals_max,
             request_timeout: options.request_timeout,
-            answers: AnswerLimits {
+            idempotency: IdempotencyLimits {
                 bytes_max: options.idempotency_bytes_max,
                 keys_max: options.idempotency_keys_max,
             },
         };
-        let stall = Stall::new(log.underway(), options.stall_timeout);
-        let read_index = ReadIndex::new(raft.clone(), log.held_vote(), Arc::clone(&peers), published.clone());
-        let clock_note = data_dir.path().join(CLOCK);
-        let noted = Note::read(&clock_note).map_err(unreadable)?;
-        let local = Local::new(
+        let stall = StallDetector::new(log.in_flight_sync(), options.stall_timeout);
+        let read_index = ReadIndex::new(raft.clone(), log.current_vote(), Arc::clone(&peers), state.clone());
+        let clock_anchor_path = data_dir.path().join(CLOCK);
+        let clock_anchor = ClockAnchor::read(&clock_anchor_path).map_err(marker_read_error)?;
+        let local = LocalRaft::new(
             raft.clone(),
-            published.clone(),
+            state.clone(),
             limits,
             metrics,
             read_index,
@@ -217,62 +214,62 @@ impl Store {
             stall.clone(),
             Arc::clone(&elections),
             options.http_advertise.clone(),
-            Arc::new(Clock::new(noted)),
+            Arc::new(Clock::new(clock_anchor)),
             stages,
         );
 
         let mut tasks = Vec::new();
         let (leadership, leadership_task) = leader::watch_leadership(&raft, &gauges, last_term);
         tasks.push(leadership_task);
-        let hand_over = || HandOver::new(raft.clone(), Arc::clone(&peers), leadership.clone());
+        let new_transfer = || LeadershipTransfer::new(raft.clone(), Arc::clone(&peers), leadership.clone());
         tasks.push(tokio::spawn(stall::watch(
             stall,
             raft.clone(),
             Arc::clone(&elections),
-            hand_over(),
+            new_transfer(),
             gauges.clone(),
         )));
         let verify_metrics = VerifyMetrics::register(registry)?;
-        tasks.push(tokio::spawn(keep(Keeper {
-            published: published.clone(),
+        tasks.push(tokio::spawn(enforce_quarantine(QuarantineContext {
+            state: state.clone(),
             watches: Arc::clone(&watches),
             raft: raft.clone(),
             elections: Arc::clone(&elections),
-            hand_over: hand_over(),
+            transfer: new_transfer(),
             metrics: verify_metrics.clone(),
-            note: quarantine_note,
-            // The others are loyal to a silent leader for one of these, stand within the next, and have one to win.
+            marker_path: quarantine_marker,
+            // One timeout for leader stickiness to lapse, one for another node to campaign, and one for it to win.
             leaderless_max: 3 * options.election_timeout_max,
         })));
         tasks.push(tokio::spawn(Arc::clone(&disk).watch()));
-        let founding = Arc::new(Founding::new(Arc::clone(&data_dir), identity.clone()));
-        let leading = Leading::new(
+        let bootstrap_task = Arc::new(BootstrapAdmission::new(Arc::clone(&data_dir), identity.clone()));
+        let coordinator = MembershipManager::new(
             raft.clone(),
             Arc::clone(&peers),
             Arc::clone(&local),
             options.members.clone(),
             (options.election_timeout_min, options.election_timeout_max),
         );
-        tasks.push(tokio::spawn(Arc::clone(&leading).tend()));
-        let questions = Arc::new(Questions::default());
+        tasks.push(tokio::spawn(Arc::clone(&coordinator).run_maintenance()));
+        let queries = Arc::new(AdminDispatcher::default());
         let stopping = watch::Sender::new(false);
-        let service = Arc::new(Service {
-            leading: Arc::clone(&leading),
+        let service = Arc::new(PeerService {
+            membership: Arc::clone(&coordinator),
             identity: identity.clone(),
-            founding: Arc::clone(&founding),
+            admission: Arc::clone(&bootstrap_task),
             local: Arc::clone(&local),
-            processes,
+            registry: processes,
             checkpoints: Arc::clone(&checkpoints),
-            receiving: Receiving::new(),
-            questions: Arc::clone(&questions),
+            snapshot_slot: SnapshotSlot::new(),
+            admin: Arc::clone(&queries),
             stopping: stopping.clone(),
             metrics: peer_metrics,
         });
         tasks.push(tokio::spawn(server::serve(listener, service)));
-        tasks.push(tokio::spawn(founding.finish(raft.clone(), published.clone())));
+        tasks.push(tokio::spawn(bootstrap_task.finish_bootstrap(raft.clone(), state.clone())));
         tasks.push(tokio::spawn(tasks::trigger_checkpoints(
             raft.clone(),
-            published.clone(),
+            state.clone(),
             Arc::clone(&checkpoints),
             Arc::clone(&disk),
             options.clone(),
@@ -285,65 +282,65 @@ impl Store {
             options.clone(),
         )));
 
-        let routes = Arc::new(Routes { leadership, local, peers, tracer: options.tracer.clone() });
-        let deaths = Deaths::new(raft.clone(), Arc::clone(&routes), elections);
-        tasks.push(tokio::spawn(Arc::clone(&deaths).watch()));
-        questions.register_store(Box::new(move |_, question| {
-            let deaths = Arc::clone(&deaths);
-            Box::pin(async move { deaths.answer(&question).await })
+        let router = Arc::new(LeaderRouter { leadership, local, peers, tracer: options.tracer.clone() });
+        let failure_detector = FailureDetector::new(raft.clone(), Arc::clone(&router), elections);
+        tasks.push(tokio::spawn(Arc::clone(&failure_detector).run()));
+        queries.register_store(Box::new(move |_, request| {
+            let failure_detector = Arc::clone(&failure_detector);
+            Box::pin(async move { failure_detector.handle_request(&request).await })
         }));
-        let reads = Arc::new(Reads::new(Arc::clone(&routes), published.clone()));
-        let (failing, failure) = watch::channel(None);
+        let reads = Arc::new(ReadCoordinator::new(Arc::clone(&router), state.clone()));
+        let (failure_sender, failure) = watch::channel(None);
         tasks.push(tokio::spawn(shortened::watch(
-            Arc::clone(&routes.peers.processes),
+            Arc::clone(&router.peers.registry),
             options.data_dir.clone(),
-            failing.clone(),
+            failure_sender.clone(),
         )));
         tasks.push(tokio::spawn(superseded::watch(
             identity.clone(),
             options.bootstrap,
-            Arc::clone(&routes.peers.processes),
-            published.clone(),
+            Arc::clone(&router.peers.registry),
+            state.clone(),
             options.data_dir.clone(),
-            failing.clone(),
+            failure_sender.clone(),
         )));
-        let written = log.clone();
-        let log_failure = move || written.failure();
-        tasks.push(tokio::spawn(tasks::watch_failure(raft.metrics(), log_failure, failing)));
-        let (catching_up, caught_up) = watch::channel(false);
-        let (raft_running, reached) = (raft.clone(), published.clone());
-        tasks.push(tokio::spawn(async move { tasks::catch_up(&raft_running, &reached, &catching_up).await }));
-        tasks.push(tokio::spawn(expiry::expire(Arc::clone(&routes.local), routes.leadership.clone())));
-        tasks.push(tokio::spawn(sessions::keep(Arc::clone(&routes))));
+        let monitored_log = log.clone();
+        let log_failure = move || monitored_log.failure();
+        tasks.push(tokio::spawn(tasks::watch_failure(raft.metrics(), log_failure, failure_sender)));
+        let (caught_up_sender, caught_up) = watch::channel(false);
+        let (task_raft, task_state) = (raft.clone(), state.clone());
+        tasks.push(tokio::spawn(async move { tasks::catch_up(&task_raft, &task_state, &caught_up_sender).await }));
+        tasks.push(tokio::spawn(expiry::expire(Arc::clone(&router.local), router.leadership.clone())));
+        tasks.push(tokio::spawn(sessions::run_expiry(Arc::clone(&router))));
         tasks.push(tokio::spawn(staleness::monitor(
             Arc::clone(&watches),
             Arc::clone(&reads),
-            Arc::clone(&routes),
-            Arc::clone(&leading),
+            Arc::clone(&router),
+            Arc::clone(&coordinator),
             options.election_timeout_max,
         )));
-        tasks.push(tokio::spawn(timekeeping::keep(Arc::clone(&routes), clock_note, noted)));
+        tasks.push(tokio::spawn(timekeeping::run(Arc::clone(&router), clock_anchor_path, clock_anchor)));
         let verifier =
-            Arc::new(verifying::verifier(Arc::clone(&routes), verify_metrics, options.request_timeout));
-        tasks.push(tokio::spawn(verifying::verify_regularly(
+            Arc::new(verifying::verifier(Arc::clone(&router), verify_metrics, options.request_timeout));
+        tasks.push(tokio::spawn(verifying::verify_periodically(
             Arc::clone(&verifier),
-            routes.leadership.clone(),
+            router.leadership.clone(),
             options.verify_interval,
         )));
 
-        let renewals = Renewals::new(Arc::clone(&routes));
+        let renewals = RenewalBatcher::new(Arc::clone(&router));
         Ok(Self {
             identity,
             options,
             raft,
-            published,
+            state,
             watches,
             checkpoints,
-            routes,
-            leading,
+            router,
+            coordinator,
             reads,
             renewals,
-            questions,
+            queries,
             stopping,
             verifier,
             log,
@@ -356,49 +353,49 @@ impl Store {
     }
 }
 
-/// Finds a cluster for a node with an empty disk, or forms one.
-async fn begin(
+/// Joins or bootstraps a cluster for a node with an empty data directory.
+async fn join_or_bootstrap(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     invited: Option<Identity>,
-    processes: &Arc<Processes>,
+    processes: &Arc<PeerRegistry>,
     listener: &TcpListener,
 ) -> Result<Identity, OpenError> {
-    let (place, invited_to) = match invited {
-        Some(invited) if invited.is_of_a_later_member() => (Some(invited), None),
+    let (reservation, invited_to) = match invited {
+        Some(invited) if invited.joined_after_bootstrap() => (Some(invited), None),
         invited => (None, invited.map(|invited| invited.cluster_id)),
     };
     let mut addresses = options.join.clone();
-    if addresses.is_empty() && place.is_none() {
-        match bootstrap::found(blank(options, Arc::clone(&dir), invited_to, processes)?, listener).await {
+    if addresses.is_empty() && reservation.is_none() {
+        match bootstrap::form_or_join(empty_node(options, Arc::clone(&dir), invited_to, processes)?, listener).await {
             Err(BootstrapError::Restored(address)) => addresses.push(address),
             result => return Ok(result?),
         }
     }
-    let join = Join {
+    let join = JoinRequest {
         name: options.name.clone(),
         peer: options.peer_advertise.clone(),
         http: options.http_advertise.clone(),
         role: options.members.role,
         replaces: options.replace.clone(),
-        place: None,
+        reserved_id: None,
         level: LEVEL_LATEST,
     };
-    Ok(Joining { dir, join, addresses, place, processes: Arc::clone(processes) }.finish(listener).await?)
+    Ok(JoinClient { dir, request: join, addresses, reservation, processes: Arc::clone(processes) }.run(listener).await?)
 }
 
-fn blank(
+fn empty_node(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     invited_to: Option<u128>,
-    processes: &Arc<Processes>,
-) -> Result<Blank, BootstrapError> {
-    Ok(Blank {
+    processes: &Arc<PeerRegistry>,
+) -> Result<EmptyNode, BootstrapError> {
+    Ok(EmptyNode {
         dir,
         name: options.name.clone(),
-        members: ranked(&options.name, &options.initial_cluster)?,
+        members: assign_ids(&options.name, &options.initial_cluster)?,
         invited_to,
-        word: Mutex::default(),
+        fence: Mutex::default(),
         processes: Arc::clone(processes),
         policy: options.bootstrap,
     })

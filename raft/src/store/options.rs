@@ -1,4 +1,4 @@
-//! How the store is set up, and what that means for openraft.
+//! The store's options and the openraft configuration derived from them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,79 +11,76 @@ use crate::membership::initial::BootstrapPolicy;
 use crate::membership::leading::MemberOptions;
 use crate::peer::secure::PeerSecurity;
 
-/// How the store is set up. Durations and sizes are validated by [`crate::store::Store::open`].
+/// The store's configuration. Durations and sizes are validated by [`crate::store::Store::open`].
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     /// This node's unique name.
     pub name: String,
-    /// Directory for everything this node keeps.
+    /// Directory for all of this node's persistent data.
     pub data_dir: PathBuf,
-    /// The members that an empty node forms a cluster with, this one among them. Later it only says where they may be.
-    /// Without any an empty node forms none.
+    /// The members, including this node, with which an empty node bootstraps a cluster. After bootstrap, the list only provides address hints. If it is empty, the node does not bootstrap a cluster.
     pub initial_cluster: Vec<Member>,
-    /// Further conditions for forming a cluster.
+    /// Additional conditions for bootstrapping a cluster.
     pub bootstrap: BootstrapPolicy,
-    /// `host:port` where peers reach this node. It is replicated when it has changed.
+    /// The `host:port` at which peers reach this node. A changed address is replicated.
     pub peer_advertise: String,
-    /// How peers prove that they belong to the cluster. Without it everybody who reaches the peer port may join.
+    /// Peer authentication settings. Without them, anyone who can reach the peer port may join.
     pub peer_security: Option<Arc<PeerSecurity>>,
-    /// Members that an empty node asks for a place in their cluster, `host:port`, instead of forming one.
+    /// The `host:port` addresses of members through which an empty node joins an existing cluster instead of bootstrapping one.
     pub join: Vec<String>,
-    /// The member, by name or id, whose place it takes then.
+    /// The name or ID of the member that this node replaces when it joins.
     pub replace: Option<String>,
-    /// How members come and go by themselves.
+    /// Settings for automatic promotion and removal of members.
     pub members: MemberOptions,
-    /// `host:port` of this node's HTTP listener, for others to show.
+    /// The `host:port` of this node's HTTP listener, which other nodes report to clients.
     pub http_advertise: String,
-    /// A leader sends this often when there is nothing to replicate.
+    /// Interval between the leader's heartbeats when there is nothing to replicate.
     pub heartbeat_interval: Duration,
     /// Lower bound of the random part of the election timeout.
     pub election_timeout_min: Duration,
-    /// Upper bound of it, and the time for which followers stay loyal to a silent leader.
+    /// Upper bound of the random part of the election timeout. Also the duration of leader stickiness.
     pub election_timeout_max: Duration,
-    /// How long a write or read may take.
+    /// Timeout for a read or write.
     pub request_timeout: Duration,
-    /// Bytes of data beyond which the store may not grow.
+    /// Maximum size of the stored data in bytes.
     pub data_bytes_max: u64,
-    /// Free bytes on the disk below which the data may not grow.
+    /// Minimum free disk space in bytes. Below it, the data may not grow.
     pub disk_free_min: u64,
-    /// An fdatasync of the log that takes longer is a stall, and a leader hands over.
+    /// Duration after which an fdatasync of the log counts as a stall, which makes a leader transfer leadership.
     pub stall_timeout: Duration,
-    /// Writes that the leader works on at once.
+    /// Maximum number of in-flight writes on the leader.
     pub proposals_max: usize,
-    /// Entries applied since the last checkpoint that cause the next one.
+    /// Number of applied entries that triggers a checkpoint.
     pub checkpoint_entries: u64,
-    /// The same, in bytes of log.
+    /// Number of applied log bytes that triggers a checkpoint.
     pub checkpoint_bytes: u64,
-    /// Time after which anything applied is checkpointed.
+    /// Interval after which a checkpoint is written if any entry has been applied.
     pub checkpoint_interval: Duration,
-    /// Entries kept in the log behind a checkpoint, for followers that were away for a short time.
+    /// Number of checkpointed entries retained in the log for followers that were briefly unavailable.
     pub log_keep_entries: u64,
-    /// Bytes of log beyond which nothing is kept for a node that is catching up.
+    /// Maximum number of log bytes retained for a follower that is catching up.
     pub log_catch_up_bytes: u64,
-    /// How long the answer to a write with an idempotency key is kept.
+    /// Retention period of the cached response to a write with an idempotency key.
     pub idempotency_window: Duration,
-    /// Memory for such answers, in bytes; without room, further writes with idempotency keys are refused.
+    /// Maximum memory for cached responses in bytes. At the limit, writes with new idempotency keys are rejected.
     pub idempotency_bytes_max: u64,
-    /// How many there may be, whatever room they take; as above.
+    /// Maximum number of cached responses, regardless of their size. At the limit, writes with new idempotency keys are rejected.
     pub idempotency_keys_max: u64,
-    /// How often the leader compares what all members hold; never when it is zero.
+    /// Interval at which the leader compares the state of all members. Zero disables the check.
     pub verify_interval: Duration,
-    /// The newest changes of keys that are kept for watchers.
+    /// Maximum number of recent events retained for watchers.
     pub history_events: usize,
-    /// Bytes of those, values included.
+    /// Maximum size of the retained events in bytes, including their values.
     pub history_bytes: u64,
     /// Maximum additional bytes of history, kept only while an open watcher has yet to read them.
     pub backlog_bytes: u64,
-    /// Takes the parts of requests that are traced.
+    /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,
 }
 
-/// openraft's settings.
+/// Builds and validates the openraft configuration.
 ///
-/// openraft adds the upper election timeout, as the time that followers stay loyal to a silent
-/// leader, to a random timeout between the two bounds: 300..600 ms mean that a leader is replaced
-/// 0.9 to 1.2 s after it fell silent.
+/// openraft uses the maximum election timeout as the leader stickiness period and adds a random timeout between the two bounds. With 300..600 ms, a leader is therefore replaced 0.9 to 1.2 s after it goes silent.
 pub(crate) fn raft_config(options: &StoreOptions) -> Result<openraft::Config, openraft::ConfigError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
@@ -92,17 +89,15 @@ pub(crate) fn raft_config(options: &StoreOptions) -> Result<openraft::Config, op
         election_timeout_min: ms(options.election_timeout_min),
         election_timeout_max: ms(options.election_timeout_max),
         enable_pre_vote: Some(true),
-        // On by default, and wrong with a log that replicates before its own fsync returned: a
-        // leader that is killed and back at once would go on in its term without the tail that it
-        // lost, and write other entries under log ids that the followers already acknowledged.
+        // This is on by default, but unsafe with a log that replicates before the local fsync returns. A leader that is killed and restarts immediately would resume its term without the lost tail, and write different entries under log IDs that followers have already acknowledged.
         enable_leader_restore: Some(false),
-        // Bytes bound a message before this does, see `LogOptions::read_bytes_max`.
+        // The byte limit on a message is reached first. See `LogOptions::read_bytes_max`.
         max_payload_entries: 4096,
-        // Only the lack of log sends a snapshot, never a mere distance.
+        // Send a snapshot only if the required entries were purged, never just because a follower lags.
         replication_lag_threshold: u64::MAX / 2,
-        // `trigger_checkpoints` decides.
+        // `trigger_checkpoints` schedules checkpoints instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // `purge_log` decides.
+        // `purge_log` schedules purges instead.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()
     }

@@ -1,4 +1,4 @@
-//! Questions to members that are not about the store: the node asks, and the node answers.
+//! Application-level queries between members. The store only transports them, and the node layer sends and handles them.
 
 use std::future::Future;
 use std::time::Duration;
@@ -9,41 +9,39 @@ use openraft::async_runtime::WatchReceiver;
 use crate::store::Store;
 
 impl Store {
-    /// Has the questions of [`Store::ask`], on whichever member, answered by `answer`: topic and question in, the answer
-    /// or a reason out. To be called once, when the store is open; until then members are told that this node is starting.
-    pub fn answer_members<F>(&self, answer: impl Fn(String, Bytes) -> F + Send + Sync + 'static)
+    /// Registers the handler for the queries that any member sends with [`Store::query_member`]. The handler takes a topic and a payload, and returns a response or an error message. Call this once, after the store is opened. Until then, queries fail with an error saying that this node is starting.
+    pub fn set_query_handler<F>(&self, handler: impl Fn(String, Bytes) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Result<Bytes, String>> + Send + 'static,
     {
-        self.questions.register(Box::new(move |topic, question| Box::pin(answer(topic, question))));
+        self.queries.register(Box::new(move |topic, payload| Box::pin(handler(topic, payload))));
     }
 
-    /// Ids and names of all members, as far as this node knows them. Asks nobody.
+    /// Returns the IDs and names of all members from this node's local membership, without contacting any peer.
     pub fn member_names(&self) -> Vec<(u64, String)> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         metrics.membership_config.nodes().map(|(id, member)| (*id, member.name.clone())).collect()
     }
 
-    /// Asks the member `id`, which may be this node, and waits for the answer, `timeout` in all. A question has 64 KiB
-    /// at most, less its topic.
+    /// Sends a query to the member `id`, which may be this node, and waits up to `timeout` for the response. The topic and payload together are limited to 64 KiB.
     ///
     /// # Errors
-    /// Why there is no answer, as a phrase: it cannot be reached, is too old to know such questions, or refused.
-    pub async fn ask(
+    /// Returns a short description if the member is unreachable, is too old to support queries, or rejects the query.
+    pub async fn query_member(
         &self,
         id: u64,
         topic: &str,
-        question: Bytes,
+        payload: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, String> {
-        let answer = async {
+        let response = async {
             if id == self.identity.node_id {
-                return self.questions.answer(topic, question).await;
+                return self.queries.handle(topic, payload).await;
             }
             let metrics = self.raft.metrics().borrow_watched().clone();
-            let member = metrics.membership_config.get_node(&id).ok_or("it is not a member")?;
-            self.routes.ask(id, member, topic, &question, timeout).await
+            let member = metrics.membership_config.get_node(&id).ok_or("the node is not a cluster member")?;
+            self.router.query(id, member, topic, &payload, timeout).await
         };
-        tokio::time::timeout(timeout, answer).await.map_err(|_| format!("no answer in {timeout:?}"))?
+        tokio::time::timeout(timeout, response).await.map_err(|_| format!("no response within {timeout:?}"))?
     }
 }

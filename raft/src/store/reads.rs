@@ -1,4 +1,4 @@
-//! Reads that wait for a read index, and what they prove about the age of this node's view.
+//! Linearizable reads, which wait for a read index and also prove how fresh this node's view is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,49 +8,49 @@ use tokio::time::Instant;
 
 use crate::mutation;
 use crate::state::contents::View;
-use crate::state::machine::Published;
-use crate::store::leader::{READ_INDEX_TIMEOUT, Routes};
-use crate::threads::coalesce::Coalesced;
+use crate::state::machine::StateHandle;
+use crate::store::leader::{READ_INDEX_TIMEOUT, LeaderRouter};
+use crate::threads::coalesce::Coalescer;
 use crate::time::clock::BootTime;
 use crate::time::freshness::Freshness;
 
-/// A local read asks for a new proof of the view's age when the last one is older.
-pub(super) const PROOF_AGE_WANTED: Duration = Duration::from_millis(250);
+/// A local read requests a new proof of freshness if the last one is older than this.
+pub(super) const PROOF_REFRESH_AGE: Duration = Duration::from_millis(250);
 
-/// Reads that wait for a read index, and what they prove about the view.
-pub(super) struct Reads {
-    read_index: Coalesced<Result<u64, ()>>,
-    published: Published,
+/// Serves linearizable reads and tracks the freshness that they prove.
+pub(super) struct ReadCoordinator {
+    read_index: Coalescer<Result<u64, ()>>,
+    state: StateHandle,
     pub(super) freshness: Freshness,
     is_proving: AtomicBool,
 }
 
-impl Reads {
-    pub(super) fn new(routes: Arc<Routes>, published: Published) -> Self {
-        let read_index = Coalesced::new(move || {
-            let routes = Arc::clone(&routes);
+impl ReadCoordinator {
+    pub(super) fn new(router: Arc<LeaderRouter>, state: StateHandle) -> Self {
+        let read_index = Coalescer::new(move || {
+            let router = Arc::clone(&router);
             async move {
-                let begun = Instant::now();
-                let index = routes.read_index_once().await;
-                // Without a leader there is nothing to measure: that is known at once, or when time is up.
+                let started = Instant::now();
+                let index = router.try_read_index().await;
+                // Record the latency only on success. A failure either is immediate or takes the full timeout.
                 if index.is_ok() {
-                    routes.local.note_read_index(begun.elapsed());
+                    router.local.record_read_index(started.elapsed());
                 }
                 index
             }
         });
-        Self { read_index, published, freshness: Freshness::new(), is_proving: AtomicBool::new(false) }
+        Self { read_index, state, freshness: Freshness::new(), is_proving: AtomicBool::new(false) }
     }
 
-    /// A view with everything acknowledged before the call; `None` when no leader gave a read index.
+    /// Returns a view that includes every write acknowledged before the call, or `None` if no leader provided a read index.
     pub(super) async fn view(&self) -> Option<View> {
         if mutation::is("skipped-read-index") {
-            return Some(self.published.view());
+            return Some(self.state.view());
         }
-        let asked = BootTime::now();
-        let index = self.read_index.ask().await?.ok()?;
-        let view = self.published.view_at(index).await;
-        self.freshness.prove(asked);
+        let requested_at = BootTime::now();
+        let index = self.read_index.request().await?.ok()?;
+        let view = self.state.view_at(index).await;
+        self.freshness.prove(requested_at);
         Some(view)
     }
 
@@ -60,7 +60,7 @@ impl Reads {
         }
         let reads = Arc::clone(self);
         tokio::spawn(async move {
-            // Bounded, because a read index may be known that this node cannot reach.
+            // Use a timeout, because this node may obtain a read index that it cannot catch up to.
             drop(tokio::time::timeout(READ_INDEX_TIMEOUT, reads.view()).await);
             reads.is_proving.store(false, Ordering::Relaxed);
         });

@@ -1,4 +1,4 @@
-//! Renewing a session, from any node.
+//! Session renewal from any node.
 
 use tokio::time::Instant;
 
@@ -6,28 +6,27 @@ use crate::store::Store;
 use crate::store::errors::ReadError;
 
 impl Store {
-    /// Renews a session: it lives for its whole time to live from this call on, whoever leads meanwhile. False when it has
-    /// ended.
+    /// Renews a session, so that it lives for its full TTL from this call on, even across leader changes. Returns `false` if the session no longer exists.
     ///
     /// # Errors
-    /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`]. It may be renewed then, or not.
+    /// Returns [`ReadError::NoLeader`] after the request timeout, or [`ReadError::Removed`]. In either case, the session may or may not have been renewed.
     pub async fn renew_session(&self, id: u64) -> Result<bool, ReadError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let attempts = async {
             loop {
-                if let Some(lives) = self.renewals.ask(id).await {
-                    return Some(lives);
+                if let Some(is_alive) = self.renewals.renew(id).await {
+                    return Some(is_alive);
                 }
-                if self.leading.removed().is_some() {
+                if self.coordinator.removal_reason().is_some() {
                     return None;
                 }
-                self.routes.pause().await;
+                self.router.wait_before_retry().await;
             }
         };
-        let lives = tokio::time::timeout(self.options.request_timeout, attempts).await.ok().flatten();
-        lives.ok_or_else(|| match self.leading.removed() {
+        let is_alive = tokio::time::timeout(self.options.request_timeout, attempts).await.ok().flatten();
+        is_alive.ok_or_else(|| match self.coordinator.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
-            None => ReadError::NoLeader { waited: begun.elapsed() },
+            None => ReadError::NoLeader { waited: started.elapsed() },
         })
     }
 }

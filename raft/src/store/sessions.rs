@@ -1,4 +1,4 @@
-//! Sessions are renewed through the leader, and end when it says so; see [`crate::sessions`].
+//! Session renewal and expiry, both of which go through the leader. See [`crate::sessions`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,74 +12,73 @@ use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 use crate::command::Command;
 use crate::command::op::{Op, SESSION_KEYS_MAX};
 use crate::command::reply::Reply;
-use crate::consensus::local::Local;
-use crate::peer::hello::Lane;
+use crate::consensus::local::LocalRaft;
+use crate::peer::hello::Channel;
 use crate::peer::message::{RequestV1, ResponseV1};
 use crate::sessions::table::TICK;
-use crate::store::leader::{READ_INDEX_TIMEOUT, Routes};
+use crate::store::leader::{READ_INDEX_TIMEOUT, LeaderRouter};
 
-/// Renewals that one question to the leader has at most: their ids fit into a frame of the lane.
-const RENEWED_AT_ONCE: usize = 4096;
-/// How long renewals wait for others when there was a question so recently: it takes more than all that is in it. And a
-/// client has two more tries before its session ends, a third of its time apart.
-const GATHERED_FOR: Duration = Duration::from_millis(20);
-/// So many do not wait.
-const GATHERED: usize = 16;
-/// Renewals that wait to be asked for; beyond it they wait to wait.
-const WAITING_MAX: usize = 64 * 1024;
-/// Maximum number of sessions whose ends are proposed together.
-const ENDED_AT_ONCE: usize = 512;
-/// Maximum number of keys that those sessions have in total. At least two sessions always fit.
-const ENDED_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
-/// No time passes for sessions when no majority has answered the leader for so long.
-const UNHEARD_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of renewals per request to the leader, chosen so that their IDs fit in one frame of the channel.
+const RENEWAL_BATCH_MAX: usize = 4096;
+/// Minimum interval between small renewal batches, because a request costs more than the renewals in it. The delay is safe: a client renews every third of its TTL, so it has two more attempts before its session expires.
+const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// A batch of this size is sent without delay.
+const RENEWAL_BATCH_MIN: usize = 16;
+/// Capacity of the renewal queue. When it is full, callers block.
+const RENEWAL_QUEUE_CAPACITY: usize = 64 * 1024;
+/// Maximum number of sessions whose expiry is proposed in one batch.
+const EXPIRY_BATCH_SESSIONS_MAX: usize = 512;
+/// Maximum total number of keys attached to the sessions of one expiry batch. At least two sessions always fit.
+const EXPIRY_BATCH_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
+/// Session timers are paused if the leader has not heard from a majority for this long.
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of sessions that are looked up while apply is blocked.
 const SCAN_SESSIONS: usize = 1024;
 
-/// Renewals of this node's clients, many with one question.
-pub(super) struct Renewals {
-    waiting: mpsc::Sender<(u64, oneshot::Sender<Option<bool>>)>,
+/// Batches the session renewals of this node's clients into requests to the leader.
+pub(super) struct RenewalBatcher {
+    sender: mpsc::Sender<(u64, oneshot::Sender<Option<bool>>)>,
 }
 
-impl Renewals {
-    /// Starts the task that asks; it ends with this.
-    pub(super) fn new(routes: Arc<Routes>) -> Self {
-        let (waiting, mut queue) = mpsc::channel(WAITING_MAX);
+impl RenewalBatcher {
+    /// Spawns the batching task, which exits when the returned value is dropped.
+    pub(super) fn new(router: Arc<LeaderRouter>) -> Self {
+        let (sender, mut queue) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
         tokio::spawn(async move {
             let mut batch: Vec<(u64, oneshot::Sender<Option<bool>>)> = Vec::new();
-            let mut asked = Instant::now();
-            while queue.recv_many(&mut batch, RENEWED_AT_ONCE).await > 0 {
-                gather(&mut queue, &mut batch, asked + GATHERED_FOR).await;
-                asked = Instant::now();
+            let mut last_sent = Instant::now();
+            while queue.recv_many(&mut batch, RENEWAL_BATCH_MAX).await > 0 {
+                fill_batch(&mut queue, &mut batch, last_sent + RENEWAL_BATCH_DELAY).await;
+                last_sent = Instant::now();
                 let ids: Vec<u64> = batch.iter().map(|(id, _)| *id).collect();
-                let ended = routes.renew_once(ids).await;
+                let ended = router.try_renew(ids).await;
                 for (id, waiter) in batch.drain(..) {
-                    // Whoever waited may have given up.
+                    // The caller may have timed out.
                     let _ = waiter.send(ended.as_ref().map(|ended| !ended.contains(&id)));
                 }
             }
         });
-        Self { waiting }
+        Self { sender }
     }
 
-    /// Whether the session lives; `None` when no leader could be asked.
-    pub(super) async fn ask(&self, id: u64) -> Option<bool> {
-        let (waiter, answer) = oneshot::channel();
-        self.waiting.send((id, waiter)).await.ok()?;
-        answer.await.ok()?
+    /// Renews a session and returns whether it is still alive, or `None` if no leader could be reached.
+    pub(super) async fn renew(&self, id: u64) -> Option<bool> {
+        let (waiter, response) = oneshot::channel();
+        self.sender.send((id, waiter)).await.ok()?;
+        response.await.ok()?
     }
 }
 
-/// Waits for more until then, or until there are enough.
-async fn gather<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, until: Instant) {
-    if batch.len() >= GATHERED || Instant::now() >= until {
+/// Adds queued items to `batch` until it is large enough or `deadline` passes.
+async fn fill_batch<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, deadline: Instant) {
+    if batch.len() >= RENEWAL_BATCH_MIN || Instant::now() >= deadline {
         return;
     }
-    let over = sleep_until(until);
-    tokio::pin!(over);
-    while batch.len() < GATHERED {
+    let timer = sleep_until(deadline);
+    tokio::pin!(timer);
+    while batch.len() < RENEWAL_BATCH_MIN {
         tokio::select! {
-            () = &mut over => return,
+            () = &mut timer => return,
             next = queue.recv() => match next {
                 Some(next) => batch.push(next),
                 None => return,
@@ -88,70 +87,70 @@ async fn gather<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, until: Ins
     }
 }
 
-impl Routes {
-    /// One attempt to renew sessions: gives those of them that have ended, `None` when nobody knows.
-    async fn renew_once(&self, ids: Vec<u64>) -> Option<Vec<u64>> {
+impl LeaderRouter {
+    /// Makes one attempt to renew sessions. Returns those that no longer exist, or `None` if the attempt failed.
+    async fn try_renew(&self, ids: Vec<u64>) -> Option<Vec<u64>> {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.here => return self.local.renew_sessions(&ids, None).await,
+            _ if leadership.is_leader => return self.local.renew_sessions(&ids, None).await,
             Some(leader) => leader,
             None => return None,
         };
-        let link = self.peers.link(Lane::Vital, id, &member.peer);
-        let request = RequestV1::RenewSessions { held: self.local.read_index.held_vote(), ids };
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        let request = RequestV1::RenewSessions { sender_vote: self.local.read_index.held_vote(), ids };
         match link.call(&request, READ_INDEX_TIMEOUT).await {
             Ok(ResponseV1::RenewSessions(ended)) => ended,
-            refused => {
-                tracing::debug!(leader = %member, ?refused, "sessions were not renewed");
+            response => {
+                tracing::debug!(leader = %member, ?response, "failed to renew sessions");
                 None
             }
         }
     }
 }
 
-/// Has sessions end whose clients are silent, while this node leads.
-pub(super) async fn keep(routes: Arc<Routes>) {
-    let mut leadership = routes.leadership.clone();
-    while leadership.wait_for(|now| now.here).await.is_ok() {
+/// Expires the sessions that are not renewed in time, whenever this node is the leader.
+pub(super) async fn run_expiry(router: Arc<LeaderRouter>) {
+    let mut leadership = router.leadership.clone();
+    while leadership.wait_for(|current| current.is_leader).await.is_ok() {
         let term = leadership.borrow().term;
-        keep_while_leading(&routes, term).await;
-        routes.local.sessions.end();
-        // It may lead still, and not be followed yet.
+        run_expiry_for_term(&router, term).await;
+        router.local.sessions.deactivate();
+        // Wait before retrying: this node may still be the leader without a majority having confirmed it yet.
         tokio::time::sleep(TICK).await;
     }
 }
 
-async fn keep_while_leading(routes: &Routes, term: u64) {
-    let local = &routes.local;
+async fn run_expiry_for_term(router: &LeaderRouter, term: u64) {
+    let local = &router.local;
     // Renewals must see every session that earlier leaders committed.
     let Ok(index) = local.read_index.get().await else { return };
     local.published.view_at(index).await;
-    local.sessions.begin();
-    let mut leadership = routes.leadership.clone();
+    local.sessions.activate();
+    let mut leadership = router.leadership.clone();
     let ticked = Notify::new();
     // Separate loops, so that slow commits do not slow down the sessions' clock.
     tokio::select! {
     biased;
-    _ = leadership.wait_for(|now| !now.here || now.term != term) => {}
+    _ = leadership.wait_for(|current| !current.is_leader || current.term != term) => {}
     () = track(local, &ticked) => {}
     () = expire(local, &ticked) => {}
     }
 }
 
-/// Keeps the table in step with the state, and advances its clock.
-async fn track(local: &Local, ticked: &Notify) {
+/// Keeps the session table in sync with the state, and advances its clock.
+async fn track(local: &LocalRaft, ticked: &Notify) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut newest_id, mut last_tick, mut was_well) = (0, Instant::now(), true);
+    let (mut newest_id, mut last_tick, mut was_healthy) = (0, Instant::now(), true);
     loop {
         tick.tick().await;
         discover(local, &mut newest_id).await;
         prune(local).await;
         let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
-        match (was_well, is_well(local)) {
-            (_, false) => was_well = false,
+        match (was_healthy, is_healthy(local)) {
+            (_, false) => was_healthy = false,
             (false, true) => {
-                was_well = true;
+                was_healthy = true;
                 local.sessions.renew_all();
             }
             (true, true) => {
@@ -163,13 +162,13 @@ async fn track(local: &Local, ticked: &Notify) {
 }
 
 /// Adds the sessions opened after `newest_id`. IDs are log indexes, so none can be missed.
-async fn discover(local: &Local, newest_id: &mut u64) {
+async fn discover(local: &LocalRaft, newest_id: &mut u64) {
     loop {
-        let opened: Vec<(u64, u64)> = local.published.look(|state| {
+        let opened: Vec<(u64, u64)> = local.published.with_state(|state| {
             state.sessions_after(*newest_id).take(SCAN_SESSIONS).map(|new| (new.id, new.ttl_ms)).collect()
         });
         for &(id, ttl_ms) in &opened {
-            local.sessions.opened(id, Duration::from_millis(ttl_ms));
+            local.sessions.insert(id, Duration::from_millis(ttl_ms));
             *newest_id = id;
         }
         if opened.len() < SCAN_SESSIONS {
@@ -179,49 +178,49 @@ async fn discover(local: &Local, newest_id: &mut u64) {
     }
 }
 
-/// Forgets the sessions that clients have ended, once they make up half of the table.
-async fn prune(local: &Local) {
-    let open = local.published.look(|state| state.session_count());
+/// Removes the sessions that clients have closed, once they make up half of the table.
+async fn prune(local: &LocalRaft) {
+    let open = local.published.with_state(|state| state.session_count());
     if local.sessions.len() as u64 <= 2 * open {
         return;
     }
     for ids in local.sessions.ids().chunks(SCAN_SESSIONS) {
-        forget_ended(local, ids);
+        remove_closed(local, ids);
         tokio::task::yield_now().await;
     }
 }
 
-/// Forgets those of `ids` that are no longer in the state, and returns the others.
-fn forget_ended(local: &Local, ids: &[u64]) -> Vec<u64> {
-    let (open, ended): (Vec<u64>, Vec<u64>) =
-        local.published.look(|state| ids.iter().partition(|id| state.session(**id).is_some()));
-    ended.into_iter().for_each(|id| local.sessions.ended(id));
+/// Removes from the table those of `ids` that are no longer in the state, and returns the rest.
+fn remove_closed(local: &LocalRaft, ids: &[u64]) -> Vec<u64> {
+    let (open, closed): (Vec<u64>, Vec<u64>) =
+        local.published.with_state(|state| ids.iter().partition(|id| state.session(**id).is_some()));
+    closed.into_iter().for_each(|id| local.sessions.remove(id));
     open
 }
 
-/// Whether clients can be heard, and what is decided about them be written.
-fn is_well(local: &Local) -> bool {
+/// Returns whether this leader can both receive renewals and commit expirations.
+fn is_healthy(local: &LocalRaft) -> bool {
     let metrics = local.raft.metrics().borrow_watched().clone();
-    // Nobody acknowledges anything to who votes alone.
-    let votes_alone = metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
-    let is_heard = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() <= UNHEARD_MAX);
-    (votes_alone || is_heard) && local.stall.lasting().is_none()
+    // A sole voter never receives acknowledgements.
+    let is_sole_voter = metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
+    let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
+    (is_sole_voter || has_quorum) && local.stall.stalled_for().is_none()
 }
 
-/// Proposes the end of expired sessions, one bounded batch after another.
-async fn expire(local: &Local, ticked: &Notify) {
+/// Proposes the removal of expired sessions in batches of limited size.
+async fn expire(local: &LocalRaft, ticked: &Notify) {
     loop {
-        let due = local.sessions.take_due(ENDED_AT_ONCE);
+        let due = local.sessions.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
         if due.is_empty() {
             ticked.notified().await;
             continue;
         }
-        let mut due = forget_ended(local, &due);
-        due.truncate(local.published.look(|state| {
+        let mut due = remove_closed(local, &due);
+        due.truncate(local.published.with_state(|state| {
             let mut keys = 0;
             let fitting = due.iter().take_while(|id| {
-                keys += state.bound_to(**id).count();
-                keys <= ENDED_KEYS_MAX
+                keys += state.attached_keys(**id).count();
+                keys <= EXPIRY_BATCH_KEYS_MAX
             });
             fitting.count()
         }));
@@ -229,28 +228,28 @@ async fn expire(local: &Local, ticked: &Notify) {
             tracing::info!(
                 sessions = due.len(),
                 first,
-                "ending sessions that were not renewed within their TTL"
+                "expiring sessions that were not renewed within their TTL"
             );
         }
-        if join_all(due.into_iter().map(|id| end(local, id))).await.contains(&false) {
+        if join_all(due.into_iter().map(|id| expire_session(local, id))).await.contains(&false) {
             ticked.notified().await;
         }
     }
 }
 
-/// Proposes the end of an expired session, and returns whether it was applied.
-async fn end(local: &Local, session: u64) -> bool {
+/// Proposes the removal of an expired session, and returns whether it was applied.
+async fn expire_session(local: &LocalRaft, session: u64) -> bool {
     let Ok(command) = Command::encode(&Op::EndSession { session, expired: true }) else { return false };
     match local.propose(command).await {
         Ok(written) => {
-            local.sessions.ended(session);
+            local.sessions.remove(session);
             if written.reply == (Reply::Deleted { existed: true }) {
-                local.note_expired_session();
+                local.record_expired_session();
             }
             true
         }
-        Err(refusal) => {
-            tracing::debug!(session, ?refusal, "failed to end an expired session; retrying");
+        Err(rejection) => {
+            tracing::debug!(session, ?rejection, "failed to expire a session; retrying");
             false
         }
     }
@@ -261,22 +260,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn renewals_wait_for_others_no_longer_than_it_takes_to_have_enough() {
-        let (sender, mut queue) = mpsc::channel(WAITING_MAX);
+    async fn renewal_batch_waits_only_until_large_enough() {
+        let (sender, mut queue) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
         let (soon, never) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
         let mut batch = vec![0];
-        gather(&mut queue, &mut batch, soon).await;
-        assert_eq!(batch, [0], "nobody was there a moment ago");
+        fill_batch(&mut queue, &mut batch, soon).await;
+        assert_eq!(batch, [0], "a batch must not wait if no request was sent recently");
         let more = async {
-            for number in 1..=GATHERED {
+            for number in 1..=RENEWAL_BATCH_MIN {
                 sender.send(number).await.unwrap();
                 tokio::task::yield_now().await;
             }
         };
-        tokio::join!(gather(&mut queue, &mut batch, never), more);
-        assert_eq!(batch.len(), GATHERED);
-        // Enough already.
-        gather(&mut queue, &mut batch, never).await;
-        assert_eq!(batch.len(), GATHERED);
+        tokio::join!(fill_batch(&mut queue, &mut batch, never), more);
+        assert_eq!(batch.len(), RENEWAL_BATCH_MIN);
+        // The batch is already large enough.
+        fill_batch(&mut queue, &mut batch, never).await;
+        assert_eq!(batch.len(), RENEWAL_BATCH_MIN);
     }
 }

@@ -1,9 +1,6 @@
-//! A node whose log lacks what it has confirmed to a leader: an older copy of its data directory was put back, or its disk
-//! has lost what it had written.
+//! Log regression: a node's log is missing entries that it acknowledged to a leader. Either an older copy of its data directory was restored, or its disk lost writes.
 //!
-//! What it has is whole, so that it cannot tell by itself. The leader can, and refuses it; see [`crate::peer::members`]. The
-//! node notes that in its data directory, ends, and does not start again before it is replaced: it may have forgotten votes
-//! as well, and what only it and a lost leader had.
+//! The remaining data is intact, so the node cannot detect this itself. The leader can, and rejects the node (see [`crate::peer::members`]). The node then writes a marker to its data directory, exits, and refuses to start until it is replaced. It may also have lost votes, and entries that only it and a failed leader had.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,44 +8,44 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::disk::data_dir::SHORTENED;
+use crate::disk::data_dir::LOG_REGRESSION;
 use crate::disk::marker;
-use crate::peer::members::Processes;
-use crate::store::errors::{OpenError, unreadable};
+use crate::peer::members::PeerRegistry;
+use crate::store::errors::{OpenError, marker_read_error};
 use crate::threads::blocking::blocking;
 
 const MAGIC: &[u8; 8] = b"HEARTHL\x01";
 
-/// Refuses the data in `data_dir` when that was found out about it.
+/// Rejects `data_dir` if it has a log regression marker.
 ///
 /// # Errors
-/// [`OpenError::Damaged`]; what the disk says.
+/// Returns [`OpenError::Damaged`] if the marker exists, or an error if it cannot be read.
 pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
-    match marker::read::<1>(&data_dir.join(SHORTENED), MAGIC).map_err(unreadable)? {
-        Some([by]) => Err(found(data_dir, by)),
+    match marker::read::<1>(&data_dir.join(LOG_REGRESSION), MAGIC).map_err(marker_read_error)? {
+        Some([member_id]) => Err(regression_error(data_dir, member_id)),
         None => Ok(()),
     }
 }
 
-/// Notes it in `data_dir` when another member finds it out about this process, and has the node fail.
+/// Waits until another member reports a log regression on this node, then writes the marker to `data_dir` and fails the node.
 pub(crate) async fn watch(
-    processes: Arc<Processes>,
+    processes: Arc<PeerRegistry>,
     data_dir: PathBuf,
-    failing: watch::Sender<Option<String>>,
+    failure_sender: watch::Sender<Option<String>>,
 ) {
-    let by = processes.found_shortened().await;
-    let path = data_dir.join(SHORTENED);
-    let noted = blocking(move || marker::write(&path, MAGIC, [by])).await;
-    if let Err(error) = noted.map_err(io::Error::other).flatten() {
-        // The next start is refused as this one was.
-        tracing::warn!(%error, "cannot note that the log lacks entries");
+    let member_id = processes.wait_for_regression_report().await;
+    let path = data_dir.join(LOG_REGRESSION);
+    let written = blocking(move || marker::write(&path, MAGIC, [member_id])).await;
+    if let Err(error) = written.map_err(io::Error::other).flatten() {
+        // Without the marker, the leader rejects the next start in the same way.
+        tracing::warn!(%error, "failed to write the log regression marker");
     }
-    failing.send_replace(Some(found(&data_dir, by).to_string()));
+    failure_sender.send_replace(Some(regression_error(&data_dir, member_id).to_string()));
 }
 
-fn found(data_dir: &Path, by: u64) -> OpenError {
+fn regression_error(data_dir: &Path, member_id: u64) -> OpenError {
     let reason = format!(
-        "data_dir {}: its log lacks entries that this node had confirmed, as the member with id {by} found: an older copy or snapshot was put back, or the disk lost them",
+        "data_dir {}: the member with ID {member_id} found that this node's log is missing entries that it had acknowledged. Either an older copy or disk snapshot was restored, or the disk lost writes",
         data_dir.display()
     );
     OpenError::Damaged(io::Error::new(io::ErrorKind::InvalidData, reason))
@@ -59,11 +56,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_noted_keeps_the_node_from_starting() {
+    fn marker_prevents_startup() {
         let dir = tempfile::tempdir().unwrap();
         check(dir.path()).unwrap();
-        marker::write(&dir.path().join(SHORTENED), MAGIC, [3]).unwrap();
-        let refused = check(dir.path()).unwrap_err().to_string();
-        assert!(refused.contains("member with id 3") && refused.contains("--rejoin"), "{refused}");
+        marker::write(&dir.path().join(LOG_REGRESSION), MAGIC, [3]).unwrap();
+        let message = check(dir.path()).unwrap_err().to_string();
+        assert!(message.contains("member with ID 3") && message.contains("--rejoin"), "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! Ends the watchers of a node that may be missing writes.
+//! Closes the watchers of a node that may be missing writes.
 //!
 //! A quiet cluster and a partitioned node look the same to a watcher. While watchers are open, the node
 //! therefore proves regularly that it is current: it obtains a read index and applies the log up to it.
@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::membership::leading::Leading;
+use crate::membership::leading::MembershipManager;
 use crate::mutation;
 use crate::state::watch::Watches;
-use crate::store::leader::Routes;
-use crate::store::reads::Reads;
+use crate::store::leader::LeaderRouter;
+use crate::store::reads::ReadCoordinator;
 
 /// Maximum duration of a proof, in election timeouts. Replacing a silent leader takes two, and a split
 /// vote two more, so watchers survive an ordinary failover.
@@ -20,9 +20,9 @@ const PROOF_TIMEOUTS: u32 = 5;
 /// Interrupts the open watchers whenever a proof fails. Runs until it is aborted.
 pub(super) async fn monitor(
     watches: Arc<Watches>,
-    reads: Arc<Reads>,
-    routes: Arc<Routes>,
-    leading: Arc<Leading>,
+    reads: Arc<ReadCoordinator>,
+    router: Arc<LeaderRouter>,
+    coordinator: Arc<MembershipManager>,
     election_timeout: Duration,
 ) {
     loop {
@@ -32,11 +32,11 @@ pub(super) async fn monitor(
         }
         let proof = tokio::time::timeout(PROOF_TIMEOUTS * election_timeout, async {
             while reads.view().await.is_none() {
-                routes.pause().await;
+                router.wait_before_retry().await;
             }
         });
-        if leading.removed().is_some() || proof.await.is_err() {
-            tracing::warn!("this node cannot confirm that it is current; ending its watches and lock waits");
+        if coordinator.removal_reason().is_some() || proof.await.is_err() {
+            tracing::warn!("this node cannot confirm that it is up to date; closing its watches and lock waits");
             watches.interrupt();
         }
     }

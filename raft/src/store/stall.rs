@@ -1,80 +1,72 @@
-//! A disk that does not answer.
+//! Handling of disk stalls.
 //!
-//! An fdatasync that fails ends the node. One that hangs ends nothing: a leader goes on, because its
-//! followers' disks are a majority without its own, and keeps what it cannot write in memory. So a leader
-//! whose log waits longer than `storage.stall_timeout` takes no more writes and hands over to the voter
-//! that is furthest. With its disk as it is, it can do so: appending only queues, and openraft's core
-//! waits for the disk only when it saves a vote.
+//! A failed fdatasync stops the node, but one that hangs does not. A leader carries on, because its followers form a majority without it, and buffers in memory what it cannot write. Therefore, a leader whose log sync takes longer than `storage.stall_timeout` stops accepting writes and transfers leadership to the most up-to-date voter. It can do so despite the stall, because appends are only queued and openraft's core waits for the disk only when it saves a vote.
 //!
-//! That is what it does next, to follow its successor. Then the core stands still until the disk answers;
-//! this node neither votes nor campaigns meanwhile, and everybody else is served by the others. Should the
-//! core stand still before, the others miss its heartbeats and elect one of them.
+//! The node does save a vote next, in order to follow its successor. The core then blocks until the disk recovers. In the meantime, this node neither votes nor campaigns, and the other nodes serve all clients. If the core blocks earlier, the other nodes miss its heartbeats and elect a new leader.
 //!
-//! Nothing that was acknowledged depends on the disk that hangs: this node's log only counts towards a
-//! majority as far as an fdatasync returned.
+//! No acknowledged write depends on the stalled disk, because this node's log counts towards a majority only up to the last completed fdatasync.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::consensus::elections::{Elections, Obstacle};
-use crate::log::underway::Stall;
+use crate::consensus::elections::{ElectionGate, ElectionBlocker};
+use crate::log::underway::StallDetector;
 use crate::state::machine::Raft;
 use crate::store::gauges::RaftGauges;
-use crate::store::handover::HandOver;
+use crate::store::handover::LeadershipTransfer;
 
-/// How often the fdatasyncs are looked at, as a part of the bound on them.
-const LOOKS_PER_TIMEOUT: u32 = 20;
-/// A successor that did not take over in this time is passed over for another one.
+/// Number of stall checks per stall timeout.
+const CHECKS_PER_TIMEOUT: u32 = 20;
+/// If a successor has not taken over within this time, the next voter is tried.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
-/// Raft's core answers within microseconds unless it waits for the disk.
+/// Timeout for a probe of the Raft core, which responds within microseconds unless it is blocked on the disk.
 pub(super) const CORE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Notices stalls, says so, and hands leadership over. On a task of its own: the thread that waits for
-/// the disk notices nothing.
+/// Detects and logs disk stalls, and transfers leadership. Runs as a separate task, because the thread that is blocked on the disk cannot detect anything.
 pub(super) async fn watch(
-    stall: Stall,
+    stall: StallDetector,
     raft: Raft,
-    elections: Arc<Elections>,
-    hand_over: HandOver,
+    elections: Arc<ElectionGate>,
+    transfer: LeadershipTransfer,
     gauges: RaftGauges,
 ) {
-    let mut tick = tokio::time::interval((stall.timeout / LOOKS_PER_TIMEOUT).max(Duration::from_millis(5)));
+    let mut tick = tokio::time::interval((stall.timeout / CHECKS_PER_TIMEOUT).max(Duration::from_millis(5)));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let Some(lasting) = stall.lasting() else { continue };
-        let begun = Instant::now() - lasting;
+        let Some(duration) = stall.stalled_for() else { continue };
+        let started = Instant::now() - duration;
         gauges.log.fsync_stalled.set(1);
-        elections.hold_off(Obstacle::Stall);
+        elections.block(ElectionBlocker::Stall);
         tracing::warn!(
-            ms = u64::try_from(lasting.as_millis()).unwrap_or(u64::MAX),
-            "an fsync of the log does not return: the disk stalls"
+            ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+            "disk stall detected: an fsync of the log has not completed"
         );
         let mut tried = Vec::new();
-        let mut asked: Option<Instant> = None;
-        while stall.lasting().is_some() {
-            if asked.is_none_or(|asked| asked.elapsed() >= SUCCESSOR_TIMEOUT) && answers(&raft).await {
-                if let Some(successor) = hand_over.ask(&tried).await {
-                    tracing::warn!(successor, after = ?begun.elapsed(), "the disk stalls: handing leadership over");
-                    gauges.stall_hand_overs.inc();
+        let mut last_attempt: Option<Instant> = None;
+        while stall.stalled_for().is_some() {
+            if last_attempt.is_none_or(|last_attempt| last_attempt.elapsed() >= SUCCESSOR_TIMEOUT) && is_core_responsive(&raft).await {
+                if let Some(successor) = transfer.start(&tried).await {
+                    tracing::warn!(successor, after = ?started.elapsed(), "transferring leadership because of a disk stall");
+                    gauges.stall_transfers.inc();
                     tried.push(successor);
                 } else {
-                    // None left: begin again, if this node still leads.
+                    // No candidate is left. Start over, in case this node is still the leader.
                     tried.clear();
                 }
-                asked = Some(Instant::now());
+                last_attempt = Some(Instant::now());
             }
             tick.tick().await;
         }
-        elections.allow(Obstacle::Stall);
+        elections.unblock(ElectionBlocker::Stall);
         gauges.log.fsync_stalled.set(0);
-        tracing::info!(after = ?begun.elapsed(), "the log's disk answers again");
+        tracing::info!(after = ?started.elapsed(), "the log's disk has recovered from the stall");
     }
 }
 
-/// Whether Raft's core is at work. If it is not it has a vote to save, and leads no more.
-async fn answers(raft: &Raft) -> bool {
+/// Returns whether the Raft core is responsive. If not, it is saving a vote and is no longer the leader.
+async fn is_core_responsive(raft: &Raft) -> bool {
     matches!(tokio::time::timeout(CORE_TIMEOUT, raft.with_raft_state(|_| ())).await, Ok(Ok(())))
 }

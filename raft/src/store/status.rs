@@ -1,64 +1,63 @@
-//! How the cluster and this node stand.
+//! Status of the cluster and of this node.
 
 use std::time::Duration;
 
 use crate::consensus::member::Member;
 use crate::peer::message::StatusV1;
-use crate::state::quarantine::Difference;
+use crate::state::quarantine::Divergence;
 
-/// The cluster as a node sees it.
+/// The cluster status as seen by one node.
 #[derive(Debug, Clone)]
 pub struct ClusterStatus {
-    /// How the node itself stands.
+    /// The reporting node's own status.
     pub node: NodeStatus,
-    /// What every member can do; see [`Change::Upgrade`](crate::membership::change::Change::Upgrade).
+    /// The feature level that every member supports. See [`Change::Upgrade`](crate::membership::change::Change::Upgrade).
     pub level: u16,
-    /// Whether a change of the voters has begun and is not done: `members` has both those that come and those that go. A
-    /// leader finishes it, also one that did not begin it.
+    /// Whether a change of voters is in progress. If so, `members` includes both the incoming and the outgoing voters. Any leader completes the change, even one that did not start it.
     pub is_changing: bool,
-    /// Who belongs to it.
+    /// The cluster's members.
     pub members: Vec<MemberStatus>,
 }
 
-/// A member as this node sees it.
+/// A member's status as seen by this node.
 #[derive(Debug, Clone)]
 pub struct MemberStatus {
-    /// Its Raft id.
+    /// The member's Raft ID.
     pub id: u64,
-    /// Its name and peer address.
+    /// The member's name and peer address.
     pub member: Member,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// The newest level that its build knows; `None` while it has not said so.
+    /// The highest feature level that the member's build supports, or `None` if it has not reported one yet.
     pub level_max: Option<u16>,
-    /// What it said of itself, or why it said nothing.
+    /// The member's own report, or the error from requesting it.
     pub report: Result<MemberReport, String>,
-    /// Time since it last answered the leader; only the leader knows.
+    /// Time since the member last responded to the leader. Available only on the leader.
     pub last_contact: Option<Duration>,
 }
 
-/// What a member says of itself.
+/// A member's report of its own status.
 #[derive(Debug, Clone)]
 pub struct MemberReport {
-    /// Version of its binary.
+    /// Version of the member's binary.
     pub version: String,
-    /// `host:port` of its HTTP listener.
+    /// The `host:port` of the member's HTTP listener.
     pub http: String,
     /// `leader`, `follower`, `candidate`, `learner` or `shutdown`.
     pub state: String,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// The last entry in its log.
+    /// Index of the last log entry.
     pub last_log_index: u64,
-    /// The last entry that it applied.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Keys in its state.
+    /// Number of keys.
     pub keys: u64,
-    /// Bytes of data in its state.
+    /// Size of the stored data in bytes.
     pub data_bytes: u64,
-    /// Free bytes on its disk.
+    /// Free disk space in bytes.
     pub disk_free_bytes: u64,
-    /// Hash of its state at `applied_index`; equal on members with the same one.
+    /// The state hash at `applied_index`. Identical on all members with the same applied index.
     pub state_hash: u64,
 }
 
@@ -79,29 +78,29 @@ impl From<StatusV1> for MemberReport {
     }
 }
 
-/// How this node stands at the moment; cheap to ask.
+/// This node's current status. Cheap to obtain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
     /// This node's term.
     pub term: u64,
-    /// Id and name of the leader, when one is known.
+    /// The leader's ID and name, if known.
     pub leader: Option<(u64, String)>,
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub is_leader: bool,
-    /// Whether this node takes part: voter or learner, not stopped.
+    /// Whether Raft is running on this node, as a voter or a learner.
     pub is_running: bool,
-    /// Whether it has applied what was committed when it started.
+    /// Whether this node has applied everything that was committed when it started.
     pub is_caught_up: bool,
-    /// Entries that are committed, as far as this node knows, and not applied here.
+    /// Number of entries that this node knows to be committed but has not applied.
     pub apply_lag: u64,
-    /// Whether the disk has less room than it must have.
+    /// Whether free disk space is below the required minimum.
     pub is_disk_low: bool,
-    /// For how long an fsync of the log has not returned, when that is longer than it should.
+    /// Duration of the pending fsync of the log, if it has exceeded the stall timeout.
     pub fsync_stall: Option<Duration>,
-    /// Whether it has no vote.
+    /// Whether this node is a learner.
     pub is_learner: bool,
-    /// Why it is no member any more; `None` while it is one.
+    /// The reason that this node was removed from the cluster, or `None` while it is a member.
     pub removed: Option<String>,
-    /// Why this node is out of service, when its data differs from that of the majority.
-    pub quarantine: Option<Difference>,
+    /// The cause of the quarantine, if this node's data differs from the majority's.
+    pub quarantine: Option<Divergence>,
 }

@@ -1,8 +1,6 @@
 //! Stops a single-node cluster that was bootstrapped in place of a member with a lost disk.
 //!
-//! If the other members are unreachable at that moment, the empty node cannot tell a lost disk from a
-//! first start. It finds out when one of them calls. It then stops, and refuses to start until an
-//! operator decides which cluster is the right one.
+//! If the other members are unreachable at that moment, the empty node cannot distinguish a lost disk from a first start. It finds out when one of them connects. It then stops, and refuses to start until an operator decides which cluster is the right one.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,41 +11,41 @@ use tokio::sync::watch;
 use crate::disk::data_dir::{Identity, SUPERSEDED};
 use crate::disk::marker;
 use crate::membership::initial::BootstrapPolicy;
-use crate::peer::members::Processes;
-use crate::state::machine::Published;
+use crate::peer::members::PeerRegistry;
+use crate::state::machine::StateHandle;
 use crate::store::errors::OpenError;
 use crate::threads::blocking::blocking;
 
 /// Rejects a data directory that was marked as superseded.
 pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
     match std::fs::read_to_string(data_dir.join(SUPERSEDED)) {
-        Ok(caller) => Err(error(data_dir, caller)),
+        Ok(caller) => Err(superseded_error(data_dir, caller)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(OpenError::Storage(error)),
     }
 }
 
-/// Marks the data directory and fails the node when another cluster calls it as a member.
+/// Marks the data directory and fails the node if another cluster contacts it as one of its members.
 pub(crate) async fn watch(
     identity: Identity,
     policy: BootstrapPolicy,
-    processes: Arc<Processes>,
-    published: Published,
+    processes: Arc<PeerRegistry>,
+    state_handle: StateHandle,
     data_dir: PathBuf,
-    failing: watch::Sender<Option<String>>,
+    failure_sender: watch::Sender<Option<String>>,
 ) {
-    // A cluster that an operator created by a command deliberately replaces the old one.
+    // A cluster that an operator created explicitly is meant to replace the old one.
     let is_unattended = if identity.is_restored() { policy.restores_backup } else { !policy.is_manual };
     if !is_unattended || identity.initial_members.len() > 1 {
         return;
     }
-    // An address that was mistyped when adding a member to another cluster comes with a different ID.
+    // If this address was merely mistyped when adding a member to another cluster, the node ID differs.
     let is_for_this_node = |id: u64| id == identity.node_id || identity.is_restored();
     let mut calls = processes.foreign_caller.subscribe();
     let call = calls.wait_for(|call| call.as_ref().is_some_and(|(_, id)| is_for_this_node(*id)));
     let Ok(Some((caller, _))) = call.await.map(|call| call.clone()) else { return };
     // Other nodes have joined, so an operator chose this cluster.
-    if published.look(|state| state.membership.nodes().count() > 1) {
+    if state_handle.with_state(|state| state.membership.nodes().count() > 1) {
         return;
     }
     let (path, content) = (data_dir.join(SUPERSEDED), caller.clone());
@@ -55,9 +53,9 @@ pub(crate) async fn watch(
     if let Err(error) = written.map_err(io::Error::other).flatten() {
         tracing::warn!(%error, "failed to mark the data directory as superseded");
     }
-    failing.send_replace(Some(error(&data_dir, caller).to_string()));
+    failure_sender.send_replace(Some(superseded_error(&data_dir, caller).to_string()));
 }
 
-fn error(data_dir: &Path, caller: String) -> OpenError {
+fn superseded_error(data_dir: &Path, caller: String) -> OpenError {
     OpenError::Superseded { marker: data_dir.join(SUPERSEDED).display().to_string(), caller }
 }

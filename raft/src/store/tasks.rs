@@ -1,4 +1,4 @@
-//! What goes on in the background while a store is open.
+//! Background tasks that run while a store is open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,45 +14,44 @@ use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoints;
 use crate::consensus::types::TypeConfig;
-use crate::disk::room::Disk;
+use crate::disk::room::DiskMonitor;
 use crate::log::LogStore;
-use crate::state::machine::{Published, Raft};
+use crate::state::machine::{StateHandle, Raft};
 use crate::store::leader::READ_INDEX_TIMEOUT;
 use crate::store::options::StoreOptions;
 
-/// How often a failure of Raft is looked for; it answers nothing any more as soon as it failed.
+/// Interval between checks for a Raft failure. The check is not urgent, because a failed Raft instance immediately stops serving requests.
 const FAILURE_TICK: Duration = Duration::from_millis(100);
 
-/// How often the need for a checkpoint is looked at.
+/// Interval between checks for whether a checkpoint is due.
 const CHECKPOINT_TICK: Duration = Duration::from_millis(200);
 
-/// While the disk is low, so many checkpoints and the log that waits for them fit into `storage.disk_free_min`.
+/// While disk space is low, checkpoints are sized so that this many, along with the log that they cover, fit in `storage.disk_free_min`.
 const CHECKPOINTS_PER_RESERVE: u64 = 8;
 
-/// How often the need to purge the log is looked at.
+/// Interval between checks for whether the log can be purged.
 const PURGE_TICK: Duration = Duration::from_millis(500);
 
-/// Nothing is kept for a follower that has not answered for so long: it is not catching up.
+/// A follower that has not responded for this long is not considered to be catching up, and no log is retained for it.
 const CATCHING_UP_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Tells when openraft cannot go on. Looks now and then instead of at each change of the metrics,
-/// which come several times a write.
+/// Reports a fatal failure of openraft. Polls periodically instead of reacting to every metrics change, because the metrics change several times per write.
 pub(super) async fn watch_failure(
     mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     log_failure: impl Fn() -> Option<String>,
-    failing: watch::Sender<Option<String>>,
+    failure_sender: watch::Sender<Option<String>>,
 ) {
     let mut tick = tokio::time::interval(FAILURE_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        // First: what it said last comes before the end.
+        // Check for a closed channel first, so that the state read below is the final one.
         let has_ended = matches!(metrics.changed().now_or_never(), Some(Err(_)));
         let state = metrics.borrow_watched().running_state.clone();
         let reason = match state {
-            // Whoever panics says nothing any more.
+            // A task that panics cannot report its state.
             Ok(()) if has_ended => "Raft panicked".to_owned(),
-            // Nobody waits for a purge, and a node that is cut off may write nothing else for long.
+            // Check the log directly: nothing awaits the result of a purge, and a partitioned node may not write anything else for a long time.
             Ok(()) => match log_failure() {
                 Some(reason) => reason,
                 None => continue,
@@ -60,42 +59,39 @@ pub(super) async fn watch_failure(
             Err(Fatal::Stopped) => return,
             Err(fatal) => fatal.to_string(),
         };
-        failing.send_replace(Some(reason));
+        failure_sender.send_replace(Some(reason));
         return;
     }
 }
 
-/// Waits until this node has applied what the cluster had committed when it started.
+/// Waits until this node has applied everything that the cluster had committed when the node started.
 ///
-/// openraft's `wait_for_recovery` waits for a moment at which the whole log is committed. While writes never pause,
-/// the log is always ahead, and there may be no such moment. What this node may have applied before it started lies
-/// in the log that it started with, so only that has to be committed.
-pub(super) async fn catch_up(raft: &Raft, published: &Published, caught_up: &watch::Sender<bool>) {
-    // The first word of a leader comes with what the log has at that moment: all that it had at the start, or more.
-    let Some(begun) = metrics_when(raft, |metrics| metrics.cluster_committed.is_some()).await else { return };
-    let Some(covered) = metrics_when(raft, |metrics| is_covered(metrics, begun.last_log_index)).await else {
+/// openraft's `wait_for_recovery` waits until the entire log is committed. Under continuous writes, the log is always ahead of the commit index, so that may never happen. Anything that this node applied before the restart is in the log that it started with, so only that part must be committed.
+pub(super) async fn catch_up(raft: &Raft, state: &StateHandle, caught_up: &watch::Sender<bool>) {
+    // When the first message from a leader arrives, the log contains at least everything it had at startup.
+    let Some(initial) = wait_for_metrics(raft, |metrics| metrics.cluster_committed.is_some()).await else { return };
+    let Some(covered) = wait_for_metrics(raft, |metrics| is_committed_through(metrics, initial.last_log_index)).await else {
         return;
     };
     let target = covered.cluster_committed.map_or(0, |id| id.index);
-    if published.subscribe().wait_for(|index| *index >= target).await.is_ok() {
+    if state.subscribe().wait_for(|index| *index >= target).await.is_ok() {
         caught_up.send_replace(true);
     }
 }
 
-/// Whether the cluster has committed the log up to `tail`, or to where it was cut off since: what a leader cuts off
-/// was never committed.
-fn is_covered(metrics: &RaftMetrics<TypeConfig>, tail: Option<u64>) -> bool {
+/// Returns whether the cluster has committed the log up to `tail`, or up to its current end if it was truncated since. Entries that a leader truncates were never committed.
+fn is_committed_through(metrics: &RaftMetrics<TypeConfig>, tail: Option<u64>) -> bool {
     metrics.cluster_committed.map(|id| id.index) >= tail.min(metrics.last_log_index)
 }
 
-/// The first metrics for which `holds`; `None` when Raft has stopped.
-async fn metrics_when(
+/// Waits for metrics that satisfy `predicate`. Returns `None` if Raft has stopped.
+async fn wait_for_metrics(
     raft: &Raft,
-    holds: impl Fn(&RaftMetrics<TypeConfig>) -> bool + Send + Sync,
+    predicate: impl Fn(&RaftMetrics<TypeConfig>) -> bool + Send + Sync,
 ) -> Option<RaftMetrics<TypeConfig>> {
     loop {
-        // Bounded waits, because the metrics do not change any more when Raft fails.
-        match raft.wait(Some(READ_INDEX_TIMEOUT)).metrics(&holds, "catching up").await {
+        // Wait with a timeout, because the metrics stop changing when Raft fails.
+        match raft.wait(Some(READ_INDEX_TIMEOUT)).metrics(&predicate, "catching up").await {
             Ok(metrics) => return Some(metrics),
             Err(WaitError::ShuttingDown) => return None,
             Err(WaitError::Timeout(..)) => {}
@@ -106,19 +102,16 @@ async fn metrics_when(
     }
 }
 
-/// Purges the log behind the checkpoints, as far as no node that is catching up needs it.
+/// Purges checkpointed log entries that no lagging follower needs.
 ///
-/// openraft itself would purge a fixed number of entries behind every checkpoint. Under load more than
-/// that is written while a follower receives and installs a snapshot: it would need the next one at once,
-/// for ever. openraft still refuses to purge what no checkpoint holds (invariant 4).
+/// On its own, openraft would retain a fixed number of entries before each checkpoint. Under load, more than that is written while a follower receives and installs a snapshot, so the follower would need another snapshot immediately and never catch up. openraft still refuses to purge entries that no checkpoint covers (invariant 4).
 ///
-/// Nothing is kept for anybody beyond `log_catch_up_bytes`, nor while the disk is low: without room the log would wait,
-/// and the checkpoint with it that lets it be purged.
+/// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk would block the log, and also the checkpoint that allows purging it.
 pub(super) async fn purge_log(
     raft: Raft,
     log: LogStore,
     checkpoints: Arc<Checkpoints>,
-    disk: Arc<Disk>,
+    disk: Arc<DiskMonitor>,
     options: StoreOptions,
 ) {
     let mut tick = tokio::time::interval(PURGE_TICK);
@@ -132,116 +125,114 @@ pub(super) async fn purge_log(
         }
         let bytes_max = if disk.is_low() { 0 } else { options.log_catch_up_bytes };
         let metrics = raft.metrics().borrow_watched().clone();
-        let heard = |id: &u64| {
-            let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(id).cloned().flatten());
-            heard.is_some_and(|at| at.into_inner().elapsed() < CATCHING_UP_SILENCE_MAX)
+        let is_reachable = |id: &u64| {
+            let last_ack = metrics.heartbeat.as_ref().and_then(|acks| acks.get(id).cloned().flatten());
+            last_ack.is_some_and(|at| at.into_inner().elapsed() < CATCHING_UP_SILENCE_MAX)
         };
-        let followers = metrics.replication.iter().flatten().filter(|(id, _)| heard(id));
-        let kept = Kept {
+        let followers = metrics.replication.iter().flatten().filter(|(id, _)| is_reachable(id));
+        let retention = LogRetention {
             entries: options.log_keep_entries,
-            behind: followers.map(|(_, matched)| matched.map_or(0, |id| id.index)).min(),
-            beyond: log.last_beyond(bytes_max),
+            slowest_match: followers.map(|(_, matched)| matched.map_or(0, |id| id.index)).min(),
+            over_limit_index: log.purge_index_for_size(bytes_max),
         };
-        let upto = kept.purgeable(checkpoint);
+        let upto = retention.purgeable(checkpoint);
         if upto > purged && raft.trigger().purge_log(upto).await.is_ok() {
             purged = upto;
         }
     }
 }
 
-/// What of the log is kept behind a checkpoint.
-struct Kept {
-    /// So many entries.
+/// The rules for retaining checkpointed log entries.
+struct LogRetention {
+    /// Number of entries to retain before the checkpoint.
     entries: u64,
-    /// What lies behind this index, which the slowest follower has that is there.
-    behind: Option<u64>,
-    /// Neither of them up to here, for lack of room.
-    beyond: u64,
+    /// The match index of the slowest reachable follower. Later entries are retained.
+    slowest_match: Option<u64>,
+    /// Entries up to this index exceed the size limit and are purged regardless of the other rules.
+    over_limit_index: u64,
 }
 
-impl Kept {
-    /// Up to where the log may go when `checkpoint` is durable.
+impl LogRetention {
+    /// Returns the last index that may be purged once `checkpoint` is durable.
     fn purgeable(&self, checkpoint: u64) -> u64 {
-        let unwanted = checkpoint.saturating_sub(self.entries).min(self.behind.unwrap_or(u64::MAX));
-        unwanted.max(self.beyond).min(checkpoint)
+        let unneeded = checkpoint.saturating_sub(self.entries).min(self.slowest_match.unwrap_or(u64::MAX));
+        unneeded.max(self.over_limit_index).min(checkpoint)
     }
 }
 
-/// Asks openraft for a checkpoint when enough was applied, or some time after anything was.
+/// Requests a checkpoint from openraft once enough entries or bytes have been applied, or the checkpoint interval has elapsed.
 pub(super) async fn trigger_checkpoints(
     raft: Raft,
-    published: Published,
+    state: StateHandle,
     checkpoints: Arc<Checkpoints>,
-    disk: Arc<Disk>,
+    disk: Arc<DiskMonitor>,
     options: StoreOptions,
 ) {
-    // Each needs room for what it writes while the log still has it, too.
+    // A checkpoint needs disk space for its data while the log still holds the same data.
     let checkpoint_bytes = options.checkpoint_bytes.min(options.disk_free_min / CHECKPOINTS_PER_RESERVE);
     let options_when_low = StoreOptions { checkpoint_bytes, ..options.clone() };
     let mut tick = tokio::time::interval(CHECKPOINT_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut due = Due { bytes_before: published.applied_bytes(), begun: Instant::now(), asked_for: 0 };
+    let mut schedule = CheckpointSchedule { bytes_at_request: state.applied_bytes(), requested_at: Instant::now(), requested_index: 0 };
     loop {
         tick.tick().await;
         let is_disk_low = disk.is_low();
-        checkpoints.note_disk(is_disk_low);
+        checkpoints.set_disk_low(is_disk_low);
         let options = if is_disk_low { &options_when_low } else { &options };
-        // Nothing is applied meanwhile, and what is at rest will be replaced. A sender that has gone is noticed within
-        // seconds, see peer/socket.rs.
+        // While a snapshot is being received, nothing is applied and the checkpoint is about to be replaced. A lost sender is detected within seconds (see peer/socket.rs).
         if checkpoints.is_receiving() {
             continue;
         }
-        let (applied, durable) = (published.applied_index(), checkpoints.last().revision());
-        let (bytes, now) = (published.applied_bytes(), Instant::now());
-        if due.is_next(applied, durable, bytes, now, options) {
-            checkpoints.hurry();
+        let (applied, durable) = (state.applied_index(), checkpoints.last().revision());
+        let (bytes, now) = (state.applied_bytes(), Instant::now());
+        if schedule.is_next_due(applied, durable, bytes, now, options) {
+            checkpoints.unthrottle();
         }
-        if due.look(applied, durable, bytes, now, options) && raft.trigger().snapshot().await.is_err() {
+        if schedule.should_request(applied, durable, bytes, now, options) && raft.trigger().snapshot().await.is_err() {
             // Raft has stopped.
             return;
         }
     }
 }
 
-/// When a checkpoint is due.
-struct Due {
-    /// Bytes applied when the last one was asked for.
-    bytes_before: u64,
-    /// When that was.
-    begun: Instant,
-    /// What it includes at least, by log index.
-    asked_for: u64,
+/// Tracks when the next checkpoint is due.
+struct CheckpointSchedule {
+    /// Number of bytes applied when the last checkpoint was requested.
+    bytes_at_request: u64,
+    /// Time of the last request.
+    requested_at: Instant,
+    /// The minimum log index that the requested checkpoint covers.
+    requested_index: u64,
 }
 
-impl Due {
-    /// Whether to ask for one now, when so much is applied, and so much durable.
+impl CheckpointSchedule {
+    /// Returns whether to request a checkpoint now, given the applied and durable log indexes.
     ///
-    /// openraft works on one at a time, and drops a request while it does without a word; also for a moment after
-    /// what it wrote is durable. So one that was asked for is asked for until it is there.
-    fn look(&mut self, applied: u64, durable: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
-        // Less, while a snapshot that was received is durable and not yet what is read.
+    /// openraft builds one checkpoint at a time and silently drops requests while it does, and for a moment after the checkpoint is durable. A request is therefore repeated until the checkpoint exists.
+    fn should_request(&mut self, applied: u64, durable: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
+        // `applied` can be lower while a received snapshot is durable but not yet installed.
         if applied <= durable {
             return false;
         }
-        if durable < self.asked_for {
+        if durable < self.requested_index {
             return true;
         }
         let is_due = self.is_due(applied - durable, bytes, now, options);
         if is_due {
-            *self = Self { bytes_before: bytes, begun: now, asked_for: applied };
+            *self = Self { bytes_at_request: bytes, requested_at: now, requested_index: applied };
         }
         is_due
     }
 
-    /// Whether the one after that which was asked for, and is not there yet, is due as well.
-    fn is_next(&self, applied: u64, durable: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
-        durable < self.asked_for && self.is_due(applied.saturating_sub(self.asked_for), bytes, now, options)
+    /// Returns whether the next checkpoint is already due while the requested one is still pending.
+    fn is_next_due(&self, applied: u64, durable: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
+        durable < self.requested_index && self.is_due(applied.saturating_sub(self.requested_index), bytes, now, options)
     }
 
     fn is_due(&self, entries: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
         entries >= options.checkpoint_entries
-            || bytes - self.bytes_before >= options.checkpoint_bytes
-            || now - self.begun >= options.checkpoint_interval
+            || bytes - self.bytes_at_request >= options.checkpoint_bytes
+            || now - self.requested_at >= options.checkpoint_interval
     }
 }
 
@@ -256,22 +247,22 @@ mod tests {
     use crate::membership::leading::MemberOptions;
 
     #[test]
-    fn a_log_that_keeps_growing_is_covered_when_what_it_began_with_is() {
+    fn catch_up_requires_only_initial_log_to_be_committed() {
         let covered = |tail, last_log_index, committed: Option<u64>| {
             let mut metrics = RaftMetrics::new_initial(1);
             metrics.last_log_index = last_log_index;
             metrics.cluster_committed = committed.map(|index| LogId::new_term_index(1, index));
-            is_covered(&metrics, tail)
+            is_committed_through(&metrics, tail)
         };
         assert!(!covered(Some(9), Some(9), Some(8)));
-        assert!(covered(Some(9), Some(20), Some(9)), "what came since may still be on its way");
-        assert!(!covered(Some(9), Some(8), Some(7)) && covered(Some(9), Some(8), Some(8)), "cut off");
-        assert!(covered(None, Some(5), Some(1)), "it began with nothing");
+        assert!(covered(Some(9), Some(20), Some(9)), "later entries may still be uncommitted");
+        assert!(!covered(Some(9), Some(8), Some(7)) && covered(Some(9), Some(8), Some(8)), "the log was truncated");
+        assert!(covered(None, Some(5), Some(1)), "the log was empty at startup");
     }
 
-    /// Else it would go on for ever, and call itself the leader.
+    /// Otherwise, the node would keep running and claim to be the leader indefinitely.
     #[tokio::test]
-    async fn a_node_whose_raft_panicked_fails_and_one_that_was_stopped_does_not() {
+    async fn raft_panic_fails_node_but_clean_stop_does_not() {
         for (last, expected) in [
             (Ok(()), Some("Raft panicked")),
             (Err(Fatal::Panicked), Some("panicked")),
@@ -279,42 +270,42 @@ mod tests {
         ] {
             let log_failure = || None;
             let (sender, metrics) = TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
-            let (failing, failure) = watch::channel(None);
-            let watching = tokio::spawn(watch_failure(metrics, log_failure, failing));
+            let (failure_sender, failure) = watch::channel(None);
+            let task = tokio::spawn(watch_failure(metrics, log_failure, failure_sender));
             tokio::time::sleep(2 * FAILURE_TICK).await;
-            assert!(!watching.is_finished() && failure.borrow().is_none());
+            assert!(!task.is_finished() && failure.borrow().is_none());
             let mut metrics = RaftMetrics::new_initial(1);
             metrics.running_state = last;
             assert!(sender.send(metrics).is_ok());
             drop(sender);
-            watching.await.unwrap();
+            task.await.unwrap();
             assert_eq!(failure.borrow().as_deref(), expected);
         }
     }
 
-    /// `chaos nemesis` found a node whose purge of the log had failed, and that went on while it was cut off.
+    /// Regression test: `chaos nemesis` found a partitioned node that kept running after a log purge had failed.
     #[tokio::test]
-    async fn a_node_fails_with_its_log_also_when_nobody_waits_for_it() {
+    async fn unawaited_log_failure_fails_node() {
         let (_sender, metrics) = TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
-        let (failing, failure) = watch::channel(None);
-        watch_failure(metrics, || Some("the disk is broken".to_owned()), failing).await;
+        let (failure_sender, failure) = watch::channel(None);
+        watch_failure(metrics, || Some("the disk is broken".to_owned()), failure_sender).await;
         assert_eq!(failure.borrow().as_deref(), Some("the disk is broken"));
     }
 
     #[test]
-    fn log_is_kept_for_who_needs_it_as_long_as_there_is_room() {
-        let purgeable = |behind, beyond| Kept { entries: 10, behind, beyond }.purgeable(100);
+    fn retains_log_for_followers_within_size_limit() {
+        let purgeable = |slowest_match, over_limit_index| LogRetention { entries: 10, slowest_match, over_limit_index }.purgeable(100);
         assert_eq!(purgeable(None, 0), 90);
         assert_eq!(purgeable(Some(95), 0), 90);
         assert_eq!(purgeable(Some(40), 0), 40, "a follower is catching up");
-        assert_eq!(purgeable(Some(40), 60), 60, "it needs more than there is room for");
+        assert_eq!(purgeable(Some(40), 60), 60, "the follower needs more than the size limit allows");
         assert_eq!(purgeable(Some(95), 98), 98, "large entries");
-        assert_eq!(purgeable(Some(40), 130), 100, "never what no checkpoint holds");
-        assert_eq!(Kept { entries: 10, behind: None, beyond: 0 }.purgeable(5), 0);
+        assert_eq!(purgeable(Some(40), 130), 100, "entries after the checkpoint must not be purged");
+        assert_eq!(LogRetention { entries: 10, slowest_match: None, over_limit_index: 0 }.purgeable(5), 0);
     }
 
     #[test]
-    fn a_checkpoint_is_asked_for_until_it_is_there() {
+    fn repeats_checkpoint_request_until_durable() {
         let options = StoreOptions {
             name: String::new(),
             data_dir: "".into(),
@@ -353,30 +344,30 @@ mod tests {
             backlog_bytes: 0,
             tracer: None,
         };
-        let begun = Instant::now();
-        let mut due = Due { bytes_before: 0, begun, asked_for: 0 };
-        let mut look = |applied, durable, bytes, seconds| {
-            due.look(applied, durable, bytes, begun + Duration::from_secs(seconds), &options)
+        let started = Instant::now();
+        let mut schedule = CheckpointSchedule { bytes_at_request: 0, requested_at: started, requested_index: 0 };
+        let mut should_request = |applied, durable, bytes, seconds| {
+            schedule.should_request(applied, durable, bytes, started + Duration::from_secs(seconds), &options)
         };
-        assert!(!look(0, 0, 0, 100), "nothing to write");
-        assert!(!look(9, 0, 90, 1));
-        assert!(look(10, 0, 100, 1));
-        // It may have been dropped; what is durable does not get further by itself.
-        assert!(look(11, 0, 110, 1) && look(25, 9, 250, 2));
-        assert!(!look(19, 10, 250, 3), "it is there");
-        assert!(look(19, 10, 1100, 3), "bytes since it was asked for");
-        assert!(!look(20, 19, 1200, 4));
-        assert!(!look(20, 19, 1200, 62));
-        assert!(look(20, 19, 1200, 63), "time since it was asked for");
-        assert!(!look(20, 20, 1200, 200));
-        assert!(!look(20, 30, 1200, 200), "a snapshot is being installed");
+        assert!(!should_request(0, 0, 0, 100), "nothing to write");
+        assert!(!should_request(9, 0, 90, 1));
+        assert!(should_request(10, 0, 100, 1));
+        // The request may have been dropped, so it is repeated until the durable index catches up.
+        assert!(should_request(11, 0, 110, 1) && should_request(25, 9, 250, 2));
+        assert!(!should_request(19, 10, 250, 3), "the checkpoint is durable");
+        assert!(should_request(19, 10, 1100, 3), "enough bytes were applied since the last request");
+        assert!(!should_request(20, 19, 1200, 4));
+        assert!(!should_request(20, 19, 1200, 62));
+        assert!(should_request(20, 19, 1200, 63), "enough time has passed since the last request");
+        assert!(!should_request(20, 20, 1200, 200));
+        assert!(!should_request(20, 30, 1200, 200), "a snapshot is being installed");
 
-        let due = Due { bytes_before: 0, begun, asked_for: 20 };
-        let is_next = |applied, durable, seconds| {
-            due.is_next(applied, durable, 0, begun + Duration::from_secs(seconds), &options)
+        let schedule = CheckpointSchedule { bytes_at_request: 0, requested_at: started, requested_index: 20 };
+        let is_next_due = |applied, durable, seconds| {
+            schedule.is_next_due(applied, durable, 0, started + Duration::from_secs(seconds), &options)
         };
-        assert!(!is_next(29, 10, 1), "the one that is written has time");
-        assert!(is_next(30, 10, 1) && is_next(21, 10, 60));
-        assert!(!is_next(30, 20, 60), "it is there");
+        assert!(!is_next_due(29, 10, 1), "the next checkpoint is not due yet");
+        assert!(is_next_due(30, 10, 1) && is_next_due(21, 10, 60));
+        assert!(!is_next_due(30, 20, 60), "the requested checkpoint is durable");
     }
 }

@@ -1,4 +1,4 @@
-//! Finds out what time it is for the cluster, stays with the leader, and notes it; see [`crate::time::clock`].
+//! Learns the cluster clock at startup, keeps it in sync with the leader, and persists the clock anchor. See [`crate::time::clock`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,108 +8,106 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::member::Member;
-use crate::peer::hello::Lane;
+use crate::peer::hello::Channel;
 use crate::peer::message::{RequestV1, ResponseV1};
 use crate::peer::once;
-use crate::store::leader::Routes;
+use crate::store::leader::LeaderRouter;
 use crate::threads::blocking::blocking;
-use crate::time::clock::{BootTime, Heard, wall_clock_ms};
-use crate::time::note::Note;
+use crate::time::clock::{BootTime, ClockSample, wall_clock_ms};
+use crate::time::note::ClockAnchor;
 
-/// How long a node may take to answer, which needs a connection first: three times there and back. It delays the first
-/// writes of a cluster of which a node hangs.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before the others are asked again, unless the leader changes; it doubles each time.
-const ASK_PAUSE: Duration = Duration::from_millis(100);
-/// How often a follower asks a leader that stays, and compares the clocks with what is noted. Crystals differ by less than a
-/// millisecond in ten seconds.
-const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for a clock request, which takes three round trips including connection setup. If a node is unresponsive, the cluster's first writes are delayed by this long.
+const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Initial delay before querying the other voters again, unless the leader changes. It doubles after each attempt.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a follower syncs with an unchanged leader and checks the clock anchor. Hardware clocks drift apart by less than a millisecond in ten seconds.
+const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Keeps this node's idea of the cluster's clock, and notes it at `path`, where `noted` is from before.
-pub(super) async fn keep(routes: Arc<Routes>, path: PathBuf, mut noted: Option<Note>) {
-    let mut leadership = routes.leadership.clone();
-    let mut pause = ASK_PAUSE;
-    while !find_out(&routes).await {
-        // A change, its end, or the pause: each is a reason to look again.
-        drop(tokio::time::timeout(pause, leadership.changed()).await);
-        pause = (pause * 2).min(NOTE_INTERVAL);
+/// Maintains this node's copy of the cluster clock and persists the clock anchor at `path`. `saved` is the anchor currently on disk.
+pub(super) async fn run(router: Arc<LeaderRouter>, path: PathBuf, mut saved: Option<ClockAnchor>) {
+    let mut leadership = router.leadership.clone();
+    let mut delay = INITIAL_RETRY_DELAY;
+    while !initialize_clock(&router).await {
+        // Retry whether leadership changed, the channel closed or the delay elapsed.
+        drop(tokio::time::timeout(delay, leadership.changed()).await);
+        delay = (delay * 2).min(SYNC_INTERVAL);
     }
     let mut is_failing = false;
     loop {
-        let now = leadership.borrow_and_update().clone();
-        let mut rest = NOTE_INTERVAL;
-        if let (false, Some((id, leader))) = (now.here, &now.leader) {
-            match ask(&routes, *id, leader).await {
-                // Unless it leads itself by now.
-                Some(heard) if !routes.leadership.borrow().here => routes.local.clock.follow(heard),
+        let current = leadership.borrow_and_update().clone();
+        let mut next_sync = SYNC_INTERVAL;
+        if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
+            match query_clock(&router, *id, leader).await {
+                // Ignore the sample if this node has become the leader in the meantime.
+                Some(sample) if !router.leadership.borrow().is_leader => router.local.clock.follow(sample),
                 Some(_) => {}
-                None => rest = ANSWER_TIMEOUT,
+                None => next_sync = CLOCK_REQUEST_TIMEOUT,
             }
         }
-        if let Some(note) = note(&routes).filter(|note| note.is_news(noted)) {
-            match write(note, path.clone()).await {
-                Ok(()) => (noted, is_failing) = (Some(note), false),
-                // The old one is still there, and right but for what it was to be replaced for.
+        if let Some(anchor) = current_anchor(&router).filter(|anchor| anchor.should_replace(saved)) {
+            match write_anchor(anchor, path.clone()).await {
+                Ok(()) => (saved, is_failing) = (Some(anchor), false),
+                // The old anchor remains on disk and is still usable, only less accurate.
                 Err(error) if !is_failing => {
                     is_failing = true;
-                    tracing::warn!(%error, path = %path.display(), "cannot note the cluster's clock");
+                    tracing::warn!(%error, path = %path.display(), "failed to write the clock anchor");
                 }
                 Err(_) => {}
             }
         }
-        // A new leader's clock may be behind that of the last one.
-        if let Ok(Err(_)) = tokio::time::timeout(rest, leadership.changed()).await {
+        // Sync immediately after a leader change, because the new leader's clock may lag the previous one's.
+        if let Ok(Err(_)) = tokio::time::timeout(next_sync, leadership.changed()).await {
             return;
         }
     }
 }
 
-fn note(routes: &Routes) -> Option<Note> {
-    // In this order: what passes in between makes the clock slower after a stop, not faster.
-    Some(Note { clock_ms: routes.local.clock.now_ms()?, wall_ms: wall_clock_ms() })
+fn current_anchor(router: &LeaderRouter) -> Option<ClockAnchor> {
+    // Read the cluster clock first. Any delay between the two reads then makes the clock late after a restart, never early.
+    Some(ClockAnchor { clock_ms: router.local.clock.now_ms()?, wall_ms: wall_clock_ms() })
 }
 
-async fn write(note: Note, path: PathBuf) -> std::io::Result<()> {
-    blocking(move || note.write(&path)).await.map_err(std::io::Error::other)?
+async fn write_anchor(anchor: ClockAnchor, path: PathBuf) -> std::io::Result<()> {
+    blocking(move || anchor.write(&path)).await.map_err(std::io::Error::other)?
 }
 
-/// Asks the other voters; false when the clock is not known yet.
-async fn find_out(routes: &Routes) -> bool {
-    let local = &routes.local;
+/// Queries the other voters for the cluster clock. Returns `false` if it is still unknown.
+async fn initialize_clock(router: &LeaderRouter) -> bool {
+    let local = &router.local;
     let membership = Arc::clone(&local.raft.server_metrics().borrow_watched().membership_config);
     let others = membership.membership().voter_ids().filter(|id| id != local.raft.node_id());
-    let asked = others.filter_map(|id| membership.membership().get_node(&id).map(|member| (id, member)));
-    let heard = join_all(asked.map(|(id, member)| ask(routes, id, member))).await;
-    let heard: Vec<Heard> = heard.into_iter().flatten().collect();
-    if local.clock.learn(&heard) {
+    let voters = others.filter_map(|id| membership.membership().get_node(&id).map(|member| (id, member)));
+    let samples = join_all(voters.map(|(id, member)| query_clock(router, id, member))).await;
+    let samples: Vec<ClockSample> = samples.into_iter().flatten().collect();
+    if local.clock.learn(&samples) {
         return true;
     }
-    if !routes.leadership.borrow().here {
+    if !router.leadership.borrow().is_leader {
         return false;
     }
     let stamp_ms = local.published.clock_ms();
-    local.clock.settle(local.clock.estimate_ms(stamp_ms), BootTime::now(), &heard);
-    local.clock.raise(stamp_ms);
-    // A new cluster has none yet.
+    local.clock.set_from_estimates(local.clock.estimate_ms(stamp_ms), BootTime::now(), &samples);
+    local.clock.advance_to(stamp_ms);
+    // A new cluster has no timestamp yet.
     if stamp_ms > 0 {
         let since_write = local.clock.now_ms().unwrap_or(0).saturating_sub(stamp_ms);
         tracing::info!(
-            members = heard.len() + 1,
+            members = samples.len() + 1,
             since_write = ?Duration::from_millis(since_write),
-            "the whole cluster was down: its clock goes on by the wall clocks"
+            "the entire cluster was down; resuming the cluster clock from the wall clocks"
         );
     }
     true
 }
 
-async fn ask(routes: &Routes, id: u64, member: &Member) -> Option<Heard> {
-    let hello = routes.peers.hello(Lane::Vital, id);
-    let answer = once::ask(&member.peer, &hello, &routes.peers.processes, &RequestV1::Clock);
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
-    match answer {
-        Ok(Ok((ResponseV1::Clock(clock), _))) => Some(Heard { clock, answered: BootTime::now() }),
+async fn query_clock(router: &LeaderRouter, id: u64, member: &Member) -> Option<ClockSample> {
+    let handshake = router.peers.handshake(Channel::Control, id);
+    let response = once::call(&member.peer, &handshake, &router.peers.registry, &RequestV1::Clock);
+    let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, response).await;
+    match response {
+        Ok(Ok((ResponseV1::Clock(clock), _))) => Some(ClockSample { clock, received_at: BootTime::now() }),
         other => {
-            tracing::debug!(%member, answer = ?other, "a member did not tell the time");
+            tracing::debug!(%member, response = ?other, "failed to get the cluster clock from a member");
             None
         }
     }

@@ -1,4 +1,4 @@
-//! Comparing the members when somebody asks for it; see [`crate::store::verifying`].
+//! On-demand comparison of the members' states. See [`crate::store::verifying`].
 
 use std::time::Duration;
 
@@ -7,13 +7,12 @@ use crate::store::errors::WriteError;
 use crate::store::verifying::verdict::Verification;
 
 impl Store {
-    /// Compares what all members hold at one log index. Takes as long as they need to hash it: about a second for each
-    /// GiB on an idle machine, and five minutes at most.
+    /// Compares the state of all members at one log index. Takes as long as they need to hash it: about one second per GiB on an idle machine, and at most five minutes.
     ///
     /// # Errors
-    /// As [`Store::write`]: there is no leader.
+    /// Fails like [`Store::write`] if there is no leader.
     pub async fn verify(&self) -> Result<Verification, WriteError> {
         let stopped = || WriteError::NoLeader { waited: Duration::ZERO };
-        self.verifier.ask().await.unwrap_or_else(|| Err(stopped()))
+        self.verifier.request().await.unwrap_or_else(|| Err(stopped()))
     }
 }

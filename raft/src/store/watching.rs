@@ -1,4 +1,4 @@
-//! Watching keys.
+//! The store's watch API.
 
 use crate::state::event::EventId;
 use crate::state::watch::Watcher;
@@ -13,24 +13,23 @@ impl Store {
     /// [`WatchError::Compacted`] if this node's history does not reach back to `after`. [`WatchError::Read`] if
     /// the node cannot confirm that it is current, or does not reach `after` within the request timeout.
     pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
-        if let Some(reason) = self.leading.removed() {
+        if let Some(reason) = self.coordinator.removal_reason() {
             return Err(ReadError::Removed(reason).into());
         }
         let view = self.view_within(self.options.election_timeout_max).await?;
-        self.view_from(view, after.map_or(0, EventId::revision)).await?;
+        self.view_at_least(view, after.map_or(0, EventId::revision)).await?;
         // A batch becomes visible before its events are recorded. Both happen under the state lock.
-        let watcher = self.published.look(|_| self.watches.watch(prefix, after));
-        watcher.map_err(|oldest| WatchError::Compacted { after: after.unwrap_or(EventId::whole(0)), oldest })
+        let watcher = self.state.with_state(|_| self.watches.watch(prefix, after));
+        watcher.map_err(|oldest| WatchError::Compacted { after: after.unwrap_or(EventId::end_of(0)), oldest })
     }
 
-    /// Ends all watchers, and those to come: they get [`Watched::Stopped`](crate::state::watch::Watched::Stopped).
-    pub fn end_watchers(&self) {
-        self.watches.end();
+    /// Stops all current and future watchers with [`Watched::Stopped`](crate::state::watch::Watched::Stopped).
+    pub fn stop_watchers(&self) {
+        self.watches.stop();
     }
 
-    /// The time by which times to live end, as this node knows it: milliseconds since the Unix epoch. Not
-    /// behind what it has applied.
+    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since the Unix epoch. It is never earlier than the last applied command.
     pub fn now_ms(&self) -> u64 {
-        self.clock_ms_behind(self.published.clock_ms())
+        self.clock_ms_at_least(self.state.clock_ms())
     }
 }

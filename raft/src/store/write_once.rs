@@ -1,50 +1,46 @@
-//! Writes that are applied once, however often they are sent.
+//! Idempotent writes, which are applied once no matter how often they are sent.
 
 use std::time::Duration;
 
 use crate::command::Command;
 use crate::command::context::WriteContext;
 use crate::command::op::{IdempotencyKey, Op};
-use crate::consensus::outcome::Written;
+use crate::consensus::outcome::CommittedWrite;
 use crate::store::errors::WriteError;
 use crate::store::{Delivery, Store};
 
 impl Store {
-    /// Writes through the leader, once however often it is called with the same `key` and operation:
-    /// the later ones get the answer of the first. For as long as answers are kept, see
-    /// [`StoreOptions::idempotency_window`](crate::store::options::StoreOptions::idempotency_window). `age` is how long ago the caller
-    /// sent the first one.
+    /// Performs an idempotent write through the leader. Repeated calls with the same `key` and operation return the first call's response for as long as it is cached (see [`StoreOptions::idempotency_window`](crate::store::options::StoreOptions::idempotency_window)). `age` is the time since the caller first sent the write.
     ///
-    /// What may have been proposed is sent again while there is time, which does no harm here.
+    /// An attempt with an unknown outcome is retried until the timeout, which is safe here.
     ///
     /// # Errors
-    /// As [`Store::write`]. [`WriteError::OutcomeUnknown`] also when the answer to the first one may be forgotten.
-    pub async fn write_once(
+    /// See [`Store::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may no longer be cached.
+    pub async fn write_idempotent(
         &self,
         context: &WriteContext,
         op: &Op,
         key: &IdempotencyKey,
         age: Duration,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<CommittedWrite, WriteError> {
         let (window, request_timeout) = (self.options.idempotency_window, self.options.request_timeout);
-        let left = time_left(window, age, request_timeout);
-        if left.is_zero() {
+        let remaining = time_left(window, age, request_timeout);
+        if remaining.is_zero() {
             let reason = format!(
-                "it was sent first {age:.0?} ago, and answers are kept for {window:?}: it might be applied again"
+                "the request was first sent {age:.0?} ago and responses are cached for {window:?}, so a retry might be applied twice"
             );
             return Err(WriteError::OutcomeUnknown { reason });
         }
         let encode = || Command::encode_once(context, op, key, window);
-        self.submit(encode, Delivery::Idempotent, request_timeout.min(left)).await
+        self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining)).await
     }
 }
 
-/// For how long a write that was sent first `age` ago may still be sent.
+/// Returns how much longer a write that was first sent `age` ago may be retried.
 ///
-/// A leader that gets it may propose it nearly a request timeout later, whether this node still waits or not. The first
-/// answer must still be kept then.
+/// A leader may propose the write almost a full request timeout after receiving it, even if this node has stopped waiting. The first response must still be cached at that point.
 ///
-/// **Known shortcoming.** Of a window that is shorter than two request timeouts half has to do for that.
+/// **Known limitation.** If the window is shorter than two request timeouts, the safety margin is only half the window.
 fn time_left(window: Duration, age: Duration, request_timeout: Duration) -> Duration {
     window.saturating_sub(request_timeout.min(window / 2)).saturating_sub(age)
 }
@@ -54,12 +50,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_leader_may_hold_back_is_not_sent_at_the_end_of_the_window() {
+    fn reserves_safety_margin_at_end_of_window() {
         let left = |window, age| {
             time_left(Duration::from_secs(window), Duration::from_secs(age), Duration::from_secs(5)).as_secs()
         };
         assert_eq!([left(600, 0), left(600, 590), left(600, 594)], [595, 5, 1]);
         assert_eq!([left(600, 595), left(600, 599), left(600, 700)], [0; 3]);
-        assert_eq!(left(4, 0), 2, "a short window is of some use");
+        assert_eq!(left(4, 0), 2, "a short window must remain usable");
     }
 }

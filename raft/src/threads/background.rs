@@ -1,4 +1,4 @@
-//! Work that may take its time, on threads of low priority.
+//! Runs non-urgent work on low-priority threads.
 
 use std::future::Future;
 use std::io;
@@ -9,11 +9,10 @@ use futures_util::future::Either;
 
 use crate::sys;
 
-/// Runs `work` on a thread of its own. What is returned resolves when the work is done; dropping it
-/// does not stop the work.
+/// Runs `work` on a dedicated low-priority thread. The returned future resolves when the work is done. Dropping it does not stop the work.
 ///
 /// # Errors
-/// When the thread cannot be started, and those of `work`.
+/// Fails if the thread cannot be spawned, and propagates errors from `work`.
 pub(crate) fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -23,17 +22,17 @@ pub(crate) fn run<T: Send + 'static>(
         let done = tokio::spawn(async { work() });
         return Either::Left(async { done.await.map_err(io::Error::other)? });
     }
-    let done = on_a_thread(name, work);
+    let done = spawn_thread(name, work);
     #[cfg(test)]
     let done = Either::Right(done);
     done
 }
 
-/// As [`run`], for work on what comes while it lasts. It has all come when somebody waits for the end.
+/// Like [`run`], but for work that consumes input while it runs. All input must have been supplied by the time the future is awaited.
 ///
 /// # Errors
-/// As there.
-pub(crate) fn run_on_input<T: Send + 'static>(
+/// See [`run`].
+pub(crate) fn run_streaming<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
@@ -41,21 +40,21 @@ pub(crate) fn run_on_input<T: Send + 'static>(
     if turmoil::in_simulation() {
         return Either::Left(async { work() });
     }
-    let done = on_a_thread(name, work);
+    let done = spawn_thread(name, work);
     #[cfg(test)]
     let done = Either::Right(done);
     done
 }
 
-fn on_a_thread<T: Send + 'static>(
+fn spawn_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
-    let (done, result) = tokio::sync::oneshot::channel();
+    let (sender, result) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        be_polite();
-        // Whoever waited may be gone; then nobody needs the result.
-        drop(done.send(work()));
+        lower_priority();
+        // If the receiver was dropped, the result is not needed.
+        drop(sender.send(work()));
     });
     async move {
         started?;
@@ -63,39 +62,38 @@ fn on_a_thread<T: Send + 'static>(
     }
 }
 
-/// Runs `work` on a thread of low priority, which all threads that it starts inherit, and waits for it.
+/// Runs `work` on a low-priority thread and waits for it. Threads spawned by `work` inherit the priority.
 ///
 /// # Errors
-/// When the thread cannot be started, and those of `work`.
+/// Fails if the thread cannot be spawned, and propagates errors from `work`.
 ///
 /// # Panics
-/// When `work` does.
+/// Panics if `work` panics.
 pub(crate) fn with_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("background".to_owned()).spawn_scoped(scope, || {
-            be_polite();
+            lower_priority();
             work()
         })?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
-/// Drops `what` on a thread of low priority: a large state, or files, take a while. Gives the thread, or
-/// nothing when it was dropped at once for lack of one.
-pub(crate) fn dispose<T: Send + 'static>(what: T) -> Option<JoinHandle<()>> {
+/// Drops `value` on a low-priority thread, because freeing a large state or deleting files is slow. Returns the thread, or `None` if none could be spawned and the value was dropped immediately.
+pub(crate) fn dispose<T: Send + 'static>(value: T) -> Option<JoinHandle<()>> {
     #[cfg(test)]
     if turmoil::in_simulation() {
         return None;
     }
-    let disposing = std::thread::Builder::new().name("dispose".to_owned()).spawn(move || {
-        be_polite();
-        drop(what);
+    let spawned = std::thread::Builder::new().name("dispose".to_owned()).spawn(move || {
+        lower_priority();
+        drop(value);
     });
-    disposing.inspect_err(|error| tracing::debug!(%error, "no thread to dispose of old state")).ok()
+    spawned.inspect_err(|error| tracing::debug!(%error, "failed to spawn a thread to free old state")).ok()
 }
 
-fn be_polite() {
+fn lower_priority() {
     if let Err(error) = sys::lower_thread_priority() {
-        tracing::debug!(%error, "cannot lower the priority of a thread");
+        tracing::debug!(%error, "failed to lower the thread's priority");
     }
 }

@@ -1,8 +1,8 @@
-//! Work that waits for the disk.
+//! Runs work that blocks on disk I/O.
 
 use tokio::task::JoinHandle;
 
-/// Runs `work` where it holds up nobody else.
+/// Runs `work` on the blocking thread pool, so that it does not stall async tasks.
 pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     #[cfg(test)]
     if turmoil::in_simulation() {

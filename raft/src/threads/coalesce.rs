@@ -1,47 +1,45 @@
-//! One question for everyone who waits.
+//! Request coalescing: one request serves all waiting callers.
 
 use std::future::Future;
 
 use tokio::sync::{mpsc, oneshot};
 
-/// Callers that wait for a question to be asked; beyond it they wait to wait.
-const WAITING_MAX: usize = 64 * 1024;
+/// Capacity of the queue of waiting callers. When it is full, further callers block.
+const QUEUE_CAPACITY: usize = 64 * 1024;
 
-/// Answers many callers with one question.
+/// Serves many concurrent callers with a single request.
 ///
-/// At most one question is in flight. Whoever comes while it is shares the next one, never the one
-/// that was already asked: for a read index that would be stale.
-pub(crate) struct Coalesced<T> {
-    waiting: mpsc::Sender<oneshot::Sender<T>>,
+/// At most one request is in flight. Callers that arrive in the meantime share the next request, never the current one, whose result could be stale for a read index.
+pub(crate) struct Coalescer<T> {
+    sender: mpsc::Sender<oneshot::Sender<T>>,
 }
 
-impl<T: Clone + Send + 'static> Coalesced<T> {
-    /// Starts the task that asks `question`; it ends with the last handle.
-    pub(crate) fn new<F, A>(question: F) -> Self
+impl<T: Clone + Send + 'static> Coalescer<T> {
+    /// Spawns the task that calls `request`. The task exits when the last handle is dropped.
+    pub(crate) fn new<F, A>(request: F) -> Self
     where
         F: Fn() -> A + Send + 'static,
         A: Future<Output = T> + Send,
     {
-        let (waiting, mut queue) = mpsc::channel::<oneshot::Sender<T>>(WAITING_MAX);
+        let (sender, mut queue) = mpsc::channel::<oneshot::Sender<T>>(QUEUE_CAPACITY);
         tokio::spawn(async move {
             let mut waiters = Vec::new();
-            while queue.recv_many(&mut waiters, WAITING_MAX).await > 0 {
-                let answer = question().await;
+            while queue.recv_many(&mut waiters, QUEUE_CAPACITY).await > 0 {
+                let response = request().await;
                 for waiter in waiters.drain(..) {
                     // A waiter may have given up.
-                    drop(waiter.send(answer.clone()));
+                    drop(waiter.send(response.clone()));
                 }
             }
         });
-        Self { waiting }
+        Self { sender }
     }
 
-    /// The answer to a question that is asked after this call began; `None` only when the runtime
-    /// shuts down.
-    pub(crate) async fn ask(&self) -> Option<T> {
-        let (waiter, answer) = oneshot::channel();
-        self.waiting.send(waiter).await.ok()?;
-        answer.await.ok()
+    /// Returns the result of a request that starts after this call began. Returns `None` only if the runtime is shutting down.
+    pub(crate) async fn request(&self) -> Option<T> {
+        let (waiter, response) = oneshot::channel();
+        self.sender.send(waiter).await.ok()?;
+        response.await.ok()
     }
 }
 
@@ -55,11 +53,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_comes_late_gets_the_next_answer() {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let may_answer = Arc::new(Semaphore::new(0));
-        let (count, gate) = (Arc::clone(&asked), Arc::clone(&may_answer));
-        let coalesced = Arc::new(Coalesced::new(move || {
+    async fn late_callers_share_next_request() {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let may_respond = Arc::new(Semaphore::new(0));
+        let (count, gate) = (Arc::clone(&requests), Arc::clone(&may_respond));
+        let coalescer = Arc::new(Coalescer::new(move || {
             let number = count.fetch_add(1, Ordering::SeqCst) + 1;
             let gate = Arc::clone(&gate);
             async move {
@@ -67,24 +65,24 @@ mod tests {
                 number
             }
         }));
-        let ask = || {
-            let coalesced = Arc::clone(&coalesced);
-            tokio::spawn(async move { coalesced.ask().await.unwrap() })
+        let spawn_caller = || {
+            let coalescer = Arc::clone(&coalescer);
+            tokio::spawn(async move { coalescer.request().await.unwrap() })
         };
-        let first = ask();
-        while asked.load(Ordering::SeqCst) < 1 {
+        let first = spawn_caller();
+        while requests.load(Ordering::SeqCst) < 1 {
             tokio::task::yield_now().await;
         }
-        let late: Vec<_> = (0..100).map(|_| ask()).collect();
-        // All of them are queued: the question is still in flight.
-        while coalesced.waiting.max_capacity() - coalesced.waiting.capacity() < 100 {
+        let late: Vec<_> = (0..100).map(|_| spawn_caller()).collect();
+        // Wait until all of them are queued, while the first request is still in flight.
+        while coalescer.sender.max_capacity() - coalescer.sender.capacity() < 100 {
             tokio::task::yield_now().await;
         }
-        may_answer.add_permits(2);
+        may_respond.add_permits(2);
         assert_eq!(first.await.unwrap(), 1);
         for waiter in late {
             assert_eq!(waiter.await.unwrap(), 2);
         }
-        assert_eq!(asked.load(Ordering::SeqCst), 2);
+        assert_eq!(requests.load(Ordering::SeqCst), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! How work is spread over threads and time, so that no request waits for what nobody waits for.
+//! Scheduling utilities that keep background work from delaying requests.
 
 pub(crate) mod background;
 pub(crate) mod blocking;

@@ -1,92 +1,90 @@
-//! Work that is spread over time: a little, a rest, a little.
+//! Throttles background work by alternating short bursts of work with sleeps.
 //!
-//! A low priority alone does not keep background work out of the way of requests: who is woken while a
-//! processor is at such work waits until that has had its turn, some milliseconds, and a request is handed
-//! over between threads several times.
+//! A low priority alone does not keep background work from delaying requests. A thread that wakes while a CPU is running such work waits several milliseconds for the time slice to end, and each request passes between threads several times.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Shorter rests are not worth the wake-up.
-const REST_MIN: Duration = Duration::from_micros(200);
-/// Longer rests are not needed: what took longer waited for somebody else.
-const REST_MAX: Duration = Duration::from_millis(20);
+/// Minimum sleep. Shorter ones are not worth the cost of a wakeup.
+const SLEEP_MIN: Duration = Duration::from_micros(200);
+/// Maximum sleep. A burst that took longer was blocked, not using the CPU.
+const SLEEP_MAX: Duration = Duration::from_millis(20);
 
-/// Work that rests as long as it worked.
-pub(crate) struct Rests<'a> {
-    urgency: &'a Urgency,
+/// A throttle that makes a task sleep for as long as it has worked.
+pub(crate) struct Throttle<'a> {
+    control: &'a ThrottleControl,
     working_since: Instant,
 }
 
-impl<'a> Rests<'a> {
-    /// For work that begins now.
-    pub(crate) fn new(urgency: &'a Urgency) -> Self {
-        Self { urgency, working_since: Instant::now() }
+impl<'a> Throttle<'a> {
+    /// Creates a throttle for work that starts now.
+    pub(crate) fn new(control: &'a ThrottleControl) -> Self {
+        Self { control, working_since: Instant::now() }
     }
 
-    /// To be called after each bit of work.
-    pub(crate) fn rest(&mut self) {
-        let rest = self.working_since.elapsed().min(REST_MAX);
-        if rest >= REST_MIN {
-            self.urgency.wait(rest);
+    /// Sleeps for as long as the task has worked since the last sleep. Call this after each unit of work.
+    pub(crate) fn pause(&mut self) {
+        let duration = self.working_since.elapsed().min(SLEEP_MAX);
+        if duration >= SLEEP_MIN {
+            self.control.wait(duration);
             self.working_since = Instant::now();
         }
     }
 }
 
-/// Whether there is time for rests.
+/// A shared switch that turns throttling off when work becomes urgent.
 #[derive(Debug, Default)]
-pub(crate) struct Urgency {
-    state: Mutex<Hurry>,
+pub(crate) struct ThrottleControl {
+    state: Mutex<ThrottleMode>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Hurry {
+enum ThrottleMode {
     #[default]
-    No,
-    /// For what is at work now.
-    Once,
-    Always,
+    Enabled,
+    /// Throttling is off for the current task only.
+    Suspended,
+    Disabled,
 }
 
-impl Urgency {
-    /// There are no more rests in what is at work now.
-    pub(crate) fn once(&self) {
-        self.set(Hurry::Once);
+impl ThrottleControl {
+    /// Turns throttling off for the current task.
+    pub(crate) fn suspend(&self) {
+        self.set(ThrottleMode::Suspended);
     }
 
-    /// There are no rests any more: the node stops.
-    pub(crate) fn always(&self) {
-        self.set(Hurry::Always);
+    /// Turns throttling off permanently, because the node is stopping.
+    pub(crate) fn disable(&self) {
+        self.set(ThrottleMode::Disabled);
     }
 
-    /// Something else begins.
-    pub(crate) fn calm(&self) {
+    /// Turns throttling back on for a new task, unless it was disabled permanently.
+    pub(crate) fn resume(&self) {
         let mut state = self.lock();
-        if *state == Hurry::Once {
-            *state = Hurry::No;
+        if *state == ThrottleMode::Suspended {
+            *state = ThrottleMode::Enabled;
         }
     }
 
-    /// Whether the node stops.
-    pub(crate) fn is_always(&self) -> bool {
-        *self.lock() == Hurry::Always
+    /// Returns whether throttling is permanently off, which means that the node is stopping.
+    pub(crate) fn is_disabled(&self) -> bool {
+        *self.lock() == ThrottleMode::Disabled
     }
 
-    /// Waits for `time`, or until there is urgency.
-    pub(crate) fn wait(&self, time: Duration) {
-        let waited = self.changed.wait_timeout_while(self.lock(), time, |hurry| *hurry == Hurry::No);
+    /// Sleeps for `duration`, or until throttling is turned off.
+    pub(crate) fn wait(&self, duration: Duration) {
+        let waited = self.changed.wait_timeout_while(self.lock(), duration, |mode| *mode == ThrottleMode::Enabled);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn set(&self, hurry: Hurry) {
+    fn set(&self, mode: ThrottleMode) {
         let mut state = self.lock();
-        *state = hurry.max(*state);
+        *state = mode.max(*state);
         self.changed.notify_all();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Hurry> {
+    fn lock(&self) -> MutexGuard<'_, ThrottleMode> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -98,36 +96,36 @@ mod tests {
     const NEVER: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn rests_take_as_long_as_the_work() {
-        let urgency = Urgency::default();
-        let mut rests = Rests::new(&urgency);
+    fn sleeps_as_long_as_it_worked() {
+        let control = ThrottleControl::default();
+        let mut throttle = Throttle::new(&control);
         for _ in 0..3 {
-            let begun = Instant::now();
-            while begun.elapsed() < 2 * REST_MIN {
+            let started = Instant::now();
+            while started.elapsed() < 2 * SLEEP_MIN {
                 std::hint::spin_loop();
             }
-            rests.rest();
-            assert!(begun.elapsed() >= 4 * REST_MIN);
+            throttle.pause();
+            assert!(started.elapsed() >= 4 * SLEEP_MIN);
         }
     }
 
     #[test]
-    fn haste_ends_the_rests_of_one_work_or_of_all() {
-        let urgency = Urgency::default();
+    fn throttling_can_be_suspended_or_disabled() {
+        let control = ThrottleControl::default();
         std::thread::scope(|scope| {
-            scope.spawn(|| urgency.wait(NEVER));
-            urgency.once();
+            scope.spawn(|| control.wait(NEVER));
+            control.suspend();
         });
-        urgency.wait(NEVER);
-        urgency.calm();
-        let begun = Instant::now();
-        urgency.wait(2 * REST_MIN);
-        assert!(begun.elapsed() >= 2 * REST_MIN);
-        assert!(!urgency.is_always());
-        urgency.always();
-        urgency.once();
-        urgency.calm();
-        urgency.wait(NEVER);
-        assert!(urgency.is_always());
+        control.wait(NEVER);
+        control.resume();
+        let started = Instant::now();
+        control.wait(2 * SLEEP_MIN);
+        assert!(started.elapsed() >= 2 * SLEEP_MIN);
+        assert!(!control.is_disabled());
+        control.disable();
+        control.suspend();
+        control.resume();
+        control.wait(NEVER);
+        assert!(control.is_disabled());
     }
 }

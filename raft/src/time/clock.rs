@@ -1,26 +1,17 @@
-//! The cluster's clock: what times to live and idempotency windows are measured by.
+//! The cluster clock, which measures TTLs and idempotency windows.
 //!
-//! **Idea.** A leader stamps every command with it, and the state keeps the latest stamp. It counts milliseconds
-//! since the Unix epoch, but it is no node's wall clock: those may differ, and jump. A node knows it as a distance from
-//! its own [`BootTime`], which never jumps and goes on while the machine is suspended. So the clock goes on
-//! without messages, and without anything in the log, as long as one node that knows it runs.
+//! **Design.** The leader stamps every command with the cluster clock, and the state keeps the latest timestamp. The clock counts milliseconds since the Unix epoch but is independent of the nodes' wall clocks, which may disagree or jump. Each node stores it as an offset from its own [`BootTime`], which never jumps and advances while the machine is suspended. The clock therefore keeps running without messages or log entries, as long as at least one node that knows it is up.
 //!
-//! **How it is handed on.** A node that starts asks the others and goes on from the highest clock that one of
-//! them knows. From then on it follows the leader's, now and then and whenever another one leads, so that nodes whose crystals
-//! differ stay together. A new leader goes on from what it knows. An answer is older when it arrives than when it was given, so
-//! a clock that was handed on is behind by the time of one answer, and never ahead: what the leader before had given a time to
-//! live would go early.
+//! **Synchronization.** A starting node queries the others and adopts the highest clock that any of them knows. It then syncs with the leader periodically and after every leader change, which corrects hardware clock drift. A new leader continues from its own copy. Because a response takes time to arrive, a synced clock lags by the response latency and is never ahead. A clock that ran ahead would make the TTLs granted by the previous leader expire early.
 //!
-//! **After a stop of the whole cluster** nobody knows it. Only then wall clocks matter: each node has noted
-//! what its own showed at which time of the cluster ([`Note`]), so that one which is always wrong does no harm. The
-//! first leader takes the middle of what it and the others make of their notes, the lower one of two: a single wall
-//! clock that was set meanwhile moves nothing. The clock never goes back, and [`STOP_MAX`] bounds how far it goes on.
+//! **Full cluster restart.** After all nodes were down, none knows the clock. Only then are wall clocks used. Each node has persisted a pair of wall clock and cluster clock readings ([`ClockAnchor`]), so a wall clock with a constant error is harmless. The first leader takes the median of all nodes' estimates, or the lower of the two middle values, so a single wall clock that was changed in the meantime has no effect. The clock never goes backwards, and [`DOWNTIME_MAX`] limits how far it jumps forward.
 //!
 //! A leader that does not know the clock yet proposes nothing.
 //!
-//! **Known shortcomings.** When most wall clocks are set forward, by less than the bound, while the cluster is down, or
-//! within ten seconds before all nodes are killed, times to live end early by as much. A virtual machine that is paused from outside does not notice: its clock is behind until it follows a leader.
-//! When a leader dies before the others have followed it, the next one may be ahead of it by the time of one answer.
+//! **Known limitations.**
+//! - If most wall clocks are set forward by less than the limit, either while the cluster is down or within ten seconds before all nodes are killed, TTLs expire early by that amount.
+//! - A virtual machine that is paused by its host does not notice the pause, so its clock lags until it syncs with a leader.
+//! - If a leader dies before the others have synced with it, the next leader may be ahead of it by the latency of one response.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -28,13 +19,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::time::note::{self, Note, STOP_MAX};
+use crate::time::note::{self, ClockAnchor, DOWNTIME_MAX};
 use crate::{mutation, sys};
 
-/// The node has not heard of the clock since it started.
+/// Sentinel offset meaning that the node has not learned the cluster clock since startup.
 const UNKNOWN: i64 = i64::MIN;
 
-/// A moment by the clock that counts from the machine's start, suspended time included.
+/// An instant on the monotonic clock that counts from system boot, including time spent suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
 
@@ -52,7 +43,7 @@ impl BootTime {
         Self(Duration::from_millis(ms))
     }
 
-    /// Time from `earlier` until this moment; none when that is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -62,113 +53,112 @@ impl BootTime {
     }
 }
 
-/// What another node answered when it was asked for the clock.
+/// Another node's response to a clock request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Heard {
+pub(crate) struct ClockSample {
     pub(crate) clock: ClockV1,
-    /// After the answer arrived.
-    pub(crate) answered: BootTime,
+    /// A time at or after the arrival of the response.
+    pub(crate) received_at: BootTime,
 }
 
-/// How far the cluster's clock is ahead of [`BootTime`], in milliseconds.
-fn ahead(clock_ms: u64, at: BootTime) -> i64 {
+/// Returns the offset of the cluster clock from [`BootTime`], in milliseconds.
+fn offset(clock_ms: u64, at: BootTime) -> i64 {
     i64::try_from(clock_ms).unwrap_or(i64::MAX).saturating_sub(at.ms())
 }
 
-/// The cluster's clock as one node knows it.
+/// One node's copy of the cluster clock.
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// See [`ahead`]; or [`UNKNOWN`].
-    ahead_ms: AtomicI64,
-    /// What this node had noted when it started.
-    noted: Option<Note>,
-    disbelief: Once,
+    /// The clock's offset as computed by [`offset`], or [`UNKNOWN`].
+    offset_ms: AtomicI64,
+    /// The clock anchor that was on disk at startup.
+    anchor: Option<ClockAnchor>,
+    downtime_warning: Once,
 }
 
 impl Clock {
-    pub(crate) fn new(noted: Option<Note>) -> Self {
-        Self { ahead_ms: AtomicI64::new(UNKNOWN), noted, disbelief: Once::new() }
+    pub(crate) fn new(anchor: Option<ClockAnchor>) -> Self {
+        Self { offset_ms: AtomicI64::new(UNKNOWN), anchor, downtime_warning: Once::new() }
     }
 
-    /// What this node answers who asks for the clock; `stamp_ms` is the newest stamp in its state.
-    pub(crate) fn answer(&self, stamp_ms: u64) -> ClockV1 {
+    /// Returns this node's response to a clock request. `stamp_ms` is the latest timestamp in its state.
+    pub(crate) fn report(&self, stamp_ms: u64) -> ClockV1 {
         self.now_ms().map_or_else(|| ClockV1::Estimated(self.estimate_ms(stamp_ms)), ClockV1::Known)
     }
 
-    /// What the wall clock makes of the note.
+    /// Estimates the cluster clock from the clock anchor and the wall clock.
     pub(crate) fn estimate_ms(&self, stamp_ms: u64) -> u64 {
-        let estimate = note::estimate(self.noted, stamp_ms, wall_clock_ms());
-        if let Some(stopped) = estimate.disbelieved {
-            self.disbelief.call_once(|| {
+        let estimate = note::estimate(self.anchor, stamp_ms, wall_clock_ms());
+        if let Some(downtime) = estimate.ignored_downtime {
+            self.downtime_warning.call_once(|| {
                 tracing::warn!(
-                    days = stopped.as_secs() / 86_400,
-                    days_max = STOP_MAX.as_secs() / 86_400,
-                    "by this wall clock the cluster was down for longer than is believed: times to live go on as if it had not been down"
+                    days = downtime.as_secs() / 86_400,
+                    days_max = DOWNTIME_MAX.as_secs() / 86_400,
+                    "the wall clock indicates an implausibly long cluster downtime; TTLs resume as if there had been no downtime"
                 );
             });
         }
         estimate.clock_ms
     }
 
-    /// What a leader stamps commands with, in milliseconds since the Unix epoch; `None` until the node knows it.
+    /// Returns the cluster clock in milliseconds since the Unix epoch, or `None` if the node does not know it yet. The leader stamps commands with this value.
     pub(crate) fn now_ms(&self) -> Option<u64> {
         self.at(if mutation::is("standing-clock") { BootTime(Duration::ZERO) } else { BootTime::now() })
     }
 
     fn at(&self, now: BootTime) -> Option<u64> {
-        let ahead_ms = Some(self.ahead_ms.load(Ordering::Relaxed)).filter(|ahead_ms| *ahead_ms != UNKNOWN)?;
-        Some(u64::try_from(ahead_ms.saturating_add(now.ms())).unwrap_or(0))
+        let offset_ms = Some(self.offset_ms.load(Ordering::Relaxed)).filter(|offset_ms| *offset_ms != UNKNOWN)?;
+        Some(u64::try_from(offset_ms.saturating_add(now.ms())).unwrap_or(0))
     }
 
-    /// Goes on from the highest clock that another node knows; false when none does.
-    pub(crate) fn learn(&self, heard: &[Heard]) -> bool {
-        let known = heard.iter().filter_map(|heard| match heard.clock {
-            ClockV1::Known(clock_ms) => Some(behind(clock_ms, heard.answered)),
+    /// Adopts the highest clock that another node knows. Returns `false` if none of them knows it.
+    pub(crate) fn learn(&self, samples: &[ClockSample]) -> bool {
+        let known = samples.iter().filter_map(|sample| match sample.clock {
+            ClockV1::Known(clock_ms) => Some(offset_lower_bound(clock_ms, sample.received_at)),
             ClockV1::Estimated(_) => None,
         });
         let highest = known.max();
-        if let Some(ahead_ms) = highest {
-            self.ahead_ms.store(ahead_ms, Ordering::Relaxed);
+        if let Some(offset_ms) = highest {
+            self.offset_ms.store(offset_ms, Ordering::Relaxed);
         }
         highest.is_some()
     }
 
-    /// On the first leader after a stop of the whole cluster: goes on from the middle of all estimates, of which
-    /// `own_ms` is this node's at `now`, and the lower one of two.
-    pub(crate) fn settle(&self, own_ms: u64, now: BootTime, heard: &[Heard]) {
-        let mut estimates = vec![ahead(own_ms, now)];
-        estimates.extend(heard.iter().map(|heard| match heard.clock {
-            ClockV1::Known(clock_ms) | ClockV1::Estimated(clock_ms) => behind(clock_ms, heard.answered),
+    /// Sets the clock to the median of all estimates, or the lower of the two middle values. Called on the first leader after a full cluster restart. `own_ms` is this node's estimate at `now`.
+    pub(crate) fn set_from_estimates(&self, own_ms: u64, now: BootTime, samples: &[ClockSample]) {
+        let mut estimates = vec![offset(own_ms, now)];
+        estimates.extend(samples.iter().map(|sample| match sample.clock {
+            ClockV1::Known(clock_ms) | ClockV1::Estimated(clock_ms) => offset_lower_bound(clock_ms, sample.received_at),
         }));
         estimates.sort_unstable();
-        self.ahead_ms.store(estimates[(estimates.len() - 1) / 2], Ordering::Relaxed);
+        self.offset_ms.store(estimates[(estimates.len() - 1) / 2], Ordering::Relaxed);
     }
 
-    /// On a follower: the leader answered. By now its clock shows at least what it said.
-    pub(crate) fn follow(&self, heard: Heard) {
-        if let ClockV1::Known(clock_ms) = heard.clock {
-            self.ahead_ms.store(behind(clock_ms, heard.answered), Ordering::Relaxed);
+    /// Syncs a follower with the leader's response. The leader's clock is by now at least the reported value.
+    pub(crate) fn follow(&self, sample: ClockSample) {
+        if let ClockV1::Known(clock_ms) = sample.clock {
+            self.offset_ms.store(offset_lower_bound(clock_ms, sample.received_at), Ordering::Relaxed);
         }
     }
 
-    /// On a leader: an earlier one had got as far as `stamp_ms`.
-    pub(crate) fn raise(&self, stamp_ms: u64) {
-        self.raise_at(stamp_ms, BootTime::now());
+    /// Advances a leader's clock to at least `stamp_ms`, which an earlier leader had reached.
+    pub(crate) fn advance_to(&self, stamp_ms: u64) {
+        self.advance_to_at(stamp_ms, BootTime::now());
     }
 
-    fn raise_at(&self, stamp_ms: u64, now: BootTime) {
+    fn advance_to_at(&self, stamp_ms: u64, now: BootTime) {
         if self.at(now).is_some_and(|now_ms| now_ms < stamp_ms) {
-            self.ahead_ms.fetch_max(ahead(stamp_ms, now), Ordering::Relaxed);
+            self.offset_ms.fetch_max(offset(stamp_ms, now), Ordering::Relaxed);
         }
     }
 }
 
-/// As [`ahead`], for a clock that was cut to whole milliseconds before: not more than it is.
-fn behind(clock_ms: u64, at: BootTime) -> i64 {
-    ahead(clock_ms, at).saturating_sub(1)
+/// Like [`offset`], but returns a lower bound, because the clock readings were truncated to whole milliseconds.
+fn offset_lower_bound(clock_ms: u64, at: BootTime) -> i64 {
+    offset(clock_ms, at).saturating_sub(1)
 }
 
-/// This machine's wall clock, in milliseconds since the Unix epoch.
+/// Returns this machine's wall clock in milliseconds since the Unix epoch.
 pub(crate) fn wall_clock_ms() -> u64 {
     #[cfg(test)]
     if let Some(since_epoch) = turmoil::since_epoch() {
@@ -178,12 +168,12 @@ pub(crate) fn wall_clock_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The cluster's clock, in milliseconds since the Unix epoch; see [`crate::time::clock`].
+/// A reading of the cluster clock in milliseconds since the Unix epoch. See [`crate::time::clock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClockV1 {
-    /// It has gone on without a break.
+    /// The clock has run without interruption.
     Known(u64),
-    /// The node has not heard of it since it started; what its wall clock makes of its notes.
+    /// The node has not learned the clock since startup, and estimated it from its clock anchor and wall clock.
     Estimated(u64),
 }
 
@@ -196,43 +186,43 @@ mod tests {
         BootTime::from_ms(ms)
     }
 
-    fn heard(clock: ClockV1, answered_ms: u64) -> Heard {
-        Heard { clock, answered: at(answered_ms) }
+    fn sample(clock: ClockV1, received_ms: u64) -> ClockSample {
+        ClockSample { clock, received_at: at(received_ms) }
     }
 
     #[test]
-    fn who_starts_goes_on_from_the_highest_clock_that_is_known() {
+    fn starting_node_adopts_highest_known_clock() {
         let clock = Clock::new(None);
         assert_eq!(clock.at(at(5)), None);
-        clock.raise_at(7_000, at(5));
-        assert_eq!(clock.at(at(5)), None, "a stamp may be from long ago");
+        clock.advance_to_at(7_000, at(5));
+        assert_eq!(clock.at(at(5)), None, "a timestamp alone may be arbitrarily old");
         assert!(!clock.learn(&[]));
-        assert!(!clock.learn(&[heard(Estimated(9_000_000), 6)]));
+        assert!(!clock.learn(&[sample(Estimated(9_000_000), 6)]));
         assert_eq!(clock.at(at(6)), None);
-        // The second one was answered later, and says as much.
-        let all = [heard(Known(1_000), 20), heard(Known(1_005), 30), heard(Estimated(9_000), 11)];
+        // The second sample arrived later, so it does not imply a higher clock.
+        let all = [sample(Known(1_000), 20), sample(Known(1_005), 30), sample(Estimated(9_000), 11)];
         assert!(clock.learn(&all));
         assert_eq!(clock.at(at(20)), Some(999));
-        assert_eq!(clock.at(at(10_020)), Some(10_999), "it goes on by itself");
+        assert_eq!(clock.at(at(10_020)), Some(10_999), "the clock advances on its own");
     }
 
-    /// It would end times to live early when it takes over.
+    /// Otherwise, it would expire TTLs early after becoming the leader.
     #[test]
-    fn a_follower_is_never_ahead_of_its_leader() {
-        // The leader says 1,000, which arrives at 140.
+    fn follower_is_never_ahead_of_leader() {
+        // The leader reports 1,000, and the response arrives at 140.
         for before in [900, 999, 1_020, 5_000] {
             let clock = Clock::new(None);
-            clock.settle(before, at(140), &[]);
-            clock.follow(heard(Known(1_000), 140));
+            clock.set_from_estimates(before, at(140), &[]);
+            clock.follow(sample(Known(1_000), 140));
             assert_eq!(clock.at(at(140)), Some(999), "from {before}");
-            clock.follow(heard(Estimated(9_000), 141));
-            assert_eq!(clock.at(at(140)), Some(999), "a leader that does not know it says nothing");
+            clock.follow(sample(Estimated(9_000), 141));
+            assert_eq!(clock.at(at(140)), Some(999), "an estimate from the leader is ignored");
         }
     }
 
     #[test]
-    fn one_wall_clock_that_is_wrong_moves_nothing() {
-        for (own, others, settled) in [
+    fn single_wrong_wall_clock_has_no_effect() {
+        for (own, others, expected) in [
             (1_000, vec![], 1_000),
             (1_000, vec![9_000], 1_000),
             (9_000, vec![1_000], 999),
@@ -241,19 +231,19 @@ mod tests {
             (9_000, vec![1_000, 9_000, 1_002, 1_004], 1_003),
         ] {
             let clock = Clock::new(None);
-            let others: Vec<Heard> = others.iter().map(|ms| heard(Estimated(*ms), 50)).collect();
-            clock.settle(own, at(50), &others);
-            assert_eq!(clock.at(at(50)), Some(settled), "{own} and {others:?}");
+            let others: Vec<ClockSample> = others.iter().map(|ms| sample(Estimated(*ms), 50)).collect();
+            clock.set_from_estimates(own, at(50), &others);
+            assert_eq!(clock.at(at(50)), Some(expected), "{own} and {others:?}");
         }
     }
 
     #[test]
-    fn a_leader_does_not_stand_behind_the_stamps_before_it() {
+    fn leader_clock_advances_to_earlier_timestamps() {
         let clock = Clock::new(None);
-        clock.settle(1_000, at(0), &[]);
-        clock.raise_at(900, at(0));
+        clock.set_from_estimates(1_000, at(0), &[]);
+        clock.advance_to_at(900, at(0));
         assert_eq!(clock.at(at(0)), Some(1_000));
-        clock.raise_at(3_000, at(100));
+        clock.advance_to_at(3_000, at(100));
         assert_eq!((clock.at(at(100)), clock.at(at(101))), (Some(3_000), Some(3_001)));
     }
 }

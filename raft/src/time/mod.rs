@@ -1,4 +1,4 @@
-//! Time that all nodes agree on, and how old a view can be.
+//! The cluster clock and view freshness.
 
 pub(crate) mod clock;
 pub(crate) mod freshness;

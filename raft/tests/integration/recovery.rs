@@ -1,10 +1,9 @@
-//! A data directory in which something is missing or old: the node refuses to start and says what, or
-//! what is gone was not needed.
+//! Data directories with missing or outdated files. The node must either refuse to start and name the problem, or start with its data intact.
 
 #![allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a gauge holds small whole numbers"
+    reason = "the gauge holds small integers"
 )]
 
 use std::fs;
@@ -48,29 +47,29 @@ async fn write(store: &Store, keys: std::ops::Range<usize>) {
     }
 }
 
-fn purged(registry: &Registry) -> u64 {
+fn purged_index(registry: &Registry) -> u64 {
     let families = registry.gather();
     let family = families.iter().find(|family| family.name() == "hearth_raft_purged_index").unwrap();
     family.get_metric()[0].get_gauge().get_value() as u64
 }
 
-/// Everything below `dir`, directories before what is in them.
-fn everything(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+/// Lists `dir` recursively, with each directory before its contents.
+fn walk(dir: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
     let mut entries: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     entries.sort();
     for path in entries {
-        found.push(path.clone());
+        paths.push(path.clone());
         if path.is_dir() {
-            found.extend(everything(&path));
+            paths.extend(walk(&path));
         }
     }
-    found
+    paths
 }
 
-fn copied(from: &Path) -> TempDir {
+fn copy_dir(from: &Path) -> TempDir {
     let copy = TempDir::new().unwrap();
-    for path in everything(from).into_iter().filter(|path| !path.ends_with("ballast")) {
+    for path in walk(from).into_iter().filter(|path| !path.ends_with("ballast")) {
         let target = copy.path().join(path.strip_prefix(from).unwrap());
         if path.is_dir() {
             fs::create_dir(target).unwrap();
@@ -86,34 +85,34 @@ fn remove(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_missing_is_named_or_was_not_needed() {
+async fn missing_file_is_reported_or_harmless() {
     let dir = TempDir::new().unwrap();
     let store = open(dir.path()).await.unwrap();
     write(&store, 0..60).await;
     close(store).await;
-    let early = copied(dir.path());
+    let early = copy_dir(dir.path());
     let registry = Registry::new();
     let store = open_with(dir.path(), &registry).await.unwrap();
     let early_revision = store.revision();
     for round in 0.. {
         write(&store, 30..120).await;
         store.refresh_metrics();
-        if purged(&registry) > early_revision {
+        if purged_index(&registry) > early_revision {
             break;
         }
-        assert!(round < 1000, "the log is not purged");
+        assert!(round < 1000, "the log was not purged");
     }
     let expected = store.linearizable_view().await.unwrap();
     close(store).await;
 
-    let names: Vec<PathBuf> = everything(dir.path())
+    let names: Vec<PathBuf> = walk(dir.path())
         .into_iter()
         .map(|path| path.strip_prefix(dir.path()).unwrap().to_owned())
         .filter(|name| !name.ends_with("ballast"))
         .collect();
     let mut refused = Vec::new();
     for name in &names {
-        let copy = copied(dir.path());
+        let copy = copy_dir(dir.path());
         remove(&copy.path().join(name));
         match open(copy.path()).await {
             Err(error) => {
@@ -138,40 +137,40 @@ async fn what_is_missing_is_named_or_was_not_needed() {
         }
     }
     for needed in ["identity.json", "log", "log-newest", "state", "state/manifest"] {
-        assert!(refused.iter().any(|name| name == needed), "starts without {needed}");
+        assert!(refused.iter().any(|name| name == needed), "started without {needed}");
     }
-    for end in [".wal", "state/journal-00000001"] {
-        assert!(refused.iter().any(|name| name.ends_with(end)), "starts without {end}");
+    for suffix in [".wal", "state/journal-00000001"] {
+        assert!(refused.iter().any(|name| name.ends_with(suffix)), "started without {suffix}");
     }
 
-    // More than one thing at once.
-    let together: [&[&str]; 5] = [
+    // Remove several files at once.
+    let combinations: [&[&str]; 5] = [
         &["log", "log-newest"],
         &["state", "log", "log-newest"],
         &["identity.json", "log", "log-newest"],
         &["identity.json", "state"],
         &["identity.json", "state/manifest"],
     ];
-    for gone in together {
-        let copy = copied(dir.path());
-        gone.iter().for_each(|name| remove(&copy.path().join(name)));
+    for missing in combinations {
+        let copy = copy_dir(dir.path());
+        missing.iter().for_each(|name| remove(&copy.path().join(name)));
         let error =
-            open(copy.path()).await.err().unwrap_or_else(|| panic!("starts without {gone:?}")).to_string();
-        println!("without {gone:?}: {error}");
+            open(copy.path()).await.err().unwrap_or_else(|| panic!("started without {missing:?}")).to_string();
+        println!("without {missing:?}: {error}");
         assert!(error.contains("start it once with --rejoin"), "{error}");
     }
 
-    // A state from a backup, under a log that was purged since.
-    let copy = copied(dir.path());
+    // Combine an old copy of the state with a log that has been purged since.
+    let copy = copy_dir(dir.path());
     remove(&copy.path().join("state"));
     fs::rename(early.path().join("state"), copy.path().join("state")).unwrap();
     let error = open(copy.path()).await.err().unwrap().to_string();
     println!("an older state: {error}");
-    assert!(error.contains("it is an older state") && error.contains("--rejoin"), "{error}");
+    assert!(error.contains("is older than the log") && error.contains("--rejoin"), "{error}");
 }
 
 #[tokio::test]
-async fn an_outdated_data_directory_is_refused_untouched() {
+async fn rejects_outdated_data_directory_without_modifying_it() {
     // Commit 5c7bca9 wrote all three formats, depending on how the node joined. The last two cases are interrupted restores.
     for (format, node_dir, extra_dir) in
         [(1, "", "log"), (2, "", "log"), (3, "", "log"), (3, "", "new.part"), (3, "new-T", "new-T")]
@@ -184,7 +183,7 @@ async fn an_outdated_data_directory_is_refused_untouched() {
         );
         let identity_path = dir.join(node_dir).join("identity.json");
         fs::write(&identity_path, &identity).unwrap();
-        let paths = everything(dir);
+        let paths = walk(dir);
 
         for error in [
             open(dir).await.err().unwrap().to_string(),
@@ -195,7 +194,7 @@ async fn an_outdated_data_directory_is_refused_untouched() {
                 assert!(error.contains(part), "{error}");
             }
         }
-        assert_eq!(everything(dir), paths);
+        assert_eq!(walk(dir), paths);
         assert_eq!(fs::read_to_string(identity_path).unwrap(), identity);
     }
 }
@@ -204,7 +203,7 @@ async fn an_outdated_data_directory_is_refused_untouched() {
 /// here, it holds a token and a session with a key and a lock, which a restore drops. Its TTL and idempotency window
 /// end in 2076.
 #[tokio::test]
-async fn a_backup_written_by_commit_5c7bca9_restores() {
+async fn restores_backup_written_by_commit_5c7bca9() {
     let dir = TempDir::new().unwrap();
     let (backup, data_dir) = (dir.path().join("backup"), dir.path().join("data"));
     fs::write(&backup, include_bytes!("../fixtures/5c7bca9.backup")).unwrap();
@@ -227,7 +226,7 @@ async fn a_backup_written_by_commit_5c7bca9_restores() {
     let store = open(&data_dir).await.unwrap();
     let append = Op::AgeAppend { name: "Ada".into(), age: 1 };
     let retried = store
-        .write_once(&Default::default(), &append, &"order-1".parse().unwrap(), Duration::ZERO)
+        .write_idempotent(&Default::default(), &append, &"order-1".parse().unwrap(), Duration::ZERO)
         .await
         .unwrap();
     assert_eq!((retried.replayed, retried.revision), (true, 9));

@@ -26,7 +26,7 @@ pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
         heartbeat_interval: Duration::from_millis(100),
         election_timeout_min: Duration::from_millis(300),
         election_timeout_max: Duration::from_millis(600),
-        // A store is open before it has a leader, and a slow disk holds the first election up.
+        // A store opens before it has a leader, and a slow disk delays the first election.
         request_timeout: Duration::from_secs(60),
         data_bytes_max: 1 << 20,
         disk_free_min: 0,
@@ -49,6 +49,6 @@ pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
 }
 
 pub async fn close(store: Store) {
-    store.hand_over().await;
+    store.transfer_leadership().await;
     store.close(Duration::from_secs(60)).await.unwrap();
 }

@@ -1,11 +1,11 @@
-//! The store of one node, in process: what survives closing it, and what it refuses.
+//! In-process tests of a single-node store: durability across restarts, limits and watches.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
 
-use hearth_raft::{EventId, Op, OpenError, Reply, Store, StoreOptions, WatchError, Watched, WriteError};
+use hearth_raft::{EventId, Op, OpenError, Reply, Store, StoreOptions, WatchError, WatchOutcome, WriteError};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -48,7 +48,7 @@ async fn acknowledged_writes_survive_closing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_data_limit_stops_growth_and_nothing_else() {
+async fn data_limit_rejects_only_growth() {
     let dir = TempDir::new().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
     store.write(&put("a", 400)).await.unwrap();
@@ -57,15 +57,15 @@ async fn the_data_limit_stops_growth_and_nothing_else() {
     assert_eq!(full, WriteError::Rejected(hearth_raft::Rejection::QuotaExceeded(1000)));
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
-    let gone = store.write(&Op::Delete { key: "b".into() }).await.unwrap();
-    assert_eq!(gone.reply, Reply::Deleted { existed: true });
+    let deleted = store.write(&Op::Delete { key: "b".into() }).await.unwrap();
+    assert_eq!(deleted.reply, Reply::Deleted { existed: true });
     store.write(&put("c", 400)).await.unwrap();
-    assert!(gone.revision > smaller.revision);
+    assert!(deleted.revision > smaller.revision);
     close(store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_in_use_is_refused() {
+async fn rejects_directory_in_use() {
     let dir = TempDir::new().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
     let error = open(dir.path()).await.err().unwrap().to_string();
@@ -73,10 +73,9 @@ async fn a_directory_in_use_is_refused() {
     close(store).await;
 }
 
-/// The log shrinks behind checkpoints, and the state is whole again from checkpoint and rest of the
-/// log.
+/// The log is purged after checkpoints, and the complete state is recovered from the checkpoint and the remaining log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_purged_behind_checkpoints() {
+async fn purges_log_after_checkpoint() {
     let dir = TempDir::new().unwrap();
     let (store, registry) = open(dir.path()).await.unwrap();
     let purged = |store: &Store| {
@@ -89,7 +88,7 @@ async fn the_log_is_purged_behind_checkpoints() {
     while purged(&store) < 300.0 {
         store.write(&put(&format!("k{}", writes % 7), writes % 50)).await.unwrap();
         writes += 1;
-        assert!(writes < 100_000, "the log is not purged");
+        assert!(writes < 100_000, "the log was not purged");
     }
     let before = store.linearizable_view().await.unwrap();
     close(store).await;
@@ -100,25 +99,25 @@ async fn the_log_is_purged_behind_checkpoints() {
     close(store).await;
 }
 
-/// An event is of what everybody can read, on this node also at once and without asking the leader.
+/// A change is visible to readers by the time its event is delivered, even to a local read that does not contact the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_told_of_a_change_can_read_it() {
+async fn change_is_readable_when_its_event_arrives() {
     const PUTS: usize = 500;
     let dir = TempDir::new().unwrap();
     let store = Arc::new(open(dir.path()).await.unwrap().0);
-    let mut watcher = store.watch("k", Some(EventId::whole(0))).await.unwrap();
-    let reading = Arc::clone(&store);
+    let mut watcher = store.watch("k", Some(EventId::end_of(0))).await.unwrap();
+    let reader_store = Arc::clone(&store);
     let reader = tokio::spawn(async move {
-        let mut seen = 0;
-        while seen < PUTS {
+        let mut received = 0;
+        while received < PUTS {
             let mut events = VecDeque::new();
             let watched = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
-            assert_eq!(watched, Watched::Events);
+            assert_eq!(watched, WatchOutcome::Events);
             for event in events {
-                let (view, _) = reading.local_view().unwrap();
+                let (view, _) = reader_store.local_view().unwrap();
                 let found = view.keys.get(&event.key).map_or(0, |record| record.revision);
-                assert!(found >= event.id.revision(), "told of {event:?}, found {found}");
-                seen += 1;
+                assert!(found >= event.id.revision(), "received {event:?} but read revision {found}");
+                received += 1;
             }
         }
     });
@@ -129,15 +128,15 @@ async fn who_is_told_of_a_change_can_read_it() {
     close(Arc::into_inner(store).unwrap()).await;
 }
 
-/// What this node has not applied yet may come; what it does not have any more will not.
+/// A watch waits for a revision that is not yet applied, and rejects one that has been compacted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_waits_for_what_is_to_come_and_refuses_what_is_gone() {
+async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     let dir = TempDir::new().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
     let written = store.write(&put("a", 10)).await.unwrap();
-    let ahead = EventId::whole(written.revision + 1);
+    let future_id = EventId::end_of(written.revision + 1);
     let second = put("b", 10);
-    let (watched, put_b) = tokio::join!(store.watch("", Some(ahead)), store.write(&second));
+    let (watched, put_b) = tokio::join!(store.watch("", Some(future_id)), store.write(&second));
     assert_eq!(put_b.unwrap().revision, written.revision + 1);
     let mut watcher = watched.unwrap();
     store.write(&put("c", 10)).await.unwrap();
@@ -147,15 +146,15 @@ async fn a_watch_waits_for_what_is_to_come_and_refuses_what_is_gone() {
     drop(watcher);
     close(store).await;
 
-    // The stop wrote a checkpoint, and the history begins with it.
+    // Shutdown wrote a checkpoint, and the history now starts there.
     let (store, _) = open(dir.path()).await.unwrap();
-    let gone = store.watch("", Some(EventId::whole(written.revision))).await.err().unwrap();
-    let WatchError::Compacted { oldest, .. } = gone else { panic!("{gone}") };
+    let error = store.watch("", Some(EventId::end_of(written.revision))).await.err().unwrap();
+    let WatchError::Compacted { oldest, .. } = error else { panic!("{error}") };
     assert!(oldest > written.revision, "{oldest}");
-    let mut watcher = store.watch("", Some(EventId::whole(oldest))).await.unwrap();
-    store.end_watchers();
-    let ended = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
-    assert_eq!(ended, Watched::Stopped);
+    let mut watcher = store.watch("", Some(EventId::end_of(oldest))).await.unwrap();
+    store.stop_watchers();
+    let outcome = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
+    assert_eq!(outcome, WatchOutcome::Stopped);
     drop(watcher);
     close(store).await;
 }

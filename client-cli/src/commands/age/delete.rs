@@ -3,38 +3,37 @@
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::commands::arguments::{Fencing, Idempotency};
+use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Forgets every age of a name; not an error when there is none.
+/// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Succeeds also when there is none. With -o json: {\"name\",\"deleted\":true}.")]
+#[command(after_help = "Succeeds even if the name has no ages. With -o json: {\"name\",\"deleted\":true}.")]
 pub struct Delete {
-    /// The name
+    /// Name of the age list
     pub name: String,
-    /// Makes it safe to send it again.
+    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: Idempotency,
-    /// The lock that the write depends on.
+    pub idempotency: IdempotencyArgs,
+    /// Fencing options.
     #[command(flatten)]
-    pub fencing: Fencing,
+    pub fencing: FenceArgs,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct DeleteOutput<'a> {
     name: &'a str,
     deleted: bool,
 }
 
 impl Delete {
-    /// Deletes, and says so.
+    /// Deletes the age list and prints a confirmation.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
         client.age_delete(&self.name, Some(&self.idempotency.key())).await?;
         match output.format {
-            Format::Json => output.json(&Shown { name: &self.name, deleted: true }),
+            Format::Json => output.json(&DeleteOutput { name: &self.name, deleted: true }),
             Format::Table => output.line("deleted"),
         }
     }

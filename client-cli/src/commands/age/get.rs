@@ -1,23 +1,23 @@
 //! `hearth age get`
 
 use crate::client::Client;
-use crate::commands::arguments::Freshness;
+use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Shows the ages of a name, oldest entry first; none for an unknown name.
+/// Lists the ages stored under a name, oldest entry first. The list is empty for an unknown name.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: [[\"name\",age],…], empty for an unknown name.")]
 pub struct Get {
-    /// The name
+    /// Name of the age list
     pub name: String,
-    /// How fresh the answer must be.
+    /// Read consistency options.
     #[command(flatten)]
-    pub freshness: Freshness,
+    pub freshness: ConsistencyArgs,
 }
 
 impl Get {
-    /// Asks, and writes the list.
+    /// Fetches and prints the age list.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let ages = client.age_get(&self.name, self.freshness.consistency()).await?;
         match output.format {

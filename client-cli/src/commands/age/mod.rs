@@ -8,14 +8,14 @@ pub mod delete;
 pub mod get;
 pub mod put;
 
-/// What to do with the ages of a name.
+/// Subcommands of `hearth age`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Age {
-    /// Add an age to the list of a name
+    /// Append an age to the list stored under a name
     Put(put::Put),
-    /// Show the ages of a name, oldest entry first
+    /// List the ages stored under a name, oldest entry first
     Get(get::Get),
-    /// Forget the ages of a name
+    /// Delete all ages stored under a name
     Delete(delete::Delete),
 }
 

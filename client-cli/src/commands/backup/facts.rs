@@ -1,20 +1,20 @@
-//! A backup as the commands show it.
+//! Prints the summary of a backup.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::backup::Header;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::text::{printable, size};
+use crate::commands::text::{printable, format_size};
 
-/// Writes what a backup says of itself: a line for each fact, or its own JSON.
-pub(super) fn show(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
+/// Prints the backup header, either one field per line or as JSON.
+pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
     if output.format == Format::Json {
         return output.json(header);
     }
     let taken = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
     let taken = taken.map(|time| humantime::format_rfc3339_seconds(time).to_string());
-    let facts = [
+    let fields = [
         ("cluster", header.cluster_id.clone()),
         ("node", header.node.clone()),
         ("version", header.hearth.clone()),
@@ -22,9 +22,9 @@ pub(super) fn show(header: &Header, output: &mut Output<'_>) -> Result<(), Failu
         ("revision", header.revision.to_string()),
         ("term", header.term.to_string()),
         ("keys", header.keys.to_string()),
-        ("names with ages", header.names.to_string()),
-        ("data", size(header.data_bytes)),
+        ("age lists", header.names.to_string()),
+        ("data", format_size(header.data_bytes)),
         ("state hash", header.state_hash.clone()),
     ];
-    facts.iter().try_for_each(|(name, value)| output.line(&format!("{name}: {}", printable(value))))
+    fields.iter().try_for_each(|(name, value)| output.line(&format!("{name}: {}", printable(value))))
 }

@@ -1,10 +1,10 @@
-//! `hearth backup`: the whole store in a file.
+//! `hearth backup`: saves, inspects and restores backups of the entire store.
 
 use std::path::Path;
 
 use hearth_s3::{Location, is_url};
 
-use super::connection::Connection;
+use super::connection::ConnectionArgs;
 use super::failure::Failure;
 use super::output::Output;
 
@@ -13,22 +13,22 @@ pub mod inspect;
 pub mod restore;
 pub mod save;
 
-/// What to do with backups.
+/// Subcommands of `hearth backup`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Backup {
     /// Write a backup of the running cluster to a file, S3 or stdout
     Save(save::Save),
-    /// Read a backup and say what it holds, or what is wrong with it
+    /// Verify a backup and print a summary of its contents
     Inspect(inspect::Inspect),
-    /// Make a node of a new cluster from a backup
+    /// Restore a backup as the first node of a new cluster
     Restore(restore::Restore),
 }
 
 impl Backup {
     /// Runs the command.
-    pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
-            Self::Save(command) => command.run(&to.client(output)?, output).await,
+            Self::Save(command) => command.run(&connection.client(output)?, output).await,
             Self::Inspect(command) => command.run(output).await,
             Self::Restore(command) => Err(command.run()),
         }

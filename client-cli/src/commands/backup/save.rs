@@ -8,23 +8,20 @@ use std::path::{Path, PathBuf};
 use hearth_s3::Location;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::facts::show;
+use super::facts::print_header;
 use super::s3_object;
-use crate::backup::{Check, Header};
+use crate::backup::{BackupVerifier, Header};
 use crate::client::Client;
-use crate::commands::arguments::Freshness;
+use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::text::size;
+use crate::commands::text::format_size;
 
-/// Writes the backup beside the file first, compares its checksum, and gives it its name only then.
+/// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
 ///
-/// The backup holds every value, and may be read by its owner alone.
+/// The backup contains every value, so the file is readable only by its owner.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
-With --consistency local a node gives what it has, also when there is no leader.
-With -o json: what `hearth backup inspect` shows.")]
+#[command(after_help = "S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.\nWith --consistency local, the node backs up its local state, even if there is no leader.\nWith -o json: the same output as `hearth backup inspect`.")]
 pub struct Save {
     /// A file, an s3:// URL, or - for stdout
     #[arg(value_name = "BACKUP")]
@@ -32,27 +29,27 @@ pub struct Save {
     /// Replace an existing file or object
     #[arg(long)]
     pub force: bool,
-    /// How fresh the backup must be.
+    /// Read consistency options.
     #[command(flatten)]
-    pub freshness: Freshness,
+    pub freshness: ConsistencyArgs,
 }
 
 impl Save {
-    /// Takes the backup, and says what it holds.
+    /// Saves the backup and prints its summary.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.file.as_os_str() == "-" {
-            // Whoever reads it sees an incomplete one by its end, and by the exit code.
-            self.take(client, async |part| to_stdout(output.bytes(part))).await?;
-            return to_stdout(output.finish());
+            // The consumer can detect an incomplete backup by its missing trailer and by the exit code.
+            self.stream_backup(client, async |chunk| require_stdout_write(output.bytes(chunk))).await?;
+            return require_stdout_write(output.finish());
         }
         let (header, bytes) = match s3_object(&self.file)? {
             Some(object) => self.upload(client, &object).await?,
             None => self.write_file(client).await?,
         };
         if output.format == Format::Table {
-            output.line(&format!("wrote {}, {}", self.file.display(), size(bytes)))?;
+            output.line(&format!("wrote {}, {}", self.file.display(), format_size(bytes)))?;
         }
-        show(&header, output)
+        print_header(&header, output)
     }
 
     /// Returns the header and size of the backup. The object appears only if the backup is complete.
@@ -61,11 +58,11 @@ impl Save {
             return Err(Failure::Failed(format!("{object} exists: pass --force to replace it")));
         }
         let (mut upload, mut bytes) = (object.upload().await?, 0);
-        let write = async |part: &[u8]| {
-            bytes += part.len() as u64;
-            Ok(upload.write(part).await?)
+        let write = async |chunk: &[u8]| {
+            bytes += chunk.len() as u64;
+            Ok(upload.write(chunk).await?)
         };
-        let uploaded = match self.take(client, write).await {
+        let uploaded = match self.stream_backup(client, write).await {
             Ok(header) => upload.finish().await.map(|()| (header, bytes)).map_err(Failure::from),
             Err(failure) => Err(failure),
         };
@@ -84,46 +81,46 @@ impl Save {
         }
         let mut name = self.file.clone().into_os_string();
         name.push(".part");
-        let unfinished = Unfinished(name.into());
-        let mut file = unfinished.create()?;
-        let header = self.take(client, async |part| unfinished.written(file.write_all(part))).await?;
-        unfinished.written(file.sync_all())?;
-        let bytes = unfinished.written(file.metadata())?.len();
-        unfinished.keep_as(&self.file)?;
+        let temporary = PartialFile(name.into());
+        let mut file = temporary.create()?;
+        let header = self.stream_backup(client, async |chunk| temporary.with_context(file.write_all(chunk))).await?;
+        temporary.with_context(file.sync_all())?;
+        let bytes = temporary.with_context(file.metadata())?.len();
+        temporary.persist(&self.file)?;
         Ok((header, bytes))
     }
 
-    /// Hands all of a backup to `write`, and says what is in it when it is whole.
-    async fn take(
+    /// Streams a backup to `write`. Returns its header once the complete backup has been verified.
+    async fn stream_backup(
         &self,
         client: &Client,
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<Header, Failure> {
         let mut download = client.backup(self.freshness.consistency()).await?;
-        let (mut check, progress) = (Check::default(), ProgressBar::new(0).with_style(style()));
+        let (mut check, progress) = (BackupVerifier::default(), ProgressBar::new(0).with_style(style()));
         loop {
-            let part = download.next().await;
-            let part = part.map_err(|reason| Failure::Failed(format!("the backup broke off: {reason}")))?;
-            let Some(part) = part else { break };
-            check.add(&part);
-            write(&part).await?;
+            let chunk = download.next().await;
+            let chunk = chunk.map_err(|reason| Failure::Failed(format!("the backup download was interrupted: {reason}")))?;
+            let Some(chunk) = chunk else { break };
+            check.update(&chunk);
+            write(&chunk).await?;
             if progress.length() == Some(0)
                 && let Some(header) = check.header()
             {
                 progress.set_length(header.data_bytes.max(1));
             }
-            // What surrounds the data is not counted ahead.
+            // The expected length excludes the framing around the data.
             progress.set_position(check.bytes().min(progress.length().unwrap_or_default()));
         }
         progress.finish_and_clear();
-        check.finish().map_err(|unusable| Failure::Failed(format!("what came {unusable}")))
+        check.finish().map_err(|error| Failure::Failed(format!("the received data {error}")))
     }
 }
 
-/// Of a table nobody misses the end when the reader has gone. A backup without its end is none.
-fn to_stdout(written: Result<(), Failure>) -> Result<(), Failure> {
+/// Treats a closed stdout as a failure. Other output may be truncated harmlessly, but a truncated backup is useless.
+fn require_stdout_write(written: Result<(), Failure>) -> Result<(), Failure> {
     written.map_err(|failure| match failure {
-        Failure::Output(error) => Failure::Failed(format!("the backup was cut off at stdout: {error}")),
+        Failure::Output(error) => Failure::Failed(format!("cannot write the complete backup to stdout: {error}")),
         other => other,
     })
 }
@@ -133,31 +130,31 @@ fn style() -> ProgressStyle {
     ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
-/// A file that is removed when this is dropped.
-struct Unfinished(PathBuf);
+/// A temporary file that is removed on drop.
+struct PartialFile(PathBuf);
 
-impl Unfinished {
-    /// For this user alone.
+impl PartialFile {
+    /// Creates the file, accessible only to the current user.
     fn create(&self) -> Result<File, Failure> {
-        self.written(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&self.0))
+        self.with_context(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&self.0))
     }
 
-    fn written<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {
+    fn with_context<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {
         result.map_err(|error| Failure::Failed(format!("cannot write {}: {error}", self.0.display())))
     }
 
-    /// Gives it its name, durably.
-    fn keep_as(self, file: &Path) -> Result<(), Failure> {
+    /// Durably renames the file to its final name.
+    fn persist(self, file: &Path) -> Result<(), Failure> {
         let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let named = fs::rename(&self.0, file)
+        let renamed = fs::rename(&self.0, file)
             .and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all());
-        self.written(named)
+        self.with_context(renamed)
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        // It has another name by now, or is of no use; a file that is left is replaced by the next one.
+        // The file has either been renamed or is incomplete. If removal fails, the next backup overwrites it.
         drop(fs::remove_file(&self.0));
     }
 }

@@ -1,4 +1,4 @@
-//! Files that are taken, and files that are refused.
+//! Tests for saving and inspecting valid and invalid backups.
 
 use std::fs;
 use std::io::{self, Write};
@@ -11,9 +11,9 @@ use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::tests::hearth;
 use crate::commands::{Cli, run};
-use crate::responder::{Reply, Responder};
+use crate::responder::{Reply, MockServer};
 
-const SHOWN: &str = "\
+const SUMMARY: &str = "\
 cluster: ab
 node: n2
 version: 0.1.0
@@ -21,19 +21,19 @@ taken: 2023-11-14T22:13:20Z
 revision: 9
 term: 3
 keys: 2
-names with ages: 1
+age lists: 1
 data: 2.0 KiB
 state hash: cd
 ";
 
 #[tokio::test]
-async fn inspect_shows_a_whole_backup_and_says_what_else_it_may_be() {
+async fn inspect_prints_summary_and_rejects_invalid_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("b");
     let file = file.to_str().unwrap();
     let inspect = ["backup", "inspect", file];
     fs::write(file, sample(1)).unwrap();
-    assert_eq!(hearth("a:1", &inspect).await.0, SHOWN);
+    assert_eq!(hearth("a:1", &inspect).await.0, SUMMARY);
     let (json, _) = hearth("a:1", &[&inspect[..], &["-o", "json"]].concat()).await;
     assert!(json.starts_with(r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"#), "{json}");
 
@@ -42,8 +42,8 @@ async fn inspect_shows_a_whole_backup_and_says_what_else_it_may_be() {
     flipped[100] ^= 1;
     for (bytes, expected) in [
         (&flipped, " is damaged: its checksum does not match"),
-        (&good[..90].to_vec(), " is truncated: it ends after 90 bytes without its last line"),
-        (&sample(3), " has the backup format 3, and this version knows up to 1: use a newer Hearth"),
+        (&good[..90].to_vec(), " is truncated: it ends after 90 bytes without a final checksum"),
+        (&sample(3), " has backup format 3, but this version supports up to 1: use a newer version of Hearth"),
         (&b"text\n".to_vec(), " is not a Hearth backup"),
     ] {
         fs::write(file, bytes).unwrap();
@@ -52,62 +52,62 @@ async fn inspect_shows_a_whole_backup_and_says_what_else_it_may_be() {
     }
 }
 
-/// Runs `hearth backup save` when the server answers `body`: what it printed, and how it ended.
+/// Runs `hearth backup save` against a server that responds with `body`. Returns the output and the result.
 async fn save(body: &[u8], file: &Path, flags: &[&str]) -> (String, Result<(), Failure>) {
-    let server = Responder::start(vec![Reply::Answer("200 OK", Vec::new(), body.to_vec())]).await;
+    let server = MockServer::start(vec![Reply::Response("200 OK", Vec::new(), body.to_vec())]).await;
     let args = [&["backup", "save", file.to_str().unwrap()], flags].concat();
     hearth(&server.endpoint.to_string(), &args).await
 }
 
 #[tokio::test]
-async fn save_replaces_a_file_only_when_told_and_only_by_a_whole_backup() {
+async fn save_overwrites_only_with_force_and_complete_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (file, good) = (dir.path().join("b"), sample(1));
     let (_, result) = save(&good[..90], &file, &[]).await;
-    assert!(result.unwrap_err().to_string().starts_with("what came is truncated"));
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "something is left");
+    assert!(result.unwrap_err().to_string().starts_with("the received data is truncated"));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a partial file was left behind");
 
     let (text, result) = save(&good, &file, &[]).await;
     result.unwrap();
-    let told = format!("wrote {}, {} B\n{SHOWN}", file.display(), good.len());
-    assert_eq!((text, fs::read(&file).unwrap()), (told, good.clone()));
+    let expected = format!("wrote {}, {} B\n{SUMMARY}", file.display(), good.len());
+    assert_eq!((text, fs::read(&file).unwrap()), (expected, good.clone()));
     let (_, result) = save(&good, &file, &[]).await;
     assert!(result.unwrap_err().to_string().ends_with("b exists: pass --force to replace it"));
     let (_, result) = save(&good[..90], &file, &["--force"]).await;
-    assert!(result.is_err() && fs::read(&file).unwrap() == good, "replaced by half a backup");
+    assert!(result.is_err() && fs::read(&file).unwrap() == good, "the file was replaced by an incomplete backup");
     save(&good, &file, &["--force"]).await.1.unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
-/// A pipe whose reader goes after so many bytes. Like stdout, it takes what comes until it is flushed.
+/// A pipe whose reader exits after `bytes_max` bytes. Like stdout, it buffers writes and fails only on flush.
 struct Pipe {
-    taken: usize,
+    bytes_written: usize,
     bytes_max: usize,
 }
 
 impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.taken += bytes.len();
+        self.bytes_written += bytes.len();
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.taken > self.bytes_max { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
+        if self.bytes_written > self.bytes_max { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
     }
 }
 
-/// Of any other output nobody misses the end: `hearth kv list | head` succeeds.
+/// Other commands tolerate a closed pipe: `hearth kv list | head` succeeds.
 #[tokio::test]
-async fn a_backup_that_nobody_reads_to_its_end_is_a_failure() {
+async fn save_to_closed_pipe_fails() {
     let good = sample(1);
-    for (bytes_max, is_whole) in [(good.len(), true), (good.len() - 1, false)] {
-        let server = Responder::start(vec![Reply::Answer("200 OK", Vec::new(), good.clone())]).await;
+    for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
+        let server = MockServer::start(vec![Reply::Response("200 OK", Vec::new(), good.clone())]).await;
         let endpoint = server.endpoint.to_string();
         let cli = Cli::try_parse_from(["hearth", "--endpoints", &endpoint, "backup", "save", "-"]).unwrap();
-        let mut output = Output::to_writers(Format::Table, Pipe { taken: 0, bytes_max }, io::sink());
+        let mut output = Output::to_writers(Format::Table, Pipe { bytes_written: 0, bytes_max }, io::sink());
         match run(cli, &mut output).await {
-            Ok(()) => assert!(is_whole),
-            Err(Failure::Failed(why)) => assert!(!is_whole && why.contains("cut off"), "{why}"),
+            Ok(()) => assert!(is_complete),
+            Err(Failure::Failed(reason)) => assert!(!is_complete && reason.contains("cannot write the complete backup"), "{reason}"),
             Err(other) => panic!("{other:?}"),
         }
     }

@@ -2,44 +2,42 @@
 
 use std::path::{Path, PathBuf};
 
-use super::report::{Latency, Report, Request};
+use super::report::{Latency, Report, RequestStats};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Compares two runs that were saved with -o json: each measure before and after, and the ratio.
+/// Compares two runs saved with -o json. Shows each metric before and after, and their ratio.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For instance: hearth bench put -o json >before.json, then the same into after.json, then
-              hearth bench compare before.json after.json")]
+#[command(after_help = "Example:\n  hearth bench put -o json >before.json\n  hearth bench put -o json >after.json\n  hearth bench compare before.json after.json")]
 pub struct Compare {
-    /// The first run
+    /// JSON report of the baseline run
     pub before: PathBuf,
-    /// The second one
+    /// JSON report of the run to compare with the baseline
     pub after: PathBuf,
 }
 
 impl Compare {
-    /// Reads both, and writes the table.
+    /// Reads both reports and prints the comparison.
     pub(super) fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let (before, after) = (read(&self.before)?, read(&self.after)?);
         if before.workload != after.workload {
             let (before, after) = (before.workload, after.workload);
-            return Err(Failure::Failed(format!("{before} and {after} cannot be compared")));
+            return Err(Failure::Failed(format!("cannot compare different workloads: {before} and {after}")));
         }
         let mut measures = Vec::new();
         for request in &before.requests {
             let Some(other) = after.requests.iter().find(|other| other.name == request.name) else {
                 continue;
             };
-            let pairs = figures(request).into_iter().zip(figures(other));
+            let pairs = metrics(request).into_iter().zip(metrics(other));
             measures
                 .extend(pairs.map(|((measure, before), (_, after))| (&request.name, measure, before, after)));
         }
         match output.format {
             Format::Table => {
                 let row = |(request, measure, before, after): (&String, &str, Option<f64>, Option<f64>)| {
-                    let shown = |figure: Option<f64>| figure.map(|figure| format!("{figure:.2}"));
-                    let cells = [shown(before), shown(after), shown(ratio(before, after))];
+                    let format_cell = |value: Option<f64>| value.map(|value| format!("{value:.2}"));
+                    let cells = [format_cell(before), format_cell(after), format_cell(ratio(before, after))];
                     let [before, after, ratio] = cells.map(Option::unwrap_or_default);
                     [request.clone(), measure.to_owned(), before, after, ratio]
                 };
@@ -56,11 +54,11 @@ impl Compare {
         }
         output.finish()?;
         if before.settings != after.settings {
-            output.note(&format!("the runs were not set alike: {before}; {after}"));
+            output.note(&format!("the runs used different settings: {before}; {after}"));
         }
         for (run, errors) in [("first", &before.errors), ("second", &after.errors)] {
             if !errors.is_empty() {
-                output.note(&format!("in the {run} run {} requests failed", errors.values().sum::<u64>()));
+                output.note(&format!("the {run} run had {} failed requests", errors.values().sum::<u64>()));
             }
         }
         Ok(())
@@ -68,13 +66,13 @@ impl Compare {
 }
 
 fn read(path: &Path) -> Result<Report, Failure> {
-    let (shown, failed) = (path.display(), Failure::Failed);
-    let bytes = std::fs::read(path).map_err(|error| failed(format!("cannot read {shown}: {error}")))?;
+    let (name, failed) = (path.display(), Failure::Failed);
+    let bytes = std::fs::read(path).map_err(|error| failed(format!("cannot read {name}: {error}")))?;
     serde_json::from_slice(&bytes)
-        .map_err(|error| failed(format!("{shown} is no run that was saved with -o json: {error}")))
+        .map_err(|error| failed(format!("{name} is not a benchmark report saved with -o json: {error}")))
 }
 
-fn figures(request: &Request) -> [(&'static str, Option<f64>); 7] {
+fn metrics(request: &RequestStats) -> [(&'static str, Option<f64>); 7] {
     let Latency { mean, p50, p90, p99, p99_9, max } = request.latency_ms;
     [
         ("per second", Some(request.per_second)),

@@ -1,5 +1,4 @@
-//! A log for the tools of HdrHistogram (HistogramLogProcessor, its plotters): one histogram for each second and kind of
-//! request. Deflated: some readers know no other form.
+//! Writes an HdrHistogram interval log with one histogram per second and request type, for HistogramLogProcessor and plotting tools. Histograms are deflate-compressed because some readers support no other encoding.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -10,9 +9,9 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
 use crate::commands::failure::Failure;
-use crate::load::Seen;
+use crate::load::Samples;
 
-/// The log of a run.
+/// The interval log of one run.
 pub(super) struct HdrLog {
     path: PathBuf,
     file: BufWriter<File>,
@@ -20,23 +19,23 @@ pub(super) struct HdrLog {
 }
 
 impl HdrLog {
-    /// An empty one, in place of what the file held.
+    /// Creates an empty log, truncating any existing file.
     pub(super) fn create(path: &Path) -> Result<Self, Failure> {
-        let unwritable = |error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
-        let file = BufWriter::new(File::create(path).map_err(unwritable)?);
+        let write_error = |error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
+        let file = BufWriter::new(File::create(path).map_err(write_error)?);
         let mut log = Self { path: path.to_owned(), file, serializer: V2DeflateSerializer::new() };
-        let began = SystemTime::now();
+        let started = SystemTime::now();
         let mut header = IntervalLogWriterBuilder::new();
         header.add_comment("Latencies in nanoseconds");
-        header.with_start_time(began).with_base_time(began);
-        header.begin_log_with(&mut log.file, &mut log.serializer).map_err(unwritable)?;
+        header.with_start_time(started).with_base_time(started);
+        header.begin_log_with(&mut log.file, &mut log.serializer).map_err(write_error)?;
         Ok(log)
     }
 
-    /// Adds what was seen for `length` from `since` on, counted from the beginning of the measurement.
+    /// Appends the samples of the interval of `length` that starts at `since`, relative to the start of the measurement.
     pub(super) fn write(
         &mut self,
-        seen: &Seen,
+        samples: &Samples,
         names: &[&str],
         since: Duration,
         length: Duration,
@@ -44,8 +43,8 @@ impl HdrLog {
         let Self { path, file, serializer } = self;
         let mut lines = IntervalLogWriterBuilder::new().begin_log_with(file, serializer);
         let written = lines.as_mut().map_err(|error| error.to_string()).and_then(|lines| {
-            let mut any = seen.latency.iter().zip(names).filter(|(latency, _)| !latency.is_empty());
-            any.try_for_each(|(latency, name)| lines.write_histogram(latency, since, length, Tag::new(name)))
+            let mut non_empty = samples.latency.iter().zip(names).filter(|(latency, _)| !latency.is_empty());
+            non_empty.try_for_each(|(latency, name)| lines.write_histogram(latency, since, length, Tag::new(name)))
                 .map_err(|error| error.to_string())
         });
         drop(lines);

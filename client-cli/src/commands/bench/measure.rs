@@ -1,4 +1,4 @@
-//! Sends the requests of a workload, and watches what becomes of them.
+//! Runs a workload and measures the results.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,52 +10,52 @@ use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
 use super::hdr_log::HdrLog;
-use super::report::{Observed, Report, Second, Settings};
-use super::workload::{Prepared, Workload};
-use super::{Load, page};
+use super::report::{Measurements, Report, IntervalStats, Settings};
+use super::workload::{RequestSpec, Workload};
+use super::{LoadArgs, page};
 use crate::client::{Call, Client};
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::commands::scratch::{self, reachable};
+use crate::commands::scratch::{self, reachable_endpoints};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::load::request::{KEY_PLACE, Request};
-use crate::load::{Pace, Plan, Running, Seen, ask_each, http1, request};
+use crate::load::request::{KEY_PLACEHOLDER, Request};
+use crate::load::{Pace, Plan, LoadRunner, Samples, send_per_key, http1, request};
 
-/// Connections that write the keys before a load, and remove them.
+/// Number of connections used to write the keys before a run and to remove them afterwards.
 const WRITERS: u32 = 64;
-/// How often a load is looked at.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which statistics are collected during a run.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs a workload, writes what was seen, and removes what it wrote.
+/// Runs a workload, prints the report, and removes the data that the workload wrote.
 pub(super) async fn run(
     workload: Workload,
-    load: Load,
+    load: LoadArgs,
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let endpoints = reachable(client, output).await?;
-    // What prepares and cleans up asks nobody else either.
+    let endpoints = reachable_endpoints(client, output).await?;
+    // Setup and cleanup also use only the reachable endpoints.
     let client = &Client::new(endpoints.clone(), client.options().clone())?;
-    let ended = measured(&workload, &load, client, &endpoints).await;
-    // Also behind a load that failed.
+    let result = measure_workload(&workload, &load, client, &endpoints).await;
+    // Clean up even if the run failed.
     let removed = remove(&workload, client, &endpoints).await;
-    let report = ended?;
+    let report = result?;
     report.write(output)?;
     removed?;
     if let Some(path) = &load.html {
         page::write(&report, path)?;
     }
-    report.verdict()
+    report.ensure_success()
 }
 
-async fn measured(
+async fn measure_workload(
     workload: &Workload,
-    load: &Load,
+    load: &LoadArgs,
     client: &Client,
     endpoints: &[Endpoint],
 ) -> Result<Report, Failure> {
-    // Written to from the first second on: a path that is wrong must not cost a run.
+    // Open the output files first, so that an invalid path does not waste a run.
     let mut log = load.hdr_log.as_deref().map(HdrLog::create).transpose()?;
     if let Some(path) = &load.html {
         page::check(path)?;
@@ -63,10 +63,10 @@ async fn measured(
     prepare(workload, client, endpoints).await?;
 
     let requesters = requesters(client, endpoints, load.connections, &workload.requests)?;
-    let (began, begin) = (SystemTime::now(), Instant::now() + load.warm_up);
+    let (wall_start, begin) = (SystemTime::now(), Instant::now() + load.warm_up);
     let end = begin + load.duration;
     let plan = Plan {
-        shares: workload.requests.iter().map(|request| request.share).collect(),
+        weights: workload.requests.iter().map(|request| request.weight).collect(),
         keys: workload.keys,
         timeout: client.options().request_timeout,
         begin,
@@ -78,33 +78,33 @@ async fn measured(
     };
     let paces = (0..load.connections).map(|number| pace(number).unwrap_or(Pace::Closed));
     let (connections, seed) = (requesters.into_iter().zip(paces).collect(), load.seed);
-    let running = Running::start(plan, connections, load.threads, seed.unwrap_or_else(rand::random));
-    let running = running.map_err(|error| Failure::Failed(format!("no thread for the load: {error}")))?;
+    let running = LoadRunner::start(plan, connections, load.threads, seed.unwrap_or_else(rand::random));
+    let running = running.map_err(|error| Failure::Failed(format!("cannot spawn a load generator thread: {error}")))?;
     let names: Vec<_> = workload.requests.iter().map(|request| request.name).collect();
     let observed = observe(running, begin..end, &names, log.as_mut()).await?;
-    let settings = Settings::of(load, workload.data.as_ref(), endpoints);
-    Ok(Report::new(workload.name, &names, settings, began, observed))
+    let settings = Settings::new(load, workload.data.as_ref(), endpoints);
+    Ok(Report::new(workload.name, &names, settings, wall_start, observed))
 }
 
-/// Sees that the cluster takes such requests, and writes what they read.
+/// Writes the keys that the workload reads, and checks that the cluster accepts each request type.
 async fn prepare(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -> Result<(), Failure> {
-    let first = KEY_PLACE.replace('-', "0");
+    let first = KEY_PLACEHOLDER.replace('-', "0");
     if let (Some(fill), Some(data)) = (&workload.fill, &workload.data) {
         client.call(fill(&first)?).await?;
-        let (fill, done) = (each(client, endpoints, fill)?, Arc::new(AtomicU32::new(0)));
-        let filling = ask_each(fill, 0..data.keys, &done);
+        let (fill, done) = (setup_connections(client, endpoints, fill)?, Arc::new(AtomicU32::new(0)));
+        let filling = send_per_key(fill, 0..data.keys, &done);
         let bar =
             ProgressBar::new(data.keys.into()).with_style(style("{bar:30} {pos} of {len} keys written"));
-        let showing = async {
+        let progress = async {
             loop {
                 bar.set_position(done.load(Ordering::Relaxed).into());
-                tokio::time::sleep(LOOK_INTERVAL / 10).await;
+                tokio::time::sleep(SAMPLE_INTERVAL / 10).await;
             }
         };
         let filled = tokio::select! {
-            filled = filling => filled.map_err(|reason| format!("the keys could not be written: {reason}")),
-            () = showing => Ok(()),
-            _ = ctrl_c() => Err("interrupted before anything was measured".to_owned()),
+            filled = filling => filled.map_err(|reason| format!("cannot write the initial keys: {reason}")),
+            () = progress => Ok(()),
+            _ = ctrl_c() => Err("interrupted before the measurement started".to_owned()),
         };
         bar.finish_and_clear();
         filled.map_err(Failure::Failed)?;
@@ -115,12 +115,12 @@ async fn prepare(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -
     Ok(())
 }
 
-/// Removes what a workload wrote.
+/// Removes the data that a workload wrote.
 async fn remove(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -> Result<(), Failure> {
     let Some(data) = &workload.data else { return Ok(()) };
     if let Some(remove) = &workload.remove {
-        let removed = ask_each(each(client, endpoints, remove)?, 0..data.keys, &Arc::default()).await;
-        return removed.map_err(|reason| Failure::Failed(format!("its ages are still there: {reason}")));
+        let removed = send_per_key(setup_connections(client, endpoints, remove)?, 0..data.keys, &Arc::default()).await;
+        return removed.map_err(|reason| Failure::Failed(format!("cannot remove the benchmark's age lists: {reason}")));
     }
     match &workload.prefix {
         Some(prefix) => scratch::remove(client, prefix).await,
@@ -128,72 +128,72 @@ async fn remove(workload: &Workload, client: &Client, endpoints: &[Endpoint]) ->
     }
 }
 
-/// Connections that send what `call` makes.
-fn each(
+/// Creates the connections for setup or cleanup. Each sends the request built by `call`.
+fn setup_connections(
     client: &Client,
     endpoints: &[Endpoint],
     call: &dyn Fn(&str) -> Result<Call, Error>,
-) -> Result<Vec<request::Prepared>, Failure> {
+) -> Result<Vec<request::PreparedRequester>, Failure> {
     (0..WRITERS)
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
-            let request = Request::new(client.laid_out(endpoint, &call(KEY_PLACE)?)?, None);
+            let request = Request::new(client.encode_request(endpoint, &call(KEY_PLACEHOLDER)?)?, None);
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::Prepared { connection, requests: vec![request] })
+            Ok(request::PreparedRequester { connection, requests: vec![request] })
         })
         .collect()
 }
 
-/// Connection i asks endpoint i % endpoints.
+/// Creates the load connections and assigns them to the endpoints round-robin.
 fn requesters(
     client: &Client,
     endpoints: &[Endpoint],
     connections: u32,
-    requests: &[Prepared],
-) -> Result<Vec<request::Prepared>, Failure> {
+    requests: &[RequestSpec],
+) -> Result<Vec<request::PreparedRequester>, Failure> {
     (0..connections)
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
-            let laid_out = requests.iter().map(|request| {
-                let bytes = client.laid_out(endpoint, &(request.call)(KEY_PLACE)?)?;
-                Ok::<_, Error>(Request::new(bytes, request.body_bytes).without(request.without))
+            let encoded = requests.iter().map(|request| {
+                let bytes = client.encode_request(endpoint, &(request.call)(KEY_PLACEHOLDER)?)?;
+                Ok::<_, Error>(Request::new(bytes, request.body_bytes).with_forbidden_text(request.forbidden_text))
             });
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::Prepared { connection, requests: laid_out.collect::<Result<_, _>>()? })
+            Ok(request::PreparedRequester { connection, requests: encoded.collect::<Result<_, _>>()? })
         })
         .collect()
 }
 
-/// Something that goes on for a time, and is seen from outside.
+/// A running benchmark whose statistics can be collected.
 pub(super) trait Observable {
-    /// What was seen since this was asked last.
-    fn take(&self) -> Seen;
-    /// Waits for the end, and gives [`Observed::busy`].
+    /// Returns the samples recorded since the previous call.
+    fn take(&self) -> Samples;
+    /// Waits for the run to finish and returns [`Measurements::busy`].
     fn ended(&mut self) -> impl Future<Output = Option<f64>>;
 }
 
-impl Observable for Running {
-    fn take(&self) -> Seen {
-        Running::take(self)
+impl Observable for LoadRunner {
+    fn take(&self) -> Samples {
+        LoadRunner::take(self)
     }
 
     async fn ended(&mut self) -> Option<f64> {
-        Some(Running::ended(self).await)
+        Some(LoadRunner::join(self).await)
     }
 }
 
-/// Follows `running` until it has ended, or is interrupted. What it does counts in the time of `measured`.
+/// Collects statistics from `running` until it finishes or is interrupted. `measured` is the measurement window.
 pub(super) async fn observe(
     mut running: impl Observable,
     measured: Range<Instant>,
     names: &[&'static str],
     mut log: Option<&mut HdrLog>,
-) -> Result<Observed, Failure> {
+) -> Result<Measurements, Failure> {
     let bar = ProgressBar::new((measured.end - measured.start).as_secs()).with_style(style("{bar:30} {msg}"));
     bar.set_message("warming up");
     let mut observed =
-        Observed { all: Seen::new(names.len()), seconds: Vec::new(), elapsed: Duration::ZERO, busy: None };
-    let mut ticks = interval_at((measured.start + LOOK_INTERVAL).into(), LOOK_INTERVAL);
+        Measurements { all: Samples::new(names.len()), seconds: Vec::new(), elapsed: Duration::ZERO, busy: None };
+    let mut ticks = interval_at((measured.start + SAMPLE_INTERVAL).into(), SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_over = false;
     while !is_over {
@@ -202,19 +202,19 @@ pub(super) async fn observe(
             busy = running.ended() => (observed.busy, is_over) = (busy, true),
             _ = ctrl_c() => is_over = true,
         }
-        let seen = running.take();
+        let samples = running.take();
         let until = Instant::now().min(measured.end).saturating_duration_since(measured.start);
         if let Some(log) = &mut log {
-            log.write(&seen, names, observed.elapsed, until.saturating_sub(observed.elapsed))?;
+            log.write(&samples, names, observed.elapsed, until.saturating_sub(observed.elapsed))?;
         }
-        // What is late belongs to the last second.
+        // Late responses count toward the last second.
         if until > observed.elapsed {
-            let second = Second::new(&seen, observed.elapsed, until);
+            let second = IntervalStats::new(&samples, observed.elapsed, until);
             bar.set_position(until.as_secs());
             bar.set_message(second.to_string());
             observed.seconds.push(second);
         }
-        observed.all.add(&seen);
+        observed.all.add(&samples);
         observed.elapsed = until;
     }
     bar.finish_and_clear();

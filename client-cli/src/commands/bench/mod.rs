@@ -1,15 +1,14 @@
-//! `hearth bench`: how fast a cluster answers.
+//! `hearth bench`: measures the throughput and latency of a cluster.
 //!
-//! `workload` says which requests, `measure` sends them and writes what was seen as a `report`. What it writes to the
-//! cluster is below a prefix of its own for each run, and is removed behind it.
+//! `workload` defines the requests, `measure` sends them, and `report` presents the results. Each run writes under its own key prefix, which is removed afterwards.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 
-use super::arguments::Freshness;
-use super::connection::Connection;
+use super::arguments::ConsistencyArgs;
+use super::connection::ConnectionArgs;
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
@@ -23,161 +22,158 @@ mod report;
 mod watch;
 mod workload;
 
-/// The largest value that a node takes, in bytes.
+/// Maximum value size that a node accepts, in bytes.
 const VALUE_BYTES_MAX: u64 = 1 << 20;
 
-/// What to load a cluster with.
+/// Subcommands of `hearth bench`.
 #[derive(Debug, clap::Subcommand)]
-#[command(after_help = "\
-An answer that is not as it should be is an error, and never counts as an answer. Exit code 1: there were errors.
-For instance: hearth bench mixed --reads 95 --rate 5000 --duration 1m --html run.html")]
+#[command(after_help = "Unexpected responses count as errors and are excluded from the results. Exits with code 1 if there were errors.\nExample: hearth bench mixed --reads 95 --rate 5000 --duration 1m --html run.html")]
 pub enum Bench {
     /// Write keys
     Put {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
-    /// Write many keys with each request; what is counted are requests
+    /// Write multiple keys per request. Results count requests, not keys
     Batch {
-        /// How many keys with each
+        /// Number of keys per request
         #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1000))]
         operations: u16,
         /// Send JSON instead of CBOR
         #[arg(long)]
         json: bool,
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
     /// Read keys
     Get {
-        /// How fresh the answers must be.
+        /// Read consistency options.
         #[command(flatten)]
-        freshness: Freshness,
-        /// How much is asked.
+        freshness: ConsistencyArgs,
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
     /// Read and write keys
     Mixed {
-        /// How many of 100 requests are reads
+        /// Percentage of requests that are reads
         #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u32).range(1..=99))]
         reads: u32,
-        /// How fresh they must be.
+        /// Read consistency options.
         #[command(flatten)]
-        freshness: Freshness,
-        /// How much is asked.
+        freshness: ConsistencyArgs,
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
-    /// Move one from a counter to another, in transactions
+    /// Run transactions that decrement one counter and increment another
     Txn {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
     /// Append ages
     Age {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
-        /// What is asked for.
+        load: LoadArgs,
+        /// Data set options.
         #[command(flatten)]
-        data: Data,
+        data: DataArgs,
     },
-    /// Write keys that many streams watch; latency is from sending a write until a stream has it
+    /// Write keys watched by many streams, and measure the latency from each write to its event
     Watch(watch::Watch),
-    /// Have the nodes add up random numbers
+    /// Request sums of random numbers from the nodes
     Cpu {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
+        load: LoadArgs,
     },
-    /// Have the nodes run their local program
+    /// Run the nodes' local program
     LocalProgram {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
+        load: LoadArgs,
     },
-    /// Ask for nothing: what HTTP costs by itself
+    /// Send no-op requests to measure the HTTP overhead
     Ping {
-        /// How much is asked.
+        /// Load options.
         #[command(flatten)]
-        load: Load,
+        load: LoadArgs,
     },
-    /// Compare two runs that were saved with -o json
+    /// Compare two runs saved with -o json
     Compare(compare::Compare),
 }
 
-/// How much is asked, and for how long.
+/// Options for the intensity and duration of the load.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Load {
-    /// How many connections ask, each one request at a time
+pub struct LoadArgs {
+    /// Number of concurrent connections. Each sends one request at a time
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     pub connections: u32,
-    /// How long to measure
+    /// Duration of the measurement
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     pub duration: Duration,
-    /// How long to ask before that
+    /// Duration of the warm-up before the measurement starts
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration::parse)]
     pub warm_up: Duration,
-    /// Requests a second, all connections together. Latency counts from when each was due, so that a pause is seen by all
-    /// that had to wait [default: as many as are answered]
+    /// Total requests per second across all connections. Latency is measured from each request's scheduled time, so a stall counts against every request it delays [default: unlimited]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub rate: Option<u32>,
-    /// How many threads ask. One keeps up with several nodes
+    /// Number of load generator threads. One thread can keep up with several nodes
     #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=256))]
     pub threads: usize,
-    /// The same seed draws the same keys [default: another one each time]
+    /// Random seed for key selection. The same seed selects the same keys [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Write a page with plots to this file
+    /// Write an HTML report with charts to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write a log for HdrHistogram's tools to this file: nanoseconds, for each second and kind of request
+    /// Write an HdrHistogram interval log to this file, with latencies in nanoseconds per second and request type
     #[arg(long, value_name = "FILE")]
     pub hdr_log: Option<PathBuf>,
 }
 
-/// What is asked for.
+/// Options for the data set.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Data {
-    /// How many keys
+pub struct DataArgs {
+    /// Number of keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     pub keys: u32,
-    /// Ask for few keys often, after Zipf's law with this exponent, like 0.99 [default: for all equally often]
+    /// Select keys from a Zipf distribution with this exponent, e.g. 0.99 [default: uniform distribution]
     #[arg(long, value_name = "EXPONENT")]
     pub zipf: Option<f64>,
-    /// Length of each value, in bytes
+    /// Size of each value, in bytes
     #[arg(long, default_value_t = 256, value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX))]
     pub value_bytes: usize,
-    /// What the keys begin with. They are removed at the end
+    /// Key prefix. The benchmark's keys are removed after the run
     #[arg(long, default_value = "bench/")]
     pub prefix: String,
 }
 
 impl Bench {
-    /// Loads the cluster, and writes what was seen.
-    pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
+    /// Runs the benchmark and prints the report.
+    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         let (workload, load) = match self {
             Self::Compare(command) => return command.run(output),
-            Self::Watch(command) => return command.run(&to.client(output)?, output).await,
+            Self::Watch(command) => return command.run(&connection.client(output)?, output).await,
             Self::Put { load, data } => (workload::put(data), load),
             Self::Batch { operations, json, load, data } => (workload::batch(data, operations, json), load),
             Self::Get { freshness, load, data } => (workload::get(data, freshness.consistency()), load),
@@ -190,7 +186,7 @@ impl Bench {
             Self::LocalProgram { load } => (workload::simple("local-program", "/local_program"), load),
             Self::Ping { load } => (workload::simple("ping", "/livez"), load),
         };
-        measure::run(workload?, load, &to.client(output)?, output).await
+        measure::run(workload?, load, &connection.client(output)?, output).await
     }
 }
 

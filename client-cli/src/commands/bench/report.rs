@@ -1,4 +1,4 @@
-//! What was measured in a run: as a table, and as JSON that `hearth bench compare` reads.
+//! The results of a benchmark run, printed as a table or as JSON that `hearth bench compare` can read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,77 +7,77 @@ use std::time::{Duration, SystemTime};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use super::{Data, Load};
+use super::{DataArgs, LoadArgs};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::endpoint::Endpoint;
-use crate::load::Seen;
+use crate::load::Samples;
 
-/// The load counts as the slow part when its busiest thread was busy for so much of its time.
+/// Utilization of the busiest thread above which the load generator is considered the bottleneck.
 const BUSY_MAX: f64 = 0.9;
-/// A load that sends fewer requests than this part of those it was to send does not keep up.
+/// Fraction of the target rate below which a run is considered to have fallen behind.
 const RATE_MIN: f64 = 0.98;
 const NS_PER_MS: f64 = 1e6;
 
-/// What was seen of a load: what a report is made of.
-pub(super) struct Observed {
-    pub(super) all: Seen,
-    pub(super) seconds: Vec<Second>,
-    /// Less than was planned after an interrupt.
+/// The raw measurements from which a report is built.
+pub(super) struct Measurements {
+    pub(super) all: Samples,
+    pub(super) seconds: Vec<IntervalStats>,
+    /// Measured duration. Shorter than planned if the run was interrupted.
     pub(super) elapsed: Duration,
-    /// Which part of its time the load itself was busy, if that is known.
+    /// Fraction of the time that the load generator was busy, if known.
     pub(super) busy: Option<f64>,
 }
 
-/// A run.
+/// The report of one benchmark run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Report {
-    /// What was asked: `put`, `mixed`, ….
+    /// Workload name, such as `put` or `mixed`.
     pub(super) workload: String,
-    /// Of this program.
+    /// Version of the `hearth` executable.
     pub(super) version: String,
-    /// When, as in RFC 3339.
+    /// Start time, in RFC 3339 format.
     pub(super) began: String,
     pub(super) settings: Settings,
-    /// How long was measured.
+    /// Measured duration, in seconds.
     pub(super) elapsed_s: f64,
-    /// Each kind of request.
-    pub(super) requests: Vec<Request>,
-    /// What was no answer as it should be, by reason.
+    /// Results per request type.
+    pub(super) requests: Vec<RequestStats>,
+    /// Number of failed requests, by reason.
     pub(super) errors: BTreeMap<String, u64>,
-    /// Which part of its time the load itself was busy, if that is known. Close to 1, it was the load that was slow.
+    /// Fraction of the time that the load generator was busy, if known. A value near 1 means that it was the bottleneck.
     pub(super) load_busy: Option<f64>,
-    pub(super) seconds: Vec<Second>,
-    /// How latencies are spread: of all kinds of requests together.
-    pub(super) spread: Vec<Share>,
+    pub(super) seconds: Vec<IntervalStats>,
+    /// Latency distribution across all request types.
+    pub(super) spread: Vec<QuantilePoint>,
 }
 
-/// How a run was set.
+/// The settings of a run.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Settings {
     pub(super) endpoints: Vec<String>,
     pub(super) connections: u32,
     pub(super) threads: usize,
-    /// Requests a second that were to be sent; null: as many as were answered.
+    /// Target rate in requests per second, or null if unlimited.
     pub(super) rate: Option<u32>,
-    /// Null when no keys were asked for.
+    /// Number of keys, or null if the workload uses none.
     pub(super) keys: Option<u32>,
-    /// The exponent of Zipf's law; null: all keys were equally frequent.
+    /// Zipf exponent, or null for a uniform key distribution.
     pub(super) zipf: Option<f64>,
     pub(super) value_bytes: Option<usize>,
 }
 
-/// One kind of request.
+/// The results for one request type.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(super) struct RequestStats {
     pub(super) name: String,
-    /// Those that were as they should be.
+    /// Number of successful responses.
     pub(super) answers: u64,
     pub(super) per_second: f64,
     pub(super) latency_ms: Latency,
 }
 
-/// Null where there was no answer.
+/// Latency statistics. All fields are null if there were no responses.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Latency {
     pub(super) mean: Option<f64>,
@@ -88,10 +88,10 @@ pub(super) struct Latency {
     pub(super) max: Option<f64>,
 }
 
-/// What was seen in a second, or in what there was of the last one.
+/// Statistics for one second of the run. The last interval may be shorter.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Second {
-    /// When it ended, from the beginning of the measurement on.
+pub(super) struct IntervalStats {
+    /// End of the interval, in seconds since the start of the measurement.
     pub(super) at_s: f64,
     pub(super) per_second: f64,
     pub(super) errors: u64,
@@ -100,16 +100,16 @@ pub(super) struct Second {
     pub(super) max_ms: Option<f64>,
 }
 
-/// So many of all requests took at most so long.
+/// One point of the latency distribution.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Share {
-    /// 0.999 of them, for instance.
+pub(super) struct QuantilePoint {
+    /// Fraction of requests that took at most `ms`, such as 0.999.
     pub(super) quantile: f64,
     pub(super) ms: f64,
 }
 
 impl Settings {
-    pub(super) fn of(load: &Load, data: Option<&Data>, endpoints: &[Endpoint]) -> Self {
+    pub(super) fn new(load: &LoadArgs, data: Option<&DataArgs>, endpoints: &[Endpoint]) -> Self {
         Self {
             endpoints: endpoints.iter().map(Endpoint::to_string).collect(),
             connections: load.connections,
@@ -127,46 +127,46 @@ impl Report {
         workload: &str,
         names: &[&str],
         settings: Settings,
-        began: SystemTime,
-        observed: Observed,
+        started: SystemTime,
+        observed: Measurements,
     ) -> Self {
-        let Observed { all, seconds, elapsed, busy } = observed;
-        let request = |(operation, name): (usize, &&str)| Request {
+        let Measurements { all, seconds, elapsed, busy } = observed;
+        let request = |(operation, name): (usize, &&str)| RequestStats {
             name: (*name).to_owned(),
-            answers: all.answers_to(operation),
-            per_second: per_second(all.answers_to(operation), elapsed),
-            latency_ms: Latency::of(&all.latency[operation]),
+            answers: all.successes_of(operation),
+            per_second: per_second(all.successes_of(operation), elapsed),
+            latency_ms: Latency::from_histogram(&all.latency[operation]),
         };
         Self {
             workload: workload.to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            began: humantime::format_rfc3339_seconds(began).to_string(),
+            began: humantime::format_rfc3339_seconds(started).to_string(),
             settings,
             elapsed_s: elapsed.as_secs_f64(),
             requests: names.iter().enumerate().map(request).collect(),
             load_busy: busy,
             seconds,
-            spread: spread(&all.all_latencies()),
+            spread: distribution(&all.all_latencies()),
             errors: all.errors,
         }
     }
 
-    /// Writes it as it was asked for, and remarks what makes it worth less.
+    /// Prints the report in the selected format, followed by any warnings about its validity.
     pub(super) fn write(&self, output: &mut Output<'_>) -> Result<(), Failure> {
         match output.format {
             Format::Json => output.json(self)?,
             Format::Table => {
                 output.line(&format!("{self}\n"))?;
-                let row = |request: &Request| {
+                let row = |request: &RequestStats| {
                     let Latency { mean, p50, p90, p99, p99_9, max } = &request.latency_ms;
-                    let [mean, p50, p90, p99, p99_9, max] = [mean, p50, p90, p99, p99_9, max].map(ms);
-                    let (answers, rate) = (request.answers.to_string(), format!("{:.0}", request.per_second));
-                    [request.name.clone(), answers, rate, mean, p50, p90, p99, p99_9, max]
+                    let [mean, p50, p90, p99, p99_9, max] = [mean, p50, p90, p99, p99_9, max].map(format_ms);
+                    let (responses, rate) = (request.answers.to_string(), format!("{:.0}", request.per_second));
+                    [request.name.clone(), responses, rate, mean, p50, p90, p99, p99_9, max]
                 };
                 output.table(
                     [
                         "REQUEST",
-                        "ANSWERS",
+                        "RESPONSES",
                         "PER SECOND",
                         "MEAN MS",
                         "P50 MS",
@@ -185,14 +185,14 @@ impl Report {
             }
         }
         output.finish()?;
-        self.remarks().iter().for_each(|remark| output.note(remark));
+        self.warnings().iter().for_each(|warning| output.note(warning));
         Ok(())
     }
 
-    /// An error unless every request was answered as it should be.
-    pub(super) fn verdict(&self) -> Result<(), Failure> {
+    /// Returns an error if any request failed or none succeeded.
+    pub(super) fn ensure_success(&self) -> Result<(), Failure> {
         if self.requests.iter().all(|request| request.answers == 0) {
-            return Err(Failure::Failed("no request was answered as it should be".to_owned()));
+            return Err(Failure::Failed("no request succeeded".to_owned()));
         }
         match self.errors.values().sum::<u64>() {
             0 => Ok(()),
@@ -201,52 +201,51 @@ impl Report {
         }
     }
 
-    fn remarks(&self) -> Vec<String> {
-        let mut remarks = Vec::new();
-        let all: f64 = self.requests.iter().map(|request| request.per_second).sum();
-        if let Some(rate) = self.settings.rate.filter(|rate| all < f64::from(*rate) * RATE_MIN) {
-            remarks.push(format!(
-                "{all:.0} a second were answered, and {rate} were to be: what had to wait is in the latencies"
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let achieved: f64 = self.requests.iter().map(|request| request.per_second).sum();
+        if let Some(rate) = self.settings.rate.filter(|rate| achieved < f64::from(*rate) * RATE_MIN) {
+            warnings.push(format!(
+                "achieved {achieved:.0} requests per second, below the target of {rate}: the latencies include queueing delay"
             ));
         }
         if let Some(busy) = self.load_busy.filter(|busy| *busy > BUSY_MAX) {
-            remarks.push(format!(
-                "the load itself was busy for {:.0} % of the time: with more --threads, or from another machine, the \
-                 cluster may answer faster",
+            warnings.push(format!(
+                "the load generator was busy {:.0} % of the time and may be the bottleneck. Increase --threads or run it on another machine",
                 busy * 100.0
             ));
         }
-        remarks
+        warnings
     }
 }
 
 impl fmt::Display for Report {
-    /// How the run was set, on one line.
+    /// Formats the run's settings on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Settings { endpoints, connections, rate, keys, zipf, value_bytes, .. } = &self.settings;
         write!(f, "{}: {connections} connections to {}", self.workload, endpoints.join(", "))?;
         if let (Some(keys), Some(value_bytes)) = (keys, value_bytes) {
             write!(f, "; {keys} keys")?;
             if let Some(zipf) = zipf {
-                write!(f, " after Zipf's law with {zipf}")?;
+                write!(f, " (Zipf exponent {zipf})")?;
             }
             write!(f, ", values of {value_bytes} bytes")?;
         }
         if let Some(rate) = rate {
-            write!(f, "; {rate} requests a second")?;
+            write!(f, "; {rate} requests per second")?;
         }
         write!(f, "; {:.1} s", self.elapsed_s)
     }
 }
 
-impl Second {
-    /// What was seen from `since` until `until`.
-    pub(super) fn new(seen: &Seen, since: Duration, until: Duration) -> Self {
-        let latency = Latency::of(&seen.all_latencies());
+impl IntervalStats {
+    /// Summarizes the samples recorded between `since` and `until`.
+    pub(super) fn new(samples: &Samples, since: Duration, until: Duration) -> Self {
+        let latency = Latency::from_histogram(&samples.all_latencies());
         Self {
             at_s: until.as_secs_f64(),
-            per_second: per_second(seen.answers(), until - since),
-            errors: seen.failures(),
+            per_second: per_second(samples.successes(), until - since),
+            errors: samples.failures(),
             p50_ms: latency.p50,
             p99_ms: latency.p99,
             max_ms: latency.max,
@@ -254,18 +253,18 @@ impl Second {
     }
 }
 
-impl fmt::Display for Second {
+impl fmt::Display for IntervalStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { per_second, errors, p50_ms, p99_ms, .. } = self;
-        write!(f, "{per_second:.0}/s, p50 {} ms, p99 {} ms, {errors} errors", ms(p50_ms), ms(p99_ms))
+        write!(f, "{per_second:.0}/s, p50 {} ms, p99 {} ms, {errors} errors", format_ms(p50_ms), format_ms(p99_ms))
     }
 }
 
 impl Latency {
-    fn of(histogram: &Histogram<u64>) -> Self {
-        let at = |quantile| at(histogram, quantile);
+    fn from_histogram(histogram: &Histogram<u64>) -> Self {
+        let at = |quantile| quantile_ms(histogram, quantile);
         Self {
-            mean: (!histogram.is_empty()).then(|| rounded(histogram.mean() / NS_PER_MS)),
+            mean: (!histogram.is_empty()).then(|| round_ms(histogram.mean() / NS_PER_MS)),
             p50: at(0.5),
             p90: at(0.9),
             p99: at(0.99),
@@ -275,25 +274,25 @@ impl Latency {
     }
 }
 
-fn at(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
-    (!histogram.is_empty()).then(|| rounded(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
+fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
+    (!histogram.is_empty()).then(|| round_ms(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
 }
 
-/// From the median to where less than one request is left, ten points for each nine.
-fn spread(histogram: &Histogram<u64>) -> Vec<Share> {
+/// Samples the latency distribution at ten points per nine, until less than one request remains in the tail.
+fn distribution(histogram: &Histogram<u64>) -> Vec<QuantilePoint> {
     let quantiles = (0..).map(|step| 1.0 - 10_f64.powf(-0.1 * f64::from(step)));
-    let ends = 1.0 - 1.0 / (histogram.len().max(1) as f64);
-    let share = |quantile| Some(Share { quantile, ms: at(histogram, quantile)? });
-    quantiles.take_while(|quantile| *quantile <= ends).filter_map(share).collect()
+    let quantile_max = 1.0 - 1.0 / (histogram.len().max(1) as f64);
+    let point = |quantile| Some(QuantilePoint { quantile, ms: quantile_ms(histogram, quantile)? });
+    quantiles.take_while(|quantile| *quantile <= quantile_max).filter_map(point).collect()
 }
 
-/// To a microsecond.
-fn rounded(ms: f64) -> f64 {
+/// Rounds milliseconds to the nearest microsecond.
+fn round_ms(ms: f64) -> f64 {
     (ms * 1e3).round() / 1e3
 }
 
-/// For people; nothing where there was no answer.
-pub(super) fn ms(ms: &Option<f64>) -> String {
+/// Formats a latency for display. Returns an empty string if there were no responses.
+pub(super) fn format_ms(ms: &Option<f64>) -> String {
     ms.map(|ms| format!("{ms:.2}")).unwrap_or_default()
 }
 

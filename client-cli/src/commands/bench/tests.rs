@@ -1,49 +1,49 @@
-//! What `hearth bench` sends, measures and writes.
+//! Tests for the requests, measurements and output of `hearth bench`.
 
 use super::report::Report;
-use crate::commands::tests::{hearth, noted};
-use crate::responder::{Responder, json, problem};
+use crate::commands::tests::{hearth, hearth_with_stderr};
+use crate::responder::{MockServer, json, problem};
 
-/// A server that answers every request of a short run.
-async fn run(args: &[&str], first: Vec<crate::responder::Reply>) -> (Responder, String, String, bool) {
-    let server = Responder::start(first).await;
+/// Runs a short benchmark against a mock server that sends the given replies.
+async fn run(args: &[&str], scripted: Vec<crate::responder::Reply>) -> (MockServer, String, String, bool) {
+    let server = MockServer::start(scripted).await;
     let more = ["--connections", "1", "--duration", "100ms", "--warm-up", "1ms"];
     let args = [&["bench"], args, &more].concat();
-    let (text, notes, result) = noted(&server.endpoint.to_string(), &args).await;
+    let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
     (server, text, notes, result.is_ok())
 }
 
 #[tokio::test]
-async fn what_a_run_sends_is_as_any_client_sends_it_and_is_removed() {
+async fn sends_regular_client_requests_and_cleans_up() {
     let (alive, written) = (json("{}"), json(r#"{"key":"k","revision":7,"created":true}"#));
     let replies = [vec![alive, written.clone()], vec![written; 20]].concat();
     // The final cleanup is retried until the timeout.
     let args = ["put", "--value-bytes", "3", "--keys", "1", "--timeout", "2s"];
     let (server, text, _, is_ok) = run(&args, replies).await;
-    // The server answers the rest with errors.
+    // Once the scripted replies run out, the server responds with errors.
     assert!(!is_ok && text.contains("put") && text.contains("status 500"), "{text}");
-    let asked = server.asked();
-    let (first, second) = (&asked[1], &asked[2]);
+    let requests = server.requests();
+    let (first, second) = (&requests[1], &requests[2]);
     assert!(
         first.line.starts_with("PUT /v1/kv/bench%2F") && first.line.ends_with("%2Fk00000000"),
         "{first:?}"
     );
     assert_eq!((&first.line, &first.headers, &first.body), (&second.line, &second.headers, &second.body));
     assert_eq!(first.body, b"vvv");
-    let removed = &asked.last().unwrap().line;
+    let removed = &requests.last().unwrap().line;
     assert!(removed.starts_with("DELETE /v1/kv?prefix=bench%2F"), "{removed}");
 }
 
 #[tokio::test]
-async fn a_cluster_that_refuses_is_not_loaded() {
-    let refusal = problem("401 Unauthorized", "unauthenticated", false, "not_applied");
-    let (server, text, _, is_ok) = run(&["ping"], vec![json("{}"), refusal]).await;
+async fn aborts_if_cluster_rejects_first_request() {
+    let rejection = problem("401 Unauthorized", "unauthenticated", false, "not_applied");
+    let (server, text, _, is_ok) = run(&["ping"], vec![json("{}"), rejection]).await;
     assert!(!is_ok && text.is_empty(), "{text}");
     assert_eq!(server.lines(), ["GET /livez", "GET /livez"]);
 }
 
 #[tokio::test]
-async fn a_report_that_cannot_be_written_costs_no_run() {
+async fn unwritable_report_path_fails_before_run() {
     for flag in ["--html", "--hdr-log"] {
         let (server, text, _, is_ok) = run(&["ping", flag, "/nowhere/report"], vec![json("{}")]).await;
         assert!(!is_ok && text.is_empty() && server.lines().len() == 1, "{flag}: {text}");
@@ -51,9 +51,9 @@ async fn a_report_that_cannot_be_written_costs_no_run() {
 }
 
 #[tokio::test]
-async fn runs_are_saved_shown_and_compared() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+async fn saves_renders_and_compares_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (html, log) = (path("run.html"), path("run.hlog"));
     let args = ["ping", "--html", &html, "--hdr-log", &log, "-o", "json"];
     let (_, text, _, _) = run(&args, vec![json("{}"); 100_000]).await;
@@ -72,5 +72,5 @@ async fn runs_are_saved_shown_and_compared() {
         "{compared}"
     );
     let (_, result) = hearth("127.0.0.1:1", &["bench", "compare", &saved, &log]).await;
-    assert!(result.unwrap_err().to_string().contains("is no run that was saved"));
+    assert!(result.unwrap_err().to_string().contains("is not a benchmark report"));
 }

@@ -10,66 +10,66 @@ use tokio::time::timeout;
 
 use super::measure::{self, Observable};
 use super::report::{Report, Settings};
-use crate::check::record::one_each;
+use crate::check::record::client_per_endpoint;
 use crate::client::Client;
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::commands::scratch::{self, prefix_of_run, reachable};
+use crate::commands::scratch::{self, unique_prefix, reachable_endpoints};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Put;
-use crate::load::{Pace, Recorder, Seen};
+use crate::load::{Pace, Recorder, Samples};
 use crate::watch::{Watch as Stream, WatchOptions};
 
-/// How long the last events are waited for.
-const LAST_BOUND: Duration = Duration::from_secs(10);
+/// Maximum time to wait for each remaining event after the last write.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes one key after the other, while many streams watch them.
+/// Writes keys sequentially while many streams watch them.
 #[derive(Debug, clap::Args)]
 pub struct Watch {
-    /// How many streams watch
+    /// Number of watch streams
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     pub streams: u32,
-    /// How many writes a second: each is sent to every stream
+    /// Writes per second. Every write is delivered to every stream
     #[arg(long, value_name = "PER_SECOND", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
-    /// How long to write
+    /// Duration of the write phase
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     pub duration: Duration,
-    /// Length of each value, in bytes
+    /// Size of each value, in bytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=1 << 20))]
     pub value_bytes: u32,
-    /// What the keys begin with. They are removed at the end
+    /// Key prefix. The benchmark's keys are removed after the run
     #[arg(long, default_value = "bench/")]
     pub prefix: String,
 }
 
-/// What writer and streams share.
+/// State shared by the writer and the streams.
 struct Shared {
-    /// What the keys begin with; then comes the number of the write.
+    /// Key prefix. Each key ends with the sequence number of its write.
     prefix: String,
-    /// When each write was sent.
+    /// Send time of each write.
     sent: Mutex<Vec<Instant>>,
     recorder: Recorder,
 }
 
 impl Watch {
-    /// Opens the streams, writes, and shows how long the events took.
+    /// Opens the streams, performs the writes, and reports the event latencies.
     pub(super) async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let endpoints = reachable(client, output).await?;
-        let prefix = prefix_of_run(&self.prefix);
+        let endpoints = reachable_endpoints(client, output).await?;
+        let prefix = unique_prefix(&self.prefix);
         let shared = Arc::new(Shared { prefix, sent: Mutex::default(), recorder: Recorder::new(1) });
-        // How many events there are, once that is known.
-        let (count, counted) = watch::channel(None);
-        let mut tasks = self.open(client, &endpoints, &shared, &counted).await?;
-        let (began, begin) = (SystemTime::now(), Instant::now());
+        // The total number of events, once the writer has finished.
+        let (total_tx, total_rx) = watch::channel(None);
+        let mut tasks = self.open(client, &endpoints, &shared, &total_rx).await?;
+        let (wall_start, begin) = (SystemTime::now(), Instant::now());
         let end = begin + self.duration;
-        let writing = self.write(client.clone(), Arc::clone(&shared), begin..end);
+        let writer = self.write(client.clone(), Arc::clone(&shared), begin..end);
         tasks.spawn(async move {
-            // Streams that have ended need not know.
-            let _ = count.send(Some(writing.await));
+            // Sending fails only if all streams have already ended.
+            let _ = total_tx.send(Some(writer.await));
         });
         let fan_out = FanOut { shared: Arc::clone(&shared), tasks };
         let observed = measure::observe(fan_out, begin..end, &["event"], None).await;
@@ -80,27 +80,27 @@ impl Watch {
             value_bytes: Some(self.value_bytes as usize),
             ..Settings::default()
         };
-        let report = Report::new("watch", &["event"], settings, began, observed?);
+        let report = Report::new("watch", &["event"], settings, wall_start, observed?);
         report.write(output)?;
         removed?;
-        report.verdict()
+        report.ensure_success()
     }
 
-    /// Opens all streams, as many on each endpoint.
+    /// Opens all streams, spread evenly across the endpoints.
     async fn open(
         &self,
         client: &Client,
         endpoints: &[Endpoint],
         shared: &Arc<Shared>,
-        counted: &watch::Receiver<Option<u32>>,
+        total_rx: &watch::Receiver<Option<u32>>,
     ) -> Result<JoinSet<()>, Failure> {
-        let clients = one_each(client, endpoints)?;
-        let (tell, mut opened) = mpsc::channel(1);
+        let clients = client_per_endpoint(client, endpoints)?;
+        let (opened_tx, mut opened) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         for (_, client) in (0..self.streams).zip(clients.iter().cycle()) {
             let prefix = shared.prefix.clone();
             let stream = client.watch(WatchOptions { prefix, values: false, ..WatchOptions::default() });
-            tasks.spawn(follow(stream, Arc::clone(shared), tell.clone(), counted.clone()));
+            tasks.spawn(follow(stream, Arc::clone(shared), opened_tx.clone(), total_rx.clone()));
         }
         for _ in 0..self.streams {
             opened.recv().await.transpose()?;
@@ -108,7 +108,7 @@ impl Watch {
         Ok(tasks)
     }
 
-    /// Writes one key after the other, and gives how many there are.
+    /// Writes keys sequentially and returns the number written.
     fn write(
         &self,
         client: Client,
@@ -121,11 +121,11 @@ impl Watch {
             let (mut pace, mut now, mut number) = (pace.unwrap_or(Pace::Closed), time.start, 0);
             while pace.next(now, time.end).await.is_some() {
                 shared.sent().push(Instant::now());
-                // Sent again when its answer is lost: the events have to be in the order of the writes.
-                let how = Put { idempotency_key: Some(IdempotencyKey::random()), ..Put::default() };
+                // The idempotency key allows a retry after a lost response. Events must stay in write order.
+                let put = Put { idempotency_key: Some(IdempotencyKey::random()), ..Put::default() };
                 let key = format!("{}k{number:08}", shared.prefix);
-                if let Err(error) = client.kv_put(&key, value.clone(), &how).await {
-                    shared.recorder.failed(&format!("a write failed: {error}"));
+                if let Err(error) = client.kv_put(&key, value.clone(), &put).await {
+                    shared.recorder.record_failure(&format!("a write failed: {error}"));
                     break;
                 }
                 number += 1;
@@ -138,21 +138,21 @@ impl Watch {
 
 impl Shared {
     fn sent(&self) -> MutexGuard<'_, Vec<Instant>> {
-        // A push is whole or not there.
+        // A panic cannot leave the vector half-updated.
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that the event of a write has come.
-    fn arrived(&self, key: &str, expected: u32) -> u32 {
+    /// Records the arrival of an event and returns its sequence number.
+    fn record_event(&self, key: &str, expected: u32) -> u32 {
         let now = Instant::now();
         let number = key.rsplit('k').next().and_then(|digits| digits.parse::<u32>().ok());
         if number != Some(expected) {
-            self.recorder.failed("an event was left out, came twice, or in the wrong order");
+            self.recorder.record_failure("an event was missing, duplicated or out of order");
         }
         let number = number.unwrap_or(expected);
         match self.sent().get(number as usize) {
-            Some(sent) => self.recorder.answered(0, now - *sent, false),
-            None => self.recorder.failed("an event of no write"),
+            Some(sent) => self.recorder.record_success(0, now - *sent, false),
+            None => self.recorder.record_failure("an event has no matching write"),
         }
         number
     }
@@ -165,7 +165,7 @@ struct FanOut {
 }
 
 impl Observable for FanOut {
-    fn take(&self) -> Seen {
+    fn take(&self) -> Samples {
         self.shared.recorder.take()
     }
 
@@ -175,34 +175,34 @@ impl Observable for FanOut {
     }
 }
 
-/// Follows a stream until all events have come. Tells once whether it could be opened.
+/// Reads a stream until all events have arrived. First reports on `opened_tx` whether the stream could be opened.
 async fn follow(
     mut stream: Stream,
     shared: Arc<Shared>,
-    tell: mpsc::Sender<Result<(), Error>>,
-    mut counted: watch::Receiver<Option<u32>>,
+    opened_tx: mpsc::Sender<Result<(), Error>>,
+    mut total_rx: watch::Receiver<Option<u32>>,
 ) {
     let opened = stream.next().await.map(drop);
     let is_open = opened.is_ok();
-    // Nobody waits for it when another one could not be opened.
-    if tell.send(opened).await.is_err() || !is_open {
+    // The receiver is gone if another stream failed to open.
+    if opened_tx.send(opened).await.is_err() || !is_open {
         return;
     }
-    drop(tell);
+    drop(opened_tx);
     let mut next = 0;
     loop {
-        let count = *counted.borrow_and_update();
+        let count = *total_rx.borrow_and_update();
         if count.is_some_and(|count| next >= count) {
             return;
         }
-        let patience = if count.is_some() { LAST_BOUND } else { Duration::MAX };
+        let wait_limit = if count.is_some() { DRAIN_TIMEOUT } else { Duration::MAX };
         tokio::select! {
-            event = timeout(patience, stream.next_event()) => match event {
-                Ok(Ok(event)) => next = shared.arrived(&event.key, next) + 1,
-                Ok(Err(error)) => return shared.recorder.failed(&format!("a stream broke off: {error}")),
-                Err(_) => return shared.recorder.failed("the last events did not come"),
+            event = timeout(wait_limit, stream.next_event()) => match event {
+                Ok(Ok(event)) => next = shared.record_event(&event.key, next) + 1,
+                Ok(Err(error)) => return shared.recorder.record_failure(&format!("a watch stream failed: {error}")),
+                Err(_) => return shared.recorder.record_failure("timed out waiting for the last events"),
             },
-            _ = counted.changed() => {}
+            _ = total_rx.changed() => {}
         }
     }
 }

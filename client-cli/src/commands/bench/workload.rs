@@ -1,123 +1,123 @@
-//! What is asked in each kind of load.
+//! Defines the requests of each workload.
 
 use hyper::Method;
 use serde_json::json;
 
-use super::Data;
+use super::DataArgs;
 use crate::batch::{self, Operation};
 use crate::client::Call;
 use crate::commands::failure::Failure;
-use crate::commands::scratch::prefix_of_run;
+use crate::commands::scratch::unique_prefix;
 use crate::error::Error;
 use crate::kv::Consistency;
-use crate::load::Keys;
-use crate::path::{Query, below};
-use crate::retry::Kind;
+use crate::load::KeyDistribution;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 use crate::txn::{Op, Txn};
 
-/// Makes the request for a key.
+/// Builds the request for a key.
 type MakeCall = Box<dyn Fn(&str) -> Result<Call, Error>>;
 
-/// A load on a cluster.
+/// A benchmark workload.
 pub(super) struct Workload {
     pub(super) name: &'static str,
-    pub(super) requests: Vec<Prepared>,
-    /// Sent once for each key before, since what is read has to be there.
+    pub(super) requests: Vec<RequestSpec>,
+    /// Request sent once per key before the run, to create the keys that will be read.
     pub(super) fill: Option<MakeCall>,
-    /// Sent once for each key behind it.
+    /// Request sent once per key after the run, to clean up.
     pub(super) remove: Option<MakeCall>,
-    /// What all its keys begin with; removed behind it.
+    /// Prefix of all the workload's keys, deleted after the run.
     pub(super) prefix: Option<String>,
-    /// `None` when it is about no keys.
-    pub(super) data: Option<Data>,
-    pub(super) keys: Keys,
+    /// `None` if the workload uses no keys.
+    pub(super) data: Option<DataArgs>,
+    pub(super) keys: KeyDistribution,
 }
 
-/// One kind of request.
-pub(super) struct Prepared {
+/// One type of request in a workload.
+pub(super) struct RequestSpec {
     pub(super) name: &'static str,
-    /// How often it is asked, in relation to the others.
-    pub(super) share: u32,
+    /// Weight relative to the other request types.
+    pub(super) weight: u32,
     pub(super) call: MakeCall,
-    /// How long the body of its answers is, if that is known.
+    /// Expected size of the response body, if known.
     pub(super) body_bytes: Option<usize>,
-    /// What is in none of its answers that are right.
-    pub(super) without: Option<&'static str>,
+    /// Text that must not appear in a successful response.
+    pub(super) forbidden_text: Option<&'static str>,
 }
 
 /// Writes keys.
-pub(super) fn put(data: Data) -> Result<Workload, Failure> {
-    let below = prefix_of_run(&data.prefix);
+pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
     let put =
-        Prepared { name: "put", share: 1, call: put_call(&data, &below), body_bytes: None, without: None };
-    of_keys("put", vec![put], None, below, data)
+        RequestSpec { name: "put", weight: 1, call: put_call(&data, &run_prefix), body_bytes: None, forbidden_text: None };
+    key_workload("put", vec![put], None, run_prefix, data)
 }
 
-/// Writes so many keys with each request, in CBOR unless `is_json`.
-pub(super) fn batch(data: Data, operations: u16, is_json: bool) -> Result<Workload, Failure> {
-    let below = prefix_of_run(&data.prefix);
-    let (value, start) = ("v".repeat(data.value_bytes), below.clone());
+/// Writes `operations` keys per request, encoded as CBOR unless `is_json` is set.
+pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
+    let (value, start) = ("v".repeat(data.value_bytes), run_prefix.clone());
     let call: MakeCall = Box::new(move |key| {
         let put = |number| Operation::put(format!("{start}{key}/{number}"), value.clone());
         batch::request(&(0..operations).map(put).collect::<Vec<_>>(), None, is_json)
     });
-    // What became of each operation is in the body. In CBOR a text of four bytes begins with 0x64.
-    let without = Some(if is_json { "\"code\":" } else { "dcode" });
-    let batch = Prepared { name: "batch", share: 1, call, body_bytes: None, without };
-    of_keys("batch", vec![batch], None, below, data)
+    // The body reports each operation's result, and a failure has a `code` field. In CBOR, a four-byte string starts with 0x64 (`d`).
+    let forbidden_text = Some(if is_json { "\"code\":" } else { "dcode" });
+    let batch = RequestSpec { name: "batch", weight: 1, call, body_bytes: None, forbidden_text };
+    key_workload("batch", vec![batch], None, run_prefix, data)
 }
 
 /// Reads keys.
-pub(super) fn get(data: Data, consistency: Consistency) -> Result<Workload, Failure> {
-    let below = prefix_of_run(&data.prefix);
-    let (get, fill) = (get_request(&data, &below, consistency, 1), put_call(&data, &below));
-    of_keys("get", vec![get], Some(fill), below, data)
+pub(super) fn get(data: DataArgs, consistency: Consistency) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
+    let (get, fill) = (get_request(&data, &run_prefix, consistency, 1), put_call(&data, &run_prefix));
+    key_workload("get", vec![get], Some(fill), run_prefix, data)
 }
 
-/// Reads and writes keys: `reads` of 100 requests read.
-pub(super) fn mixed(data: Data, consistency: Consistency, reads: u32) -> Result<Workload, Failure> {
-    let below = prefix_of_run(&data.prefix);
-    let get = get_request(&data, &below, consistency, reads);
-    let put = Prepared {
+/// Reads and writes keys. `reads` is the percentage of reads.
+pub(super) fn mixed(data: DataArgs, consistency: Consistency, reads: u32) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
+    let get = get_request(&data, &run_prefix, consistency, reads);
+    let put = RequestSpec {
         name: "put",
-        share: 100 - reads,
-        call: put_call(&data, &below),
+        weight: 100 - reads,
+        call: put_call(&data, &run_prefix),
         body_bytes: None,
-        without: None,
+        forbidden_text: None,
     };
-    let fill = put_call(&data, &below);
-    of_keys("mixed", vec![get, put], Some(fill), below, data)
+    let fill = put_call(&data, &run_prefix);
+    key_workload("mixed", vec![get, put], Some(fill), run_prefix, data)
 }
 
-/// Transactions that change two counters each.
-pub(super) fn txn(data: Data) -> Result<Workload, Failure> {
-    let below = prefix_of_run(&data.prefix);
-    let (from, to) = (format!("{below}from/"), format!("{below}to/"));
+/// Runs transactions that each update two counters.
+pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
+    let (from, to) = (format!("{run_prefix}from/"), format!("{run_prefix}to/"));
     let call: MakeCall = Box::new(move |key| {
         let txn = Txn::new().then(Op::add(format!("{from}{key}"), -1)).then(Op::add(format!("{to}{key}"), 1));
         Call::write(Method::POST, "/v1/txn", None).json(&txn)
     });
-    of_keys(
+    key_workload(
         "txn",
-        vec![Prepared { name: "txn", share: 1, call, body_bytes: None, without: None }],
+        vec![RequestSpec { name: "txn", weight: 1, call, body_bytes: None, forbidden_text: None }],
         None,
-        below,
+        run_prefix,
         data,
     )
 }
 
-/// Appends to lists of ages.
-pub(super) fn age(data: Data) -> Result<Workload, Failure> {
-    let start = prefix_of_run(&data.prefix);
-    let names = start.clone();
+/// Appends to age lists.
+pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
+    let run_prefix = unique_prefix(&data.prefix);
+    let names = run_prefix.clone();
     let call: MakeCall = Box::new(move |key| {
         let body = json!({"name": format!("{names}{key}"), "age": 42});
         Call::write(Method::PUT, "/age", None).json(&body)
     });
     let remove: MakeCall = Box::new(move |key| {
-        Ok(Call::write(Method::DELETE, below("/age", "name", &format!("{start}{key}"))?, None))
+        Ok(Call::write(Method::DELETE, resource_path("/age", "name", &format!("{run_prefix}{key}"))?, None))
     });
-    let requests = vec![Prepared { name: "age", share: 1, call, body_bytes: None, without: None }];
+    let requests = vec![RequestSpec { name: "age", weight: 1, call, body_bytes: None, forbidden_text: None }];
     let keys = keys(&data)?;
     Ok(Workload {
         name: "age",
@@ -130,45 +130,45 @@ pub(super) fn age(data: Data) -> Result<Workload, Failure> {
     })
 }
 
-/// One request that is always the same.
+/// Repeats one fixed request.
 pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload, Failure> {
-    let call: MakeCall = Box::new(move |_| Ok(Call::get(Kind::Write, path)));
-    let requests = vec![Prepared { name, share: 1, call, body_bytes: None, without: None }];
-    let keys = Keys::Uniform(1);
+    let call: MakeCall = Box::new(move |_| Ok(Call::get(RequestKind::Write, path)));
+    let requests = vec![RequestSpec { name, weight: 1, call, body_bytes: None, forbidden_text: None }];
+    let keys = KeyDistribution::Uniform(1);
     Ok(Workload { name, requests, fill: None, remove: None, prefix: None, data: None, keys })
 }
 
-fn of_keys(
+fn key_workload(
     name: &'static str,
-    requests: Vec<Prepared>,
+    requests: Vec<RequestSpec>,
     fill: Option<MakeCall>,
     prefix: String,
-    data: Data,
+    data: DataArgs,
 ) -> Result<Workload, Failure> {
     let keys = keys(&data)?;
     Ok(Workload { name, requests, fill, remove: None, prefix: Some(prefix), data: Some(data), keys })
 }
 
-fn keys(data: &Data) -> Result<Keys, Failure> {
-    let Some(exponent) = data.zipf else { return Ok(Keys::Uniform(data.keys)) };
-    Keys::zipf(data.keys, exponent)
-        .ok_or_else(|| Failure::Usage(format!("--zipf {exponent}: must be a number from 0 on")))
+fn keys(data: &DataArgs) -> Result<KeyDistribution, Failure> {
+    let Some(exponent) = data.zipf else { return Ok(KeyDistribution::Uniform(data.keys)) };
+    KeyDistribution::zipf(data.keys, exponent)
+        .ok_or_else(|| Failure::Usage(format!("invalid --zipf {exponent}: must be a non-negative number")))
 }
 
-fn put_call(data: &Data, start: &str) -> MakeCall {
-    let (value, start) = ("v".repeat(data.value_bytes), start.to_owned());
+fn put_call(data: &DataArgs, prefix: &str) -> MakeCall {
+    let (value, prefix) = ("v".repeat(data.value_bytes), prefix.to_owned());
     Box::new(move |key| {
-        let mut call = Call::write(Method::PUT, below("/v1/kv", "key", &format!("{start}{key}"))?, None);
+        let mut call = Call::write(Method::PUT, resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?, None);
         call.body = value.clone().into();
         Ok(call)
     })
 }
 
-fn get_request(data: &Data, start: &str, consistency: Consistency, share: u32) -> Prepared {
-    let start = start.to_owned();
+fn get_request(data: &DataArgs, prefix: &str, consistency: Consistency, weight: u32) -> RequestSpec {
+    let prefix = prefix.to_owned();
     let call: MakeCall = Box::new(move |key| {
-        let path = below("/v1/kv", "key", &format!("{start}{key}"))?;
-        Ok(Call::get(Kind::Read, consistency.ask(Query::of(path)).finish()))
+        let path = resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?;
+        Ok(Call::get(RequestKind::Read, consistency.add_to_query(Query::new(path)).finish()))
     });
-    Prepared { name: "get", share, call, body_bytes: Some(data.value_bytes), without: None }
+    RequestSpec { name: "get", weight, call, body_bytes: Some(data.value_bytes), forbidden_text: None }
 }

@@ -1,4 +1,4 @@
-//! A cluster on this machine that is there to be killed and paused.
+//! A local cluster for fault injection: its nodes are killed and paused.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -14,45 +14,45 @@ use tokio::time::{sleep, timeout};
 
 use crate::client::{Call, Client};
 use crate::commands::failure::Failure;
-use crate::commands::hearthd::program;
+use crate::commands::hearthd::hearthd_path;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::options::Options;
-use crate::retry::Kind;
+use crate::retry::RequestKind;
 use crate::sys;
 
 const NODES: u16 = 3;
-/// Where ports are looked for: below those that the system gives to connections.
+/// Range searched for free ports. Lies below the ephemeral port range.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
 const PORT_TRIES: usize = 100;
-/// How long all nodes may take until they are ready.
-const READY_BOUND: Duration = Duration::from_secs(60);
-/// How long they may take to stop.
-const STOP_BOUND: Duration = Duration::from_secs(15);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Between one fault and the next.
-const PAUSE_MS: std::ops::Range<u64> = 1000..3000;
-/// How long a node is paused: sometimes shorter than what others wait for it, and sometimes longer.
-const PAUSED_MS: std::ops::Range<u64> = 100..3000;
+/// Maximum time for all nodes to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for all nodes to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay between two faults.
+const FAULT_INTERVAL_MS: std::ops::Range<u64> = 1000..3000;
+/// Duration of a pause. Covers values both below and above the other nodes' timeouts.
+const PAUSE_DURATION_MS: std::ops::Range<u64> = 100..3000;
 
-/// What is done to a node.
+/// A type of injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum What {
+pub(super) enum FaultKind {
     KillLeader,
     KillFollower,
     PauseLeader,
     PauseFollower,
 }
 
-/// A fault, from when to when.
+/// An injected fault and its time span.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fault {
-    pub(super) what: What,
+    pub(super) kind: FaultKind,
     pub(super) begin: Duration,
     pub(super) end: Duration,
 }
 
-impl What {
+impl FaultKind {
     pub(super) const ALL: [Self; 4] =
         [Self::KillLeader, Self::KillFollower, Self::PauseLeader, Self::PauseFollower];
 
@@ -66,7 +66,7 @@ impl What {
     }
 }
 
-/// The cluster. Its nodes end with it, and its data is removed: see [`Cluster::stop`].
+/// A local cluster. Dropping it kills the nodes and removes their data. See also [`Cluster::stop`].
 pub(super) struct Cluster {
     supervisor: Child,
     endpoints: Vec<Endpoint>,
@@ -74,15 +74,15 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `hearthd dev`, which starts nodes again that die, and waits until all are ready.
+    /// Starts `hearthd dev`, which restarts nodes that exit, and waits until all nodes are ready.
     pub(super) async fn start() -> Result<Self, Failure> {
-        let failed = |what: &str, error: std::io::Error| Failure::Failed(format!("{what}: {error}"));
+        let failed = |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
         let directory = TempDir::with_prefix("hearth-check-");
-        let directory = directory.map_err(|error| failed("no folder for the data of a cluster", error))?;
-        let port = free_ports().ok_or_else(|| Failure::Failed("no free ports for a cluster".to_owned()))?;
+        let directory = directory.map_err(|error| failed("cannot create a data directory for the local cluster", error))?;
+        let port = free_ports().ok_or_else(|| Failure::Failed("cannot find free ports for the local cluster".to_owned()))?;
         let log = File::create(directory.path().join("log"));
-        let log = log.map_err(|error| failed("no file for what the nodes say", error))?;
-        let supervisor = Command::new(program())
+        let log = log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
+        let supervisor = Command::new(hearthd_path())
             .args(["dev", "--nodes", &NODES.to_string(), "--base-port", &port.to_string()])
             .args(["--peer-base-port", &(port + NODES).to_string(), "--data-dir"])
             .arg(directory.path().join("data"))
@@ -92,7 +92,7 @@ impl Cluster {
             .kill_on_drop(true)
             .spawn();
         let supervisor =
-            supervisor.map_err(|error| failed(&format!("cannot run {}", program().display()), error))?;
+            supervisor.map_err(|error| failed(&format!("cannot run {}", hearthd_path().display()), error))?;
         let endpoints = (port..port + NODES)
             .map(|port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port))))
             .collect();
@@ -101,68 +101,68 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Stops all nodes, so that nobody writes to the folder while it is removed.
+    /// Stops all nodes, so that none writes to the directory while it is being removed.
     pub(super) async fn stop(mut self) {
         if let Some(supervisor) = self.supervisor.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            // It may have ended by itself.
+            // The supervisor may have exited already.
             let _ = kill_process(supervisor, Signal::TERM);
         }
-        // Killed when it takes longer, and its nodes with it.
-        let _ = timeout(STOP_BOUND, self.supervisor.wait()).await;
+        // After the timeout, dropping the supervisor kills it and its nodes.
+        let _ = timeout(STOP_TIMEOUT, self.supervisor.wait()).await;
     }
 
-    /// A client for it, whoever the other commands ask.
+    /// Returns a client for this cluster, regardless of the configured endpoints.
     pub(super) fn client(&self) -> Result<Client, Error> {
         Client::new(self.endpoints.clone(), Options::default())
     }
 
     async fn wait_ready(&mut self) -> Result<(), Failure> {
-        let (client, began) = (self.client()?, Instant::now());
+        let (client, started) = (self.client()?, Instant::now());
         for endpoint in &self.endpoints {
             while !client.ready(endpoint).await.is_ok_and(|health| health.healthy) {
-                let has_ended = self.supervisor.try_wait()?.is_some();
-                if has_ended || began.elapsed() > READY_BOUND {
-                    // It says why on stderr, unless it has nothing to say.
-                    let said = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
-                    let last = said.lines().last().unwrap_or("it said nothing");
+                let has_exited = self.supervisor.try_wait()?.is_some();
+                if has_exited || started.elapsed() > READY_TIMEOUT {
+                    // The supervisor prints the cause, if it has one, to stderr.
+                    let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
+                    let last = log.lines().last().unwrap_or("no log output");
                     return Err(Failure::Failed(format!("the cluster did not become ready: {last}")));
                 }
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    /// Kills and pauses nodes, one after the other, until `until`. The times count from `began` on.
+    /// Kills and pauses nodes, one at a time, until `until`. Times are relative to `started`.
     pub(super) async fn inject(
         &self,
         client: &Client,
-        began: Instant,
+        started: Instant,
         until: Duration,
         seed: u64,
     ) -> Result<Vec<Fault>, Failure> {
-        let (mut random, mut faults) = (StdRng::seed_from_u64(seed), Vec::new());
-        for what in What::ALL.into_iter().cycle() {
-            sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
-            let length = match what {
-                What::KillLeader | What::KillFollower => Duration::ZERO,
-                What::PauseLeader | What::PauseFollower => {
-                    Duration::from_millis(random.random_range(PAUSED_MS))
+        let (mut rng, mut faults) = (StdRng::seed_from_u64(seed), Vec::new());
+        for kind in FaultKind::ALL.into_iter().cycle() {
+            sleep(Duration::from_millis(rng.random_range(FAULT_INTERVAL_MS))).await;
+            let length = match kind {
+                FaultKind::KillLeader | FaultKind::KillFollower => Duration::ZERO,
+                FaultKind::PauseLeader | FaultKind::PauseFollower => {
+                    Duration::from_millis(rng.random_range(PAUSE_DURATION_MS))
                 }
             };
-            // What is done at the end is seen by nobody.
-            if began.elapsed() + length + Duration::from_secs(1) > until {
+            // A fault at the very end would not affect any operation.
+            if started.elapsed() + length + Duration::from_secs(1) > until {
                 break;
             }
             let Some(leader) = self.leader(client).await else { continue };
-            let others = random.random_range(1..self.endpoints.len());
-            let node = match what {
-                What::KillLeader | What::PauseLeader => leader,
-                What::KillFollower | What::PauseFollower => (leader + others) % self.endpoints.len(),
+            let offset = rng.random_range(1..self.endpoints.len());
+            let node = match kind {
+                FaultKind::KillLeader | FaultKind::PauseLeader => leader,
+                FaultKind::KillFollower | FaultKind::PauseFollower => (leader + offset) % self.endpoints.len(),
             };
-            // One that was killed a moment ago may not be there again.
+            // A node that was just killed may not have restarted yet.
             let Some(process) = self.process(node)? else { continue };
-            let begin = began.elapsed();
+            let begin = started.elapsed();
             let signal = |signal| kill_process(process, signal).map_err(std::io::Error::from);
             if length.is_zero() {
                 signal(Signal::KILL)?;
@@ -171,31 +171,31 @@ impl Cluster {
                 sleep(length).await;
                 signal(Signal::CONT)?;
             }
-            faults.push(Fault { what, begin, end: began.elapsed() });
+            faults.push(Fault { kind, begin, end: started.elapsed() });
         }
         Ok(faults)
     }
 
     async fn leader(&self, client: &Client) -> Option<usize> {
         for (node, endpoint) in self.endpoints.iter().enumerate() {
-            let answer = client.ask(endpoint, &Call::get(Kind::Read, "/leader")).await;
-            if answer.is_ok_and(|answer| answer.status.is_success()) {
+            let response = client.send_to(endpoint, &Call::get(RequestKind::Read, "/leader")).await;
+            if response.is_ok_and(|response| response.status.is_success()) {
                 return Some(node);
             }
         }
         None
     }
 
-    /// The process of a node: the child of the supervisor that has its name.
+    /// Finds a node's process: the supervisor's child that was started with the node's name.
     fn process(&self, node: usize) -> std::io::Result<Option<Pid>> {
         let Some(supervisor) = self.supervisor.id() else { return Ok(None) };
         sys::process::find_child(supervisor, &["--name", &format!("n{}", node + 1)])
     }
 }
 
-/// The first of as many free ports as the nodes need, for clients and for each other.
+/// Returns the first port of a free range that is large enough for all client and peer ports.
 fn free_ports() -> Option<u16> {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let drawn = std::iter::repeat_with(|| rand::rng().random_range(PORTS));
-    drawn.take(PORT_TRIES).find(|first| (*first..first + 2 * NODES).all(is_free))
+    let candidates = std::iter::repeat_with(|| rand::rng().random_range(PORTS));
+    candidates.take(PORT_TRIES).find(|first| (*first..first + 2 * NODES).all(is_free))
 }

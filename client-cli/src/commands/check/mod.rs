@@ -1,7 +1,6 @@
-//! `hearth check`: does the cluster keep its promises while it is loaded?
+//! `hearth check`: verifies a cluster's consistency guarantees under load.
 //!
-//! [`crate::check`] asks and judges; here is what surrounds it: a cluster with `faults`, if one is wanted, the streams, and
-//! the `verdict`.
+//! [`crate::check`] provides the workload and the checkers. This module adds the command itself, an optional local cluster with fault injection (`faults`), and the report (`verdict`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,12 +11,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
 
-use super::arguments::Freshness;
-use super::connection::Connection;
+use super::arguments::ConsistencyArgs;
+use super::connection::ConnectionArgs;
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
-use super::scratch::{self, prefix_of_run, reachable};
+use super::scratch::{self, unique_prefix, reachable_endpoints};
 use crate::check::record::Record;
 use crate::check::{clients, lists};
 use crate::client::Client;
@@ -27,52 +26,46 @@ mod faults;
 mod verdict;
 
 use faults::Cluster;
-use verdict::{Seen, Verdict};
+use verdict::{CheckRun, Verdict};
 
 const DURATION_MAX: Duration = Duration::from_secs(3600);
 
-/// Clients write, read, delete and compare keys, move numbers between counters in transactions, append ages, let keys expire
-/// and repeat writes with idempotency keys, all at once and through all nodes. A watch stream from each node says what was
-/// really changed. Every answer has to fit into that: the newest value at its moment, each write once, no event left out.
+/// Runs concurrent clients against all nodes. They write, read, delete and compare-and-swap keys, update counters in transactions, append ages, let keys expire, and retry writes with idempotency keys. A watch stream from each node records the actual changes. Every response must match that history: reads return the latest value, each write is applied once, and no event is missing.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Exit code 0 only when something was proven: too few answers, a member that does not answer in the end, or faults that \
-nobody noticed prove nothing.
-What it writes is below a prefix of its own, and is removed. It needs a token for that prefix, or for everything.
-With -o json: {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}.")]
+#[command(after_help = "Exits with code 0 only if the check is conclusive. It is inconclusive if there are too few responses, a member does not respond at the end, or the injected faults have no effect.\nThe check writes under its own prefix and removes its data afterwards. It needs a token that covers this prefix.\nWith -o json: {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}.")]
 pub struct Check {
-    /// How many clients ask, each one request at a time
+    /// Number of concurrent clients. Each sends one request at a time
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(2..=4096))]
     pub clients: u32,
-    /// How long they ask
+    /// Duration of the workload
     #[arg(long, default_value = "20s", value_parser = duration::parse)]
     pub duration: Duration,
-    /// Start a cluster of three nodes on this machine for it, and kill and pause them meanwhile
+    /// Start a local three-node cluster, and kill and pause its nodes during the check
     #[arg(long)]
     pub faults: bool,
-    /// Ask for sums and run the local program as well
+    /// Also request sums and run the local program
     #[arg(long)]
     pub compute: bool,
-    /// How fresh reads are asked to be: anything but linearizable should be found out.
+    /// Read consistency options. Any level other than linearizable should fail the check.
     #[command(flatten)]
-    pub freshness: Freshness,
-    /// The same seed has the clients ask the same [default: another one each time]
+    pub freshness: ConsistencyArgs,
+    /// Random seed. The same seed generates the same requests [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// What the keys and names begin with
+    /// Prefix for the keys and age lists that the check creates
     #[arg(long, default_value = "check/")]
     pub prefix: String,
-    /// Write a page with the verdict, and what is wrong in the order of time, to this file
+    /// Write an HTML report with the verdict and a timeline of each violation to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
 }
 
 impl Check {
-    /// Checks, and says what came of it.
-    pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
+    /// Runs the check and prints the verdict.
+    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.duration > DURATION_MAX {
-            let what = "--duration: at most 1h, since all answers are kept in memory until they are judged";
-            return Err(Failure::Usage(what.to_owned()));
+            let message = "--duration must be at most 1h, because the entire history is kept in memory until it is checked";
+            return Err(Failure::Usage(message.to_owned()));
         }
         if let Some(path) = &self.html {
             verdict::write_page(path, "")?;
@@ -80,49 +73,49 @@ impl Check {
         let cluster = if self.faults { Some(Cluster::start().await?) } else { None };
         let client = match &cluster {
             Some(cluster) => cluster.client()?,
-            None => to.client(output)?,
+            None => connection.client(output)?,
         };
-        let judged = self.judge(&client, cluster.as_ref(), output).await;
+        let result = self.check_and_clean_up(&client, cluster.as_ref(), output).await;
         if let Some(cluster) = cluster {
             cluster.stop().await;
         }
-        let verdict = judged?;
+        let verdict = result?;
         verdict.write(output)?;
         if let Some(path) = &self.html {
-            verdict::write_page(path, &verdict.page())?;
+            verdict::write_page(path, &verdict.to_html())?;
         }
-        verdict.ending()
+        verdict.ensure_success()
     }
 
-    /// Checks, and removes what that wrote.
-    async fn judge(
+    /// Runs the check and removes the data that it wrote.
+    async fn check_and_clean_up(
         &self,
         client: &Client,
         cluster: Option<&Cluster>,
         output: &mut Output<'_>,
     ) -> Result<Verdict, Failure> {
-        let endpoints = reachable(client, output).await?;
+        let endpoints = reachable_endpoints(client, output).await?;
         let seed = self.seed.unwrap_or_else(rand::random);
-        let prefix = prefix_of_run(&self.prefix);
-        let checked = self.check(client, &endpoints, cluster, seed, &prefix).await;
+        let prefix = unique_prefix(&self.prefix);
+        let checked = self.record_history(client, &endpoints, cluster, seed, &prefix).await;
         let removed = scratch::remove(client, &prefix).await;
         let lists_removed = lists::remove(client, &prefix).await;
-        // Why a check failed says more than that its traces are still there.
-        let seen = checked?;
+        // An error from the check is more useful than an error from the cleanup.
+        let history = checked?;
         removed?;
         lists_removed?;
-        Ok(Verdict::of(seen, seed))
+        Ok(Verdict::new(history, seed))
     }
 
-    async fn check(
+    async fn record_history(
         &self,
         client: &Client,
         endpoints: &[Endpoint],
         cluster: Option<&Cluster>,
         seed: u64,
         prefix: &str,
-    ) -> Result<Seen, Failure> {
-        let began = Instant::now();
+    ) -> Result<CheckRun, Failure> {
+        let started = Instant::now();
         let options = clients::Options {
             clients: self.clients,
             duration: self.duration,
@@ -134,26 +127,26 @@ impl Check {
         let done = Arc::new(AtomicU32::new(0));
         let injecting = async {
             match cluster {
-                Some(cluster) => cluster.inject(client, began, options.duration, seed).await.map(Some),
+                Some(cluster) => cluster.inject(client, started, options.duration, seed).await.map(Some),
                 None => Ok(None),
             }
         };
-        let recorded = Record::make(client, endpoints, &options, began, Arc::clone(&done), injecting);
+        let recorded = Record::collect(client, endpoints, &options, started, Arc::clone(&done), injecting);
         let (record, faults) = tokio::select! {
             recorded = recorded => recorded?,
-            () = show(&done, began, options.duration) => return Err(interrupted()),
-            () = told_to_end() => return Err(interrupted()),
+            () = show_progress(&done, started, options.duration) => return Err(interrupted()),
+            () = shutdown_signal() => return Err(interrupted()),
         };
-        Ok(Seen { record, faults: faults? })
+        Ok(CheckRun { record, faults: faults? })
     }
 }
 
-/// Waits for Ctrl-C, and for what a time limit or a closed terminal sends: a cluster of its own must not be left behind.
-async fn told_to_end() {
+/// Waits for SIGINT, SIGTERM or SIGHUP, so that the local cluster is not left running.
+async fn shutdown_signal() {
     let signal = |kind| async move {
         match tokio::signal::unix::signal(kind) {
             Ok(mut signal) => drop(signal.recv().await),
-            // It ends the process then.
+            // Without a handler, the signal terminates the process.
             Err(_) => std::future::pending().await,
         }
     };
@@ -165,16 +158,16 @@ async fn told_to_end() {
 }
 
 fn interrupted() -> Failure {
-    Failure::Failed("interrupted: nothing was proven".to_owned())
+    Failure::Failed("the check was interrupted and is inconclusive".to_owned())
 }
 
-/// Shows how far the clients are, for ever.
-async fn show(done: &AtomicU32, began: Instant, until: Duration) {
+/// Displays a progress bar. Never completes.
+async fn show_progress(done: &AtomicU32, started: Instant, until: Duration) {
     let style = ProgressStyle::with_template("{bar:30} {msg}");
     let bar =
         ProgressBar::new(until.as_secs()).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     loop {
-        bar.set_position(began.elapsed().as_secs());
+        bar.set_position(started.elapsed().as_secs());
         bar.set_message(format!("{} operations", done.load(Ordering::Relaxed)));
         sleep(Duration::from_millis(500)).await;
     }

@@ -1,16 +1,16 @@
-//! What `hearth check` says before there is a cluster to check; with one, it is tried in `cluster/testing/tests/integration/check.rs`.
+//! Tests of `hearth check` that need no cluster. The others are in `cluster/testing/tests/integration/check.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::faults::{Fault, What};
-use super::verdict::{Seen, Verdict};
+use super::faults::{Fault, FaultKind};
+use super::verdict::{CheckRun, Verdict};
 use crate::check::record::Record;
 use crate::commands::tests::hearth;
 use crate::responder::closed_endpoint;
 
 #[tokio::test]
-async fn nothing_is_proven_without_a_cluster() {
+async fn fails_without_cluster() {
     let endpoint = closed_endpoint().await.to_string();
     let (text, result) = hearth(&endpoint, &["check"]).await;
     assert!(text.is_empty() && result.unwrap_err().to_string().contains("connection refused"));
@@ -19,13 +19,13 @@ async fn nothing_is_proven_without_a_cluster() {
 }
 
 #[test]
-fn a_member_that_is_missing_in_the_end_is_held_against_the_cluster_unless_nodes_were_killed() {
-    let ending = |faults| {
+fn missing_member_is_reported_unless_faults_were_injected() {
+    let error_text = |faults| {
         let (operations, streams, lists, missing) = (vec![], vec![], BTreeMap::new(), vec!["n2".to_owned()]);
         let record = Record { operations, streams, lists, missing };
-        Verdict::of(Seen { record, faults }, 0).ending().unwrap_err().to_string()
+        Verdict::new(CheckRun { record, faults }, 0).ensure_success().unwrap_err().to_string()
     };
-    assert!(ending(None).contains("n2 did not answer"));
-    let killed = Fault { what: What::KillLeader, begin: Duration::ZERO, end: Duration::ZERO };
-    assert!(!ending(Some(vec![killed])).contains("n2"));
+    assert!(error_text(None).contains("n2 did not respond"));
+    let killed = Fault { kind: FaultKind::KillLeader, begin: Duration::ZERO, end: Duration::ZERO };
+    assert!(!error_text(Some(vec![killed])).contains("n2"));
 }

@@ -1,4 +1,4 @@
-//! What a check came to: what was proven, or what is wrong, with the operations that show it.
+//! The result of a check: a pass, an inconclusive run, or violations with the operations that demonstrate them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -9,22 +9,21 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::faults::{Fault, What};
+use super::faults::{Fault, FaultKind};
 use crate::check::record::Record;
-use crate::check::{Answer, Change, Key, Operation, Request, Violation, search, timeline};
+use crate::check::{Response, Change, Key, Operation, Request, Violation, search, timeline};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::load::recorder::histogram;
 
-/// The last of them, which are only there when they are asked for.
-const COMPUTE_SUBJECTS: usize = 2;
-/// Violations that are shown; one fault of a cluster often makes thousands.
-const SHOWN_MAX: usize = 5;
-/// A fault is noticed when an operation fails meanwhile, or takes so long.
-const NOTICED: Duration = Duration::from_millis(80);
-/// What operations are about, and with fewer answers than how many nothing is proven. How long a local program takes is
-/// its owner's affair.
-const SUBJECTS: [(&str, u64); 6] = [
+/// Number of trailing entries in `CATEGORIES` that apply only with `--compute`.
+const COMPUTE_CATEGORIES: usize = 2;
+/// Maximum number of violations to print. A single bug often causes thousands.
+const PRINTED_VIOLATIONS_MAX: usize = 5;
+/// A fault counts as effective if a concurrent operation fails or takes at least this long.
+const FAULT_LATENCY_THRESHOLD: Duration = Duration::from_millis(80);
+/// Operation categories, each with the minimum number of responses for a conclusive check. A local program may be arbitrarily slow, so one response is enough.
+const CATEGORIES: [(&str, u64); 6] = [
     ("keys", 100),
     ("times to live", 100),
     ("transactions", 100),
@@ -33,47 +32,46 @@ const SUBJECTS: [(&str, u64); 6] = [
     ("local programs", 1),
 ];
 
-/// Everything that was seen in a check.
-pub(super) struct Seen {
+/// The history and faults recorded during a check.
+pub(super) struct CheckRun {
     pub(super) record: Record,
-    /// What was done to the nodes; `None` when nothing was to be done.
+    /// The injected faults, or `None` if fault injection was disabled.
     pub(super) faults: Option<Vec<Fault>>,
 }
 
-/// The verdict about it.
+/// The evaluation of a check run.
 pub(super) struct Verdict {
-    seen: Seen,
+    run: CheckRun,
     seed: u64,
-    subjects: Vec<Subject>,
-    /// Histories of single keys that the second judge could explain without knowing revisions, and those that were too much
-    /// for it.
+    categories: Vec<CategoryStats>,
+    /// Number of single-key histories that the search-based checker found linearizable, and number that were too large for it.
     searched: (usize, usize),
     violations: Vec<Violation>,
-    /// Why nothing is proven, though nothing is wrong.
-    doubts: Vec<String>,
-    /// How long judging took.
-    took: Duration,
+    /// Reasons why the check is inconclusive even without violations.
+    inconclusive_reasons: Vec<String>,
+    /// Time spent checking the history.
+    elapsed: Duration,
 }
 
-/// What operations on one subject were answered.
-struct Subject {
+/// Response statistics for one operation category.
+struct CategoryStats {
     name: &'static str,
-    answers_min: u64,
-    answered: u64,
-    refused: u64,
+    responses_min: u64,
+    completed: u64,
+    rejected: u64,
     unknown: u64,
-    /// In ns, of those that were answered.
+    /// Latency of completed operations, in nanoseconds.
     latency: Histogram<u64>,
 }
 
 impl Verdict {
-    pub(super) fn of(seen: Seen, seed: u64) -> Self {
-        let began = std::time::Instant::now();
-        let mut violations = seen.record.violations();
-        let searched = search_keys(&seen.record.operations, &mut violations);
-        let subjects = subjects(&seen.record.operations);
-        let doubts = doubts(&subjects, seen.record.changes(), &seen);
-        Self { seen, seed, subjects, searched, violations, doubts, took: began.elapsed() }
+    pub(super) fn new(run: CheckRun, seed: u64) -> Self {
+        let started = std::time::Instant::now();
+        let mut violations = run.record.violations();
+        let searched = search_keys(&run.record.operations, &mut violations);
+        let categories = category_stats(&run.record.operations);
+        let inconclusive_reasons = find_inconclusive_reasons(&categories, run.record.changes(), &run);
+        Self { run, seed, categories, searched, violations, inconclusive_reasons, elapsed: started.elapsed() }
     }
 
     pub(super) fn write(&self, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -84,33 +82,33 @@ impl Verdict {
         let ms = |latency: &Histogram<u64>, quantile| {
             format!("{:.1}", latency.value_at_quantile(quantile) as f64 / 1e6)
         };
-        let row = |subject: &Subject| {
-            let Subject { name, answered, refused, unknown, latency, .. } = subject;
-            let counts = [answered, refused, unknown].map(u64::to_string);
-            let [answered, refused, unknown] = counts;
+        let row = |category: &CategoryStats| {
+            let CategoryStats { name, completed, rejected, unknown, latency, .. } = category;
+            let counts = [completed, rejected, unknown].map(u64::to_string);
+            let [completed, rejected, unknown] = counts;
             [
                 (*name).to_owned(),
-                answered,
-                refused,
+                completed,
+                rejected,
                 unknown,
                 ms(latency, 0.5),
                 ms(latency, 0.99),
                 ms(latency, 1.0),
             ]
         };
-        let header = ["ABOUT", "ANSWERED", "REFUSED", "UNKNOWN", "P50 MS", "P99 MS", "MAX MS"];
-        output.table(header, self.subjects.iter().map(row).collect())?;
-        if self.seen.faults.is_some() {
+        let header = ["CATEGORY", "COMPLETED", "REJECTED", "UNKNOWN", "P50 MS", "P99 MS", "MAX MS"];
+        output.table(header, self.categories.iter().map(row).collect())?;
+        if self.run.faults.is_some() {
             output.line("")?;
-            let row = |what: What| {
-                let (times, noticed) = self.seen.times(what);
-                [what.name().to_owned(), times.to_string(), noticed.to_string()]
+            let row = |kind: FaultKind| {
+                let (injected, effective) = self.run.fault_counts(kind);
+                [kind.name().to_owned(), injected.to_string(), effective.to_string()]
             };
-            output.table(["FAULT", "TIMES", "NOTICED"], What::ALL.into_iter().map(row).collect())?;
+            output.table(["FAULT", "INJECTED", "EFFECTIVE"], FaultKind::ALL.into_iter().map(row).collect())?;
         }
         output.line(&format!("\n{}", self.summary()))?;
-        for violation in self.violations.iter().take(SHOWN_MAX) {
-            output.line(&format!("\n{}", violation.what))?;
+        for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
+            output.line(&format!("\n{}", violation.description))?;
             for line in timeline::text(&self.operations_of(violation)).lines() {
                 output.line(&format!("  {line}"))?;
             }
@@ -118,61 +116,59 @@ impl Verdict {
         output.finish()
     }
 
-    /// The same as a page that needs nothing else.
-    pub(super) fn page(&self) -> String {
+    /// Renders the verdict as a self-contained HTML page.
+    pub(super) fn to_html(&self) -> String {
         const STYLE: &str = "body{font:16px sans-serif;margin:2em;color:#222;background:#fff}table{border-collapse:collapse}\
             td{padding:.2em .6em;border-bottom:1px solid #ccc}td.time{width:30em}i{display:block;height:1em;background:#36c}";
         let mut page = format!(
             "<!doctype html><html lang=en><meta charset=utf-8><title>hearth check</title><style>{STYLE}</style>\
              <h1>hearth check</h1><p>{}<table>",
-            escaped(&self.summary())
+            escape_html(&self.summary())
         );
-        // Writing to a text cannot fail.
-        for Subject { name, answered, refused, unknown, .. } in &self.subjects {
+        // Writing to a `String` cannot fail.
+        for CategoryStats { name, completed, rejected, unknown, .. } in &self.categories {
             let _ = write!(
                 page,
-                "<tr><td>{name}<td>{answered} answered<td>{refused} refused<td>{unknown} unknown"
+                "<tr><td>{name}<td>{completed} completed<td>{rejected} rejected<td>{unknown} unknown"
             );
         }
         page.push_str("</table>");
-        for violation in self.violations.iter().take(SHOWN_MAX) {
-            let shown = timeline::html(&self.operations_of(violation));
-            let _ = write!(page, "<h2>{}</h2>{shown}", escaped(&violation.what));
+        for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
+            let timeline_html = timeline::html(&self.operations_of(violation));
+            let _ = write!(page, "<h2>{}</h2>{timeline_html}", escape_html(&violation.description));
         }
         page + "</html>"
     }
 
-    /// Success only when something was proven.
-    pub(super) fn ending(&self) -> Result<(), Failure> {
-        match (self.violations.len(), self.doubts.is_empty()) {
+    /// Returns `Ok` only if the check was conclusive and found no violations.
+    pub(super) fn ensure_success(&self) -> Result<(), Failure> {
+        match (self.violations.len(), self.inconclusive_reasons.is_empty()) {
             (0, true) => Ok(()),
-            (0, false) => Err(Failure::Failed(format!("nothing was proven: {}", self.doubts.join("; ")))),
-            (count, _) => Err(Failure::Failed(format!("the cluster broke its promises, {count} times"))),
+            (0, false) => Err(Failure::Failed(format!("the check is inconclusive: {}", self.inconclusive_reasons.join("; ")))),
+            (count, _) => Err(Failure::Failed(format!("the check found {count} consistency violations"))),
         }
     }
 
     fn summary(&self) -> String {
-        let answers: u64 = self.subjects.iter().map(|subject| subject.answered).sum();
-        let changes = self.seen.record.changes().len();
-        let (explained, undecided) = self.searched;
-        let nodes = self.seen.record.streams.len();
-        let verdict = match (self.violations.is_empty(), self.doubts.is_empty()) {
+        let responses: u64 = self.categories.iter().map(|category| category.completed).sum();
+        let changes = self.run.record.changes().len();
+        let (linearizable, undecided) = self.searched;
+        let nodes = self.run.record.streams.len();
+        let verdict = match (self.violations.is_empty(), self.inconclusive_reasons.is_empty()) {
             (true, true) => format!(
-                "Linearizable: all {answers} answers fit the {changes} changes that {nodes} nodes told of. Each write was \
-                 applied once, no key went early, no event was left out. {} have the same ages.",
-                self.seen.record.lists.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
+                "Linearizable: all {responses} responses are consistent with the {changes} changes reported by {nodes} nodes. Each write was applied once, no key expired early, and no event was missing. {} have identical age lists.",
+                self.run.record.lists.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
             ),
-            (true, false) => format!("Nothing wrong was found in {answers} answers, and nothing was proven."),
+            (true, false) => format!("Inconclusive: no violations were found in {responses} responses."),
             (false, _) => {
-                format!("NOT as promised: {} things are wrong with {answers} answers.", self.violations.len())
+                format!("FAILED: found {} consistency violations in {responses} responses.", self.violations.len())
             }
         };
         let undecided =
-            if undecided > 0 { format!(", and {undecided} are too much for that") } else { String::new() };
+            if undecided > 0 { format!(" ({undecided} were too large to search)") } else { String::new() };
         format!(
-            "{verdict}\nThe histories of {explained} keys were explained without revisions as well{undecided}. Judged in \
-             {:.1} s; seed {}.",
-            self.took.as_secs_f64(),
+            "{verdict}\nThe histories of {linearizable} keys were also verified without using revisions{undecided}. Checked in {:.1} s; seed {}.",
+            self.elapsed.as_secs_f64(),
             self.seed
         )
     }
@@ -182,101 +178,101 @@ impl Verdict {
             let operations = self.operations_of(violation);
             let lines =
                 operations.iter().map(|operation| format!("client {}: {operation}", operation.client));
-            json!({"what": violation.what, "operations": lines.collect::<Vec<_>>()})
+            json!({"what": violation.description, "operations": lines.collect::<Vec<_>>()})
         };
-        let subject = |Subject { name, answered, refused, unknown, .. }: &Subject| json!({"about": name, "answered": answered, "refused": refused, "unknown": unknown});
-        let fault = |what: What| {
-            let (times, noticed) = self.seen.times(what);
-            json!({"fault": what.name(), "times": times, "noticed": noticed})
+        let subject = |CategoryStats { name, completed, rejected, unknown, .. }: &CategoryStats| json!({"about": name, "answered": completed, "refused": rejected, "unknown": unknown});
+        let fault = |kind: FaultKind| {
+            let (injected, effective) = self.run.fault_counts(kind);
+            json!({"fault": kind.name(), "times": injected, "noticed": effective})
         };
         json!({
-            "linearizable": self.violations.is_empty() && self.doubts.is_empty(),
-            "answers": self.subjects.iter().map(|subject| subject.answered).sum::<u64>(),
-            "subjects": self.subjects.iter().map(subject).collect::<Vec<_>>(),
-            "faults": What::ALL.into_iter().filter(|_| self.seen.faults.is_some()).map(fault).collect::<Vec<_>>(),
+            "linearizable": self.violations.is_empty() && self.inconclusive_reasons.is_empty(),
+            "answers": self.categories.iter().map(|subject| subject.completed).sum::<u64>(),
+            "subjects": self.categories.iter().map(subject).collect::<Vec<_>>(),
+            "faults": FaultKind::ALL.into_iter().filter(|_| self.run.faults.is_some()).map(fault).collect::<Vec<_>>(),
             "violations_total": self.violations.len(),
-            "violations": self.violations.iter().take(SHOWN_MAX).map(violation).collect::<Vec<_>>(),
-            "doubts": self.doubts,
+            "violations": self.violations.iter().take(PRINTED_VIOLATIONS_MAX).map(violation).collect::<Vec<_>>(),
+            "doubts": self.inconclusive_reasons,
             "seed": self.seed,
         })
     }
 
     fn operations_of(&self, violation: &Violation) -> Vec<&Operation> {
-        violation.operations.iter().map(|i| &self.seen.record.operations[*i]).collect()
+        violation.operations.iter().map(|i| &self.run.record.operations[*i]).collect()
     }
 }
 
-impl Seen {
-    /// How often there was such a fault, and how often somebody noticed.
-    fn times(&self, what: What) -> (usize, usize) {
-        let such = || self.faults.iter().flatten().filter(|fault| fault.what == what);
-        let is_noticed = |fault: &&Fault| {
+impl CheckRun {
+    /// Returns how many faults of this kind were injected and how many of them took effect.
+    fn fault_counts(&self, kind: FaultKind) -> (usize, usize) {
+        let matching = || self.faults.iter().flatten().filter(|fault| fault.kind == kind);
+        let is_effective = |fault: &&Fault| {
             self.record.operations.iter().any(|operation| {
-                let is_meanwhile = operation.end >= fault.begin && operation.begin <= fault.end + NOTICED;
-                let has_failed = matches!(operation.answer, Answer::Refused | Answer::Unknown);
-                is_meanwhile && (has_failed || operation.end - operation.begin >= NOTICED)
+                let is_concurrent = operation.end >= fault.begin && operation.begin <= fault.end + FAULT_LATENCY_THRESHOLD;
+                let has_failed = matches!(operation.response, Response::Rejected | Response::Unknown);
+                is_concurrent && (has_failed || operation.end - operation.begin >= FAULT_LATENCY_THRESHOLD)
             })
         };
-        (such().count(), such().filter(is_noticed).count())
+        (matching().count(), matching().filter(is_effective).count())
     }
 }
 
-fn subjects(operations: &[Operation]) -> Vec<Subject> {
-    let mut subjects = SUBJECTS.map(|(name, answers_min)| Subject {
+fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
+    let mut categories = CATEGORIES.map(|(name, responses_min)| CategoryStats {
         name,
-        answers_min,
-        answered: 0,
-        refused: 0,
+        responses_min,
+        completed: 0,
+        rejected: 0,
         unknown: 0,
         latency: histogram(),
     });
     for operation in operations {
-        let Some(subject) = subjects.iter_mut().find(|subject| subject.name == operation.request.subject())
+        let Some(category) = categories.iter_mut().find(|category| category.name == operation.request.category())
         else {
             continue;
         };
-        match operation.answer {
-            Answer::Refused => subject.refused += 1,
-            Answer::Unknown => subject.unknown += 1,
+        match operation.response {
+            Response::Rejected => category.rejected += 1,
+            Response::Unknown => category.unknown += 1,
             _ => {
-                subject.answered += 1;
-                let took = (operation.end - operation.begin).as_nanos();
-                subject.latency.saturating_record(u64::try_from(took).unwrap_or(u64::MAX));
+                category.completed += 1;
+                let elapsed = (operation.end - operation.begin).as_nanos();
+                category.latency.saturating_record(u64::try_from(elapsed).unwrap_or(u64::MAX));
             }
         }
     }
     let has_computed =
         operations.iter().any(|operation| matches!(operation.request, Request::Sum | Request::Program));
-    let asked = if has_computed { SUBJECTS.len() } else { SUBJECTS.len() - COMPUTE_SUBJECTS };
-    subjects.into_iter().take(asked).collect()
+    let count = if has_computed { CATEGORIES.len() } else { CATEGORIES.len() - COMPUTE_CATEGORIES };
+    categories.into_iter().take(count).collect()
 }
 
-/// What speaks against having proven anything.
-fn doubts(subjects: &[Subject], changes: &[Change], seen: &Seen) -> Vec<String> {
-    let few = subjects.iter().filter(|subject| subject.answered < subject.answers_min);
-    let mut doubts: Vec<String> =
-        few.map(|subject| format!("only {} answers about {}", subject.answered, subject.name)).collect();
+/// Returns the reasons, if any, why the run is inconclusive.
+fn find_inconclusive_reasons(categories: &[CategoryStats], changes: &[Change], run: &CheckRun) -> Vec<String> {
+    let too_few = categories.iter().filter(|category| category.completed < category.responses_min);
+    let mut reasons: Vec<String> =
+        too_few.map(|category| format!("only {} responses for {}", category.completed, category.name)).collect();
     if !changes.iter().any(|change| change.is_expiry) {
-        doubts.push("no key went by itself".to_owned());
+        reasons.push("no key expired".to_owned());
     }
-    for what in What::ALL.into_iter().filter(|_| seen.faults.is_some()) {
-        if seen.times(what).1 == 0 {
-            doubts.push(format!("nobody noticed a {}", what.name()));
+    for kind in FaultKind::ALL.into_iter().filter(|_| run.faults.is_some()) {
+        if run.fault_counts(kind).1 == 0 {
+            reasons.push(format!("the fault \"{}\" never took effect", kind.name()));
         }
     }
-    if !doubts.is_empty() {
-        doubts.push("check for longer".to_owned());
+    if !reasons.is_empty() {
+        reasons.push("increase --duration".to_owned());
     }
-    // One that was killed on purpose may not be back yet.
-    if seen.faults.is_none() {
-        for member in &seen.record.missing {
-            doubts.push(format!("{member} did not answer in the end: is it up, and one of the --endpoints?"));
+    // A node that was killed deliberately may not have restarted yet.
+    if run.faults.is_none() {
+        for member in &run.record.missing {
+            reasons.push(format!("{member} did not respond at the end: check that it is running and listed in --endpoints"));
         }
     }
-    doubts
+    reasons
 }
 
-/// Has the second judge look at the history of each key.
+/// Runs the search-based checker on the history of each register. Returns the numbers of linearizable and undecided histories.
 fn search_keys(operations: &[Operation], violations: &mut Vec<Violation>) -> (usize, usize) {
     let mut by_key = BTreeMap::<Key, Vec<usize>>::new();
     for (i, operation) in operations.iter().enumerate() {
@@ -284,29 +280,29 @@ fn search_keys(operations: &[Operation], violations: &mut Vec<Violation>) -> (us
             by_key.entry(key).or_default().push(i);
         }
     }
-    let (mut explained, mut undecided) = (0, 0);
-    for (key, of_it) in by_key {
-        match search::judge(of_it.iter().map(|i| &operations[*i])) {
-            search::Outcome::Explained => explained += 1,
+    let (mut linearizable, mut undecided) = (0, 0);
+    for (key, indices) in by_key {
+        match search::check(indices.iter().map(|i| &operations[*i])) {
+            search::Outcome::Linearizable => linearizable += 1,
             search::Outcome::Undecided => undecided += 1,
-            search::Outcome::Impossible => {
-                let smallest = search::smallest(operations, of_it);
+            search::Outcome::NotLinearizable => {
+                let minimal = search::minimize(operations, indices);
                 violations.push(Violation {
-                    what: format!("no order explains the answers about {key}"),
-                    operations: smallest,
+                    description: format!("the history of {key} is not linearizable"),
+                    operations: minimal,
                 });
             }
         }
     }
-    (explained, undecided)
+    (linearizable, undecided)
 }
 
-/// Writes a page, or sees that it can be written.
+/// Writes an HTML page. Also used with an empty page to check that `path` is writable.
 pub(super) fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
     fs::write(path, page)
         .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", path.display())))
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -2,51 +2,47 @@
 
 use serde::Serialize;
 
-use super::change::{Consent, make};
-use super::start::{NewNode, certificates, command, is_out_of_reach};
+use super::change::{ConfirmArgs, apply_change};
+use super::start::{NewNode, issue_command, start_command, cannot_reach_members};
 use crate::client::Client;
 use crate::cluster::Role;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::endpoint::Endpoint;
-use crate::membership::{Change, Changed, NewMember};
+use crate::membership::{MembershipChange, ChangeResult, NewMember};
 
-/// Makes a place for a new member, and prints the command that starts it.
+/// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-The new member gets the data from the others first. Then it gets its vote by itself, if the voters are odd in number with \
-it; else it is a spare, and votes together with the next one that comes.
-With -o json: the answer of POST /v1/cluster/members, and in \"start\" the command for the new machine, \
-if a node says whom to join.")]
+#[command(after_help = "The new member first catches up with the cluster. It is then promoted automatically if that gives an odd number of voters. Otherwise it remains a standby learner and is promoted together with the next new member.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\" if the join addresses could be retrieved.")]
 pub struct Add {
-    /// A name that no member has
+    /// Name of the new member. Must be unique in the cluster
     pub name: String,
-    /// Where the other nodes will reach it
+    /// Peer address of the new member
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Endpoint,
-    /// Where it will answer clients [default: the same host, at port 8080 or the next that no member has there]
+    /// Client address of the new member [default: the peer host, on port 8080 or the next port not used by a member on that host]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// It never gets a vote: it answers reads and computes, and writes do not wait for it
+    /// Add a permanent learner. It serves reads and compute requests but never votes, and writes do not wait for it
     #[arg(long)]
     pub learner: bool,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
-/// The change, and what to do next.
+/// JSON output: the membership change and the start command.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct AddOutput<'a> {
     #[serde(flatten)]
-    changed: &'a Changed,
-    /// Absent when no node said whom to join.
+    changed: &'a ChangeResult,
+    /// Omitted if the join addresses could not be retrieved.
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<&'a str>,
 }
 
 impl Add {
-    /// Makes the place.
+    /// Reserves the member ID.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let node = NewNode {
             name: &self.name,
@@ -60,21 +56,21 @@ impl Add {
     }
 }
 
-/// Makes a place for `node`, and says how to start it.
+/// Reserves a member ID for `node` and prints how to start it.
 pub(super) async fn add(
     node: &NewNode<'_>,
-    consent: &Consent,
+    consent: &ConfirmArgs,
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let change = Change::Add(NewMember {
+    let change = MembershipChange::Add(NewMember {
         name: node.name.to_owned(),
         peer: node.peer.authority(),
         http: node.http.map(Endpoint::authority),
         role: if node.is_learner { Role::Learner } else { Role::Voter },
         replaces: node.replaces.map(str::to_owned),
     });
-    let Some(changed) = make(&change, consent, client, output).await? else { return Ok(()) };
+    let Some(changed) = apply_change(&change, consent, client, output).await? else { return Ok(()) };
     if output.format == Format::Table {
         let pending = match node.replaces {
             Some(old) => format!("{old} remains a member until {} has started and caught up", node.name),
@@ -83,52 +79,51 @@ pub(super) async fn add(
         output.line(&format!("\nreserved a member ID for {}; {pending}", node.name))?;
         output.finish()?;
     }
-    // The place is made, whatever comes of this question: a failure here must not pass for one of the change.
+    // The member ID is already reserved, so a failure of this request must not be reported as a failure of the change.
     let cluster = client.cluster().await;
     match &cluster {
         Err(error) => {
-            output.note(&format!("the place is made; nobody said whom the new node is to join: {error}"));
+            output.note(&format!("the member ID is reserved, but the join addresses could not be retrieved: {error}"));
         }
-        Ok(cluster) if is_out_of_reach(node, cluster) => output.note(&format!(
-            "{} cannot reach the members, which have only loopback addresses: start them with --peer-advertise",
+        Ok(cluster) if cannot_reach_members(node, cluster) => output.note(&format!(
+            "{} cannot reach the members because they have only loopback addresses. Restart them with --peer-advertise",
             node.peer.host()
         )),
         Ok(_) => {}
     }
-    let start = cluster.map(|cluster| command(node, &cluster));
+    let start = cluster.map(|cluster| start_command(node, &cluster));
     match (output.format, start) {
-        (Format::Json, start) => output.json(&Shown { changed: &changed, start: start.ok().as_deref() }),
+        (Format::Json, start) => output.json(&AddOutput { changed: &changed, start: start.ok().as_deref() }),
         (Format::Table, Ok(start)) if node.is_secured => output.line(&format!(
-            "if it has no credentials yet, issue them where the CAs are:\n\n  {}\n\ncopy its folder to its machine, and start it beside \
-             that:\n\n  {start}",
-            certificates(node)
+            "if the node has no credentials yet, issue them on the machine that holds the CAs:\n\n  {}\n\ncopy the node's directory to its machine, then run this from the parent directory:\n\n  {start}",
+            issue_command(node)
         )),
-        (Format::Table, Ok(start)) => output.line(&format!("start it on its machine:\n\n  {start}")),
+        (Format::Table, Ok(start)) => output.line(&format!("run this on the new machine:\n\n  {start}")),
         (Format::Table, Err(_)) => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::tests::noted;
-    use crate::responder::{Responder, json, problem};
+    use crate::commands::tests::hearth_with_stderr;
+    use crate::responder::{MockServer, json, problem};
 
     const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"revision":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},
         "after":{"leader":"n1","quorum":1,"failures_left":0,"members":[]}}"#;
 
     #[tokio::test]
-    async fn a_place_that_was_made_is_no_failure_when_nobody_says_whom_to_join() {
-        for (format, told) in
+    async fn succeeds_even_if_join_addresses_are_unavailable() {
+        for (format, expected) in
             [("table", "\nreserved a member ID for n4; n4 becomes"), ("json", "\"revision\":7")]
         {
-            let refused = problem("500 Internal Server Error", "internal", false, "not_applied");
-            let server = Responder::start(vec![json(CHANGED), refused]).await;
+            let rejection = problem("500 Internal Server Error", "internal", false, "not_applied");
+            let server = MockServer::start(vec![json(CHANGED), rejection]).await;
             let args = ["cluster", "add", "n4", "--peer", "host4:7080", "--yes", "-o", format];
-            let (text, notes, result) = noted(&server.endpoint.to_string(), &args).await;
+            let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
             result.unwrap();
-            assert!(text.contains(told) && !text.contains("hearthd"), "{text}");
-            assert!(notes.contains("the place is made"), "{notes}");
+            assert!(text.contains(expected) && !text.contains("hearthd"), "{text}");
+            assert!(notes.contains("the member ID is reserved"), "{notes}");
             assert_eq!(server.lines(), ["POST /v1/cluster/members", "GET /v1/cluster"]);
         }
     }

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use crate::commands::failure::Failure;
-use crate::commands::hearthd::become_hearthd;
+use crate::commands::hearthd::exec_hearthd;
 
 /// Permits an empty node with `bootstrap = "manual"` to create a new cluster, once.
 ///
-/// Runs `hearthd bootstrap`, which is looked for beside this program, then in PATH.
+/// Runs `hearthd bootstrap`. Looks for `hearthd` next to this executable, then in PATH.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Run it on the machine of the initial member whose name sorts first, before or after starting the node.
@@ -21,6 +21,6 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// Replaces this process with `hearthd`. Returns only if that fails.
     pub fn run(self) -> Failure {
-        become_hearthd(["bootstrap".into(), "--data-dir".into(), self.data_dir.into()])
+        exec_hearthd(["bootstrap".into(), "--data-dir".into(), self.data_dir.into()])
     }
 }

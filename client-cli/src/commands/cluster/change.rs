@@ -1,4 +1,4 @@
-//! What all changes have in common: the table, the question, the risk.
+//! Logic shared by all membership changes: preview, confirmation and risk override.
 
 use std::io::{self, Write};
 
@@ -6,100 +6,100 @@ use clap::Args;
 
 use crate::client::Client;
 use crate::cluster::Role;
-use crate::commands::confirm::{confirm, needs_terminal};
+use crate::commands::confirm::{confirm, require_terminal};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::membership::{Change, Changed, Member, Membership, Step};
+use crate::membership::{MembershipChange, ChangeResult, Member, Membership, ChangeMode};
 
-/// How a change is agreed to.
+/// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]
-pub struct Consent {
-    /// Only show what would change, or why it is refused
+pub struct ConfirmArgs {
+    /// Show what would change, or why the change would be rejected, without applying it
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
-    /// Take the risk that a refusal named
+    /// Apply the change despite this risk, as named in the rejection
     #[arg(long, value_name = "RISK")]
     pub force: Option<String>,
 }
 
-/// Makes the change once it is agreed to, and shows the members before and after. `None` when it was only to be shown.
+/// Applies the change after confirmation and prints the membership before and after. Returns `None` for a dry run.
 ///
-/// [`Failure::Usage`] when nobody can be asked; nothing was sent then.
-pub(super) async fn make(
-    change: &Change,
-    consent: &Consent,
+/// Returns [`Failure::Usage`], without sending any request, if confirmation is required and stdin is not a terminal.
+pub(super) async fn apply_change(
+    change: &MembershipChange,
+    confirm_args: &ConfirmArgs,
     client: &Client,
     output: &mut Output<'_>,
-) -> Result<Option<Changed>, Failure> {
-    let accepted = consent.force.as_deref();
-    if consent.yes {
-        let changed = client.change_members(change, Step::Make, accepted).await?;
+) -> Result<Option<ChangeResult>, Failure> {
+    let accepted = confirm_args.force.as_deref();
+    if confirm_args.yes {
+        let changed = client.change_members(change, ChangeMode::Apply, accepted).await?;
         if output.format == Format::Table {
-            show(&changed, output)?;
+            print_change(&changed, output)?;
         }
         return Ok(Some(changed));
     }
-    if !consent.dry_run {
-        needs_terminal("a change of the members is asked for")?;
+    if !confirm_args.dry_run {
+        require_terminal("a membership change requires confirmation")?;
     }
-    let planned = client.change_members(change, Step::Plan, accepted).await?;
-    if consent.dry_run {
+    let planned = client.change_members(change, ChangeMode::DryRun, accepted).await?;
+    if confirm_args.dry_run {
         match output.format {
             Format::Json => output.json(&planned)?,
-            Format::Table => show(&planned, output)?,
+            Format::Table => print_change(&planned, output)?,
         }
         return Ok(None);
     }
-    show_before_question(&planned, output, io::stderr())?;
-    confirm(&question(&planned.change))?;
-    Ok(Some(client.change_members(change, Step::Make, accepted).await?))
+    print_preview(&planned, output, io::stderr())?;
+    confirm(&prompt_for(&planned.change))?;
+    Ok(Some(client.change_members(change, ChangeMode::Apply, accepted).await?))
 }
 
-/// The same, and then says that it is done.
-pub(super) async fn make_and_tell(
-    change: &Change,
-    consent: &Consent,
+/// Applies the change after confirmation and prints the result.
+pub(super) async fn apply_and_report(
+    change: &MembershipChange,
+    confirm_args: &ConfirmArgs,
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let Some(changed) = make(change, consent, client, output).await? else { return Ok(()) };
+    let Some(changed) = apply_change(change, confirm_args, client, output).await? else { return Ok(()) };
     match output.format {
         Format::Json => output.json(&changed),
-        Format::Table => tell(&changed, output),
+        Format::Table => print_done(&changed, output),
     }
 }
 
-/// Writes `done: remove n2, revision 7`.
-fn tell(changed: &Changed, output: &mut Output<'_>) -> Result<(), Failure> {
+/// Prints a line such as `done: remove n2, revision 7`.
+fn print_done(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), Failure> {
     let revision = changed.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
     output.line(&format!("\ndone: {}{revision}", changed.change))
 }
 
-/// `Remove n2?`
-fn question(change: &str) -> String {
+/// Turns a change description into a prompt such as `Remove n2?`.
+fn prompt_for(change: &str) -> String {
     let mut letters = change.chars();
     let first = letters.next().map(|letter| letter.to_uppercase().to_string()).unwrap_or_default();
     format!("{first}{}?", letters.as_str())
 }
 
-/// Shows what the question is about. With JSON it goes to `stderr`, as the question does: a program reads the result.
-pub(super) fn show_before_question(
-    planned: &Changed,
+/// Prints the planned change before the prompt. With JSON output it goes to `stderr`, like the prompt, so that stdout stays machine-readable.
+pub(super) fn print_preview(
+    planned: &ChangeResult,
     output: &mut Output<'_>,
     stderr: impl Write,
 ) -> Result<(), Failure> {
     match output.format {
-        Format::Json => show(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?,
-        Format::Table => show(planned, output)?,
+        Format::Json => print_change(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?,
+        Format::Table => print_change(planned, output)?,
     }
     output.finish()
 }
 
-/// The members, who leads, and the quorum, before and after.
-fn show(changed: &Changed, output: &mut Output<'_>) -> Result<(), Failure> {
+/// Prints the members, the leader and the quorum, before and after the change.
+fn print_change(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), Failure> {
     let (before, after) = (&changed.before, &changed.after);
     let mut members: Vec<&Member> = before.members.iter().chain(&after.members).collect();
     members.sort_by_key(|member| member.id);
@@ -108,18 +108,18 @@ fn show(changed: &Changed, output: &mut Output<'_>) -> Result<(), Failure> {
         .iter()
         .map(|member| [member.name.clone(), cell(before, member.id), cell(after, member.id)])
         .collect();
-    let both = |name: &str, of: fn(&Membership) -> String| [name.to_owned(), of(before), of(after)];
+    let both = |name: &str, value_of: fn(&Membership) -> String| [name.to_owned(), value_of(before), value_of(after)];
     rows.push(Default::default());
-    rows.push(both("quorum", |now| format!("{} of {}", now.quorum, now.voters())));
-    rows.push(both("may fail", |now| now.failures_left.to_string()));
+    rows.push(both("quorum", |membership| format!("{} of {}", membership.quorum, membership.voters())));
+    rows.push(both("failure tolerance", |membership| membership.failures_left.to_string()));
     output.table(["NODE", "BEFORE", "AFTER"], rows)?;
     if after.voters() != before.voters() && after.voters().is_multiple_of(2) {
-        output.line("\nan even number of voters survives no more failures than one voter less")?;
+        output.line("\nan even number of voters tolerates no more failures than one voter fewer")?;
     }
     Ok(())
 }
 
-/// `leader`, `voter`, `learner, silent`, or `-` for one that is not there.
+/// Formats a member's role, such as `leader`, `voter` or `learner, unreachable`. Returns `-` for a non-member.
 fn cell(members: &Membership, id: u64) -> String {
     let Some(member) = members.members.iter().find(|member| member.id == id) else { return "-".to_owned() };
     let role = match member.role {
@@ -128,5 +128,5 @@ fn cell(members: &Membership, id: u64) -> String {
         Role::Learner => "learner",
         Role::Unknown => "unknown",
     };
-    if member.reachable { role.to_owned() } else { format!("{role}, silent") }
+    if member.reachable { role.to_owned() } else { format!("{role}, unreachable") }
 }

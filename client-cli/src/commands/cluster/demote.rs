@@ -1,27 +1,25 @@
 //! `hearth cluster demote`
 
-use super::change::{Consent, make_and_tell};
+use super::change::{ConfirmArgs, apply_and_report};
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::membership::Change;
+use crate::membership::MembershipChange;
 
-/// Takes a voter's vote; it stays as a learner.
+/// Demotes a voter to a learner.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-A leader hands over first.
-With -o json: the answer of POST /v1/cluster/members/{member}/demote.")]
+#[command(after_help = "If the member is the leader, it transfers leadership first.\nWith -o json: the response of POST /v1/cluster/members/{member}/demote.")]
 pub struct Demote {
-    /// Its name or id
+    /// Name or ID of the member
     pub member: String,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl Demote {
-    /// Takes it.
+    /// Demotes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        make_and_tell(&Change::Demote(self.member), &self.consent, client, output).await
+        apply_and_report(&MembershipChange::Demote(self.member), &self.consent, client, output).await
     }
 }

@@ -1,9 +1,8 @@
-//! `hearth cluster`: who belongs to it, and how that changes.
+//! `hearth cluster`: inspects and changes cluster membership.
 //!
-//! Every change shows the members and the quorum before and after it, and asks. What the cluster refuses as risky is
-//! made only with `--force` and the name of that very risk.
+//! Every change prints the members and the quorum before and after, and asks for confirmation. A change that the cluster rejects as risky is applied only with `--force` and the name of that specific risk.
 
-use super::connection::Connection;
+use super::connection::ConnectionArgs;
 use super::failure::Failure;
 use super::output::Output;
 use super::status::Status;
@@ -22,56 +21,56 @@ pub mod update_address;
 pub mod upgrade;
 pub mod verify;
 
-/// What to do with the cluster.
+/// Subcommands of `hearth cluster`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Cluster {
-    /// Show every member of the cluster, its leader and its quorum: the same as `hearth status`
+    /// Show the members, leader and quorum (same as `hearth status`)
     Status(Status),
     /// Permit an empty node to create a new cluster, once
     Bootstrap(bootstrap::Bootstrap),
-    /// Make a place for a new member, and say how to start it
+    /// Reserve a member ID for a new node and print its start command
     Add(add::Add),
-    /// Give a learner a vote
+    /// Promote a learner to a voter
     Promote(promote::Promote),
-    /// Take a voter's vote; it stays as a learner
+    /// Demote a voter to a learner
     Demote(demote::Demote),
-    /// Remove a member for good
+    /// Permanently remove a member
     Remove(remove::Remove),
-    /// Make a place for a new member that takes that of an old one, in one step once it has caught up
+    /// Replace a member with a new node, atomically once the new node has caught up
     Replace(replace::Replace),
-    /// Hand leadership over
+    /// Transfer leadership to another voter
     Transfer(transfer::Transfer),
-    /// Say where a member is found that cannot say so itself
+    /// Update the address of a member that cannot announce it itself
     UpdateAddress(update_address::UpdateAddress),
-    /// Show what the cluster's release brings, and use it with --commit
+    /// Show the features available in the cluster's release, and enable them with --commit
     Upgrade(upgrade::Upgrade),
-    /// Compare what all members hold; fails when one of them has other data
+    /// Verify that all members hold the same data
     Verify(verify::Verify),
-    /// Make a new cluster from a stopped node when a majority is lost for good
+    /// Create a new cluster from a stopped node after the permanent loss of a majority
     Recover(recover::Recover),
 }
 
 impl Cluster {
     /// Runs the command.
-    pub async fn run(self, to: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
-            Self::Status(command) => command.run(&to.client(output)?, output).await,
+            Self::Status(command) => command.run(&connection.client(output)?, output).await,
             Self::Bootstrap(command) => Err(command.run()),
-            Self::Add(command) => command.run(&to.client(output)?, output).await,
-            Self::Promote(command) => command.run(&to.client(output)?, output).await,
-            Self::Demote(command) => command.run(&to.client(output)?, output).await,
-            Self::Remove(command) => command.run(&to.client(output)?, output).await,
-            Self::Replace(command) => command.run(&to.client(output)?, output).await,
-            Self::Transfer(command) => command.run(&to.client(output)?, output).await,
-            Self::UpdateAddress(command) => command.run(&to.client(output)?, output).await,
-            Self::Upgrade(command) => command.run(&to.client(output)?, output).await,
-            Self::Verify(command) => command.run(&to.client(output)?, output).await,
-            // A stopped node's data is enough: there may be nothing left that answers.
+            Self::Add(command) => command.run(&connection.client(output)?, output).await,
+            Self::Promote(command) => command.run(&connection.client(output)?, output).await,
+            Self::Demote(command) => command.run(&connection.client(output)?, output).await,
+            Self::Remove(command) => command.run(&connection.client(output)?, output).await,
+            Self::Replace(command) => command.run(&connection.client(output)?, output).await,
+            Self::Transfer(command) => command.run(&connection.client(output)?, output).await,
+            Self::UpdateAddress(command) => command.run(&connection.client(output)?, output).await,
+            Self::Upgrade(command) => command.run(&connection.client(output)?, output).await,
+            Self::Verify(command) => command.run(&connection.client(output)?, output).await,
+            // Recovery needs only a stopped node's data. There may be no running node to connect to.
             Self::Recover(command) => Err(command.run()),
         }
     }
 
-    /// Whether it changes something, so that a lost answer leaves a question.
+    /// Returns whether the command may modify the cluster, in which case a lost response leaves the outcome unknown.
     pub(super) fn is_write(&self) -> bool {
         !matches!(self, Self::Status(_) | Self::Verify(_))
     }

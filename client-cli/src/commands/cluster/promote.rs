@@ -1,27 +1,25 @@
 //! `hearth cluster promote`
 
-use super::change::{Consent, make_and_tell};
+use super::change::{ConfirmArgs, apply_and_report};
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::membership::Change;
+use crate::membership::MembershipChange;
 
-/// Gives a learner a vote.
+/// Promotes a learner to a voter.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Members that are to vote get it by themselves once they have caught up, unless cluster.auto_promote is off.
-With -o json: the answer of POST /v1/cluster/members/{member}/promote.")]
+#[command(after_help = "Members added as voters are promoted automatically once they have caught up, unless cluster.auto_promote is off.\nWith -o json: the response of POST /v1/cluster/members/{member}/promote.")]
 pub struct Promote {
-    /// Its name or id
+    /// Name or ID of the member
     pub member: String,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl Promote {
-    /// Gives it.
+    /// Promotes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        make_and_tell(&Change::Promote(self.member), &self.consent, client, output).await
+        apply_and_report(&MembershipChange::Promote(self.member), &self.consent, client, output).await
     }
 }

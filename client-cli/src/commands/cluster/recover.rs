@@ -3,18 +3,17 @@
 use std::path::PathBuf;
 
 use crate::commands::failure::Failure;
-use crate::commands::hearthd::become_hearthd;
+use crate::commands::hearthd::exec_hearthd;
 
-/// For a cluster whose majority is lost for good: makes the only member of a new one from a node that is left.
+/// Turns a surviving node into the only member of a new cluster, after the permanent loss of a majority.
 ///
-/// Says what that node has and what may be lost, and asks. Its data is kept as it was, beside the new. Runs `hearthd
-/// recover`, which is looked for beside this program, then in PATH.
+/// Shows the node's state and the possible data loss, and asks for confirmation. The original data is kept next to the new data. Runs `hearthd recover`. Looks for `hearthd` next to this executable, then in PATH.
 #[derive(Debug, clap::Args)]
 pub struct Recover {
-    /// The data directory of the node, which is stopped and on this machine
+    /// Data directory of the surviving node, which must be local and stopped
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
     /// Keep API tokens. A token that the old cluster revoked later becomes valid again
@@ -23,10 +22,10 @@ pub struct Recover {
 }
 
 impl Recover {
-    /// Hands over to `hearthd`; comes back only when there is none.
+    /// Replaces this process with `hearthd`. Returns only on failure.
     pub fn run(self) -> Failure {
         let flags = ["recover".into(), "--data-dir".into(), self.data_dir.into()];
         let switches = [self.yes.then(|| "--yes".into()), self.keep_tokens.then(|| "--keep-tokens".into())];
-        become_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
+        exec_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
     }
 }

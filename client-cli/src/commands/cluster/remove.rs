@@ -1,27 +1,25 @@
 //! `hearth cluster remove`
 
-use super::change::{Consent, make_and_tell};
+use super::change::{ConfirmArgs, apply_and_report};
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::membership::Change;
+use crate::membership::MembershipChange;
 
-/// Removes a member for good.
+/// Permanently removes a member.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-A leader hands over first. The removed node can be stopped then; its data directory is of no more use in this cluster.
-With -o json: the answer of DELETE /v1/cluster/members/{member}.")]
+#[command(after_help = "If the member is the leader, it transfers leadership first. The removed node can then be stopped. Its data directory cannot be reused in this cluster.\nWith -o json: the response of DELETE /v1/cluster/members/{member}.")]
 pub struct Remove {
-    /// Its name or id
+    /// Name or ID of the member
     pub member: String,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl Remove {
-    /// Removes it.
+    /// Removes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        make_and_tell(&Change::Remove(self.member), &self.consent, client, output).await
+        apply_and_report(&MembershipChange::Remove(self.member), &self.consent, client, output).await
     }
 }

@@ -1,37 +1,34 @@
 //! `hearth cluster replace`
 
 use super::add::add;
-use super::change::Consent;
+use super::change::ConfirmArgs;
 use super::start::NewNode;
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
 use crate::endpoint::Endpoint;
 
-/// Makes a place for a new member that takes that of an old one, and prints the command that starts it.
+/// Reserves a member ID for a node that replaces an existing member, and prints the command that starts it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-The old member stays until the new one has caught up. Then both change places in one step, so that there is never a voter \
-more or less.
-With -o json: the answer of POST /v1/cluster/members, and in \"start\" the command for the new machine.")]
+#[command(after_help = "The old member stays until the new one has caught up. They are then swapped atomically, so the number of voters never changes.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\".")]
 pub struct Replace {
-    /// Name or id of the member that goes
+    /// Name or ID of the member to replace
     pub old: String,
-    /// Name of the one that comes
+    /// Name of the new member
     pub new: String,
-    /// Where the other nodes will reach it
+    /// Peer address of the new member
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Endpoint,
-    /// Where it will answer clients [default: the same host, at port 8080 or the next that no member has there]
+    /// Client address of the new member [default: the peer host, on port 8080 or the next port not used by a member on that host]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl Replace {
-    /// Makes the place.
+    /// Reserves the member ID.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let node = NewNode {
             name: &self.new,

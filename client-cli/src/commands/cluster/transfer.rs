@@ -2,47 +2,45 @@
 
 use std::cmp::Reverse;
 
-use super::change::{Consent, make};
+use super::change::{ConfirmArgs, apply_change};
 use crate::client::Client;
 use crate::cluster::{ClusterStatus, Role, State};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::membership::Change;
+use crate::membership::MembershipChange;
 
-/// Hands leadership over.
+/// Transfers leadership to another voter.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Writes wait for a moment. When the new leader does not take over in time, another voter does.
-With -o json: the answer of POST /v1/cluster/leader.")]
+#[command(after_help = "Writes pause briefly. If the target does not take over in time, another voter is elected.\nWith -o json: the response of POST /v1/cluster/leader.")]
 pub struct Transfer {
-    /// Name or id of the voter that is to lead [default: the one that has most of the log]
+    /// Name or ID of the new leader [default: the voter with the longest log]
     pub to: Option<String>,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl Transfer {
-    /// Hands over.
+    /// Transfers leadership.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        // Chosen here, so that whoever is asked knows what for.
+        // Choose the target on the client, so that the confirmation prompt can name it.
         let to = match self.to {
             None if !self.consent.yes => successor(&client.cluster().await?),
             to => to,
         };
-        let Some(changed) = make(&Change::Transfer(to), &self.consent, client, output).await? else {
+        let Some(changed) = apply_change(&MembershipChange::Transfer(to), &self.consent, client, output).await? else {
             return Ok(());
         };
         match output.format {
             Format::Json => output.json(&changed),
             Format::Table => {
-                output.line(&format!("\ndone: {} leads", changed.after.leader.as_deref().unwrap_or("nobody")))
+                output.line(&format!("\ndone: the leader is {}", changed.after.leader.as_deref().unwrap_or("unknown")))
             }
         }
     }
 }
 
-/// The voter that has most of the log, beside the leader. Without one the cluster says why nobody can lead.
+/// Returns the reachable voter with the longest log, excluding the leader. If there is none, the server's rejection explains why.
 fn successor(cluster: &ClusterStatus) -> Option<String> {
     let voters = cluster.members.iter().filter(|member| member.role == Role::Voter);
     let others = voters

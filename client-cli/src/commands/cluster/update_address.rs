@@ -1,39 +1,36 @@
 //! `hearth cluster update-address`
 
-use super::change::{Consent, make_and_tell};
+use super::change::{ConfirmArgs, apply_and_report};
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
 use crate::endpoint::Endpoint;
-use crate::membership::{Change, NewAddress};
+use crate::membership::{MembershipChange, NewAddress};
 
-/// Says where a member is found that cannot say so itself.
+/// Updates the address of a member that cannot announce it itself.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-A node that starts tells the others its addresses by itself. This is for one that they no longer reach, and which no longer \
-reaches them.
-With -o json: the answer of PUT /v1/cluster/members/{member}/address.")]
+#[command(after_help = "A node announces its addresses automatically when it starts. Use this command only if the node and the other members can no longer reach each other.\nWith -o json: the response of PUT /v1/cluster/members/{member}/address.")]
 #[command(group(clap::ArgGroup::new("address").required(true).multiple(true).args(["peer", "http"])))]
 pub struct UpdateAddress {
-    /// Its name or id
+    /// Name or ID of the member
     pub member: String,
-    /// Where the other nodes reach it
+    /// New peer address
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Option<Endpoint>,
-    /// Where it answers clients
+    /// New client address
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// How it is agreed to.
+    /// Confirmation options.
     #[command(flatten)]
-    pub consent: Consent,
+    pub consent: ConfirmArgs,
 }
 
 impl UpdateAddress {
-    /// Says it to the cluster.
+    /// Updates the address.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let text = |endpoint: Option<Endpoint>| endpoint.map(|endpoint| endpoint.authority());
         let address = NewAddress { peer: text(self.peer), http: text(self.http) };
-        let change = Change::UpdateAddress { member: self.member, address };
-        make_and_tell(&change, &self.consent, client, output).await
+        let change = MembershipChange::UpdateAddress { member: self.member, address };
+        apply_and_report(&change, &self.consent, client, output).await
     }
 }

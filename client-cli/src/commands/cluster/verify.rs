@@ -1,39 +1,36 @@
-//! `hearth cluster verify`: whether all members hold the same data.
+//! `hearth cluster verify`: checks that all members hold the same data.
 
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Colour, Format, Output};
-use crate::verification::{Finding, Member, Verification};
+use crate::verification::{Finding, MemberVerification, Verification};
 
-/// Has every member hash all its data at the same moment of the cluster's history, and compares.
+/// Makes every member hash its data at the same revision, and compares the hashes.
 ///
-/// A row for each member, and what came of it. A member that differs from the majority takes itself out of service.
+/// Prints the result for each member. A member that differs from the majority takes itself out of service.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Exit code 1 when a member holds, or may hold, wrong data; one that cannot be asked is named, and is no difference.
-It takes about a second for each GiB of data: raise --timeout for more than some GiB.
-With -o json: the answer of POST /v1/cluster/verify.")]
+#[command(after_help = "Exits with code 1 if a member holds, or may hold, incorrect data. An unreachable member is reported but does not count as a mismatch.\nHashing takes about one second per GiB of data. Increase --timeout for more than a few GiB.\nWith -o json: the response of POST /v1/cluster/verify.")]
 pub struct Verify {}
 
 impl Verify {
-    /// Asks and writes; [`Failure::Reported`] when a member differs.
+    /// Runs the verification and prints the result. Returns [`Failure::Reported`] if a member differs.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let found = client.verify().await?;
+        let verification = client.verify().await?;
         if output.format == Format::Json {
-            output.json(&found)?;
+            output.json(&verification)?;
         } else {
             output
-                .table(["NODE", "ID", "DATA", "HASH", "DETAIL"], found.members.iter().map(row).collect())?;
+                .table(["NODE", "ID", "DATA", "HASH", "DETAIL"], verification.members.iter().map(row).collect())?;
             output.line("")?;
-            let is_bad = found.is_bad();
-            let summary = output.paint(if is_bad { Colour::Red } else { Colour::Green }, summary(&found));
-            output.line(&format!("{summary} (at revision {})", found.revision))?;
+            let is_bad = verification.has_mismatch();
+            let summary = output.paint(if is_bad { Colour::Red } else { Colour::Green }, summary(&verification));
+            output.line(&format!("{summary} (at revision {})", verification.revision))?;
         }
-        if found.is_bad() { Err(Failure::Reported) } else { Ok(()) }
+        if verification.has_mismatch() { Err(Failure::Reported) } else { Ok(()) }
     }
 }
 
-fn row(member: &Member) -> [String; 5] {
+fn row(member: &MemberVerification) -> [String; 5] {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let finding = match member.finding {
         Finding::Equal => "equal",
@@ -52,8 +49,8 @@ fn row(member: &Member) -> [String; 5] {
     ]
 }
 
-fn summary(found: &Verification) -> &'static str {
-    match (found.is_bad(), found.complete) {
+fn summary(verification: &Verification) -> &'static str {
+    match (verification.has_mismatch(), verification.complete) {
         (true, _) => "NOT ALL MEMBERS HOLD THE SAME DATA",
         (false, true) => "all members hold the same data",
         (false, false) => "all members that could be compared hold the same data",
@@ -63,23 +60,23 @@ fn summary(found: &Verification) -> &'static str {
 #[cfg(test)]
 mod tests {
     use crate::commands::failure::Failure;
-    use crate::commands::tests::{hearth, printed};
-    use crate::responder::{Responder, json};
+    use crate::commands::tests::{hearth, stdout_of};
+    use crate::responder::{MockServer, json};
 
     const DIFFERENT: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
-{"id":2,"name":"n2","finding":"differs","hash":"00000000000000ab","detail":"it has left service: replace it"},
+{"id":2,"name":"n2","finding":"differs","hash":"00000000000000ab","detail":"out of service: replace this member"},
 {"id":3,"name":"n3","finding":"equal","hash":"00000000000000aa","detail":null}]}"#;
 
     #[tokio::test]
-    async fn a_member_that_differs_is_shown_and_fails_the_command() {
-        let server = Responder::start(vec![json(DIFFERENT)]).await;
+    async fn mismatch_is_printed_and_fails_command() {
+        let server = MockServer::start(vec![json(DIFFERENT)]).await;
         let (text, result) = hearth(&server.endpoint.to_string(), &["cluster", "verify"]).await;
         assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
         let expected = "\
 NODE  ID  DATA     HASH              DETAIL
 n1    1   equal    00000000000000aa  -
-n2    2   differs  00000000000000ab  it has left service: replace it
+n2    2   differs  00000000000000ab  out of service: replace this member
 n3    3   equal    00000000000000aa  -
 
 NOT ALL MEMBERS HOLD THE SAME DATA (at revision 77)
@@ -88,8 +85,8 @@ NOT ALL MEMBERS HOLD THE SAME DATA (at revision 77)
     }
 
     #[tokio::test]
-    async fn a_member_that_cannot_be_asked_is_no_difference() {
-        let silent = r#"{"equal":true,"complete":false,"revision":7,"members":[
+    async fn unreachable_member_is_not_a_mismatch() {
+        let partial = r#"{"equal":true,"complete":false,"revision":7,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
 {"id":2,"name":"n2","finding":"not_compared","hash":null,"detail":"h:1: connection refused"}]}"#;
         let expected = "\
@@ -99,9 +96,9 @@ n2    2   not compared  -                 h:1: connection refused
 
 all members that could be compared hold the same data (at revision 7)
 ";
-        assert_eq!(printed(json(silent), &["cluster", "verify"]).await, expected);
-        let said = printed(json(silent), &["cluster", "verify", "-o", "json"]).await;
+        assert_eq!(stdout_of(json(partial), &["cluster", "verify"]).await, expected);
+        let output = stdout_of(json(partial), &["cluster", "verify", "-o", "json"]).await;
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-        assert_eq!(value(&said), value(silent));
+        assert_eq!(value(&output), value(partial));
     }
 }

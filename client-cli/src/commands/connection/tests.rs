@@ -1,19 +1,19 @@
-//! Which of flag, context and default counts. What variables add is in `tests/process.rs`.
+//! Tests the precedence of flags, contexts and defaults. Environment variables are tested in `tests/process.rs`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::commands::failure::Failure;
-use crate::commands::tests::{ran, without_environment};
+use crate::commands::tests::{run_parsed, without_environment};
 use crate::commands::usage::parse;
-use crate::responder::{Responder, json};
+use crate::responder::{MockServer, json};
 
 /// Runs `hearth LINE` with the contexts in `file`.
 async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {
     let mut cli = parse(without_environment(), ["hearth"].into_iter().chain(line.split(' '))).unwrap();
     cli.connection.contexts = Some(file.to_owned());
-    let (_, notes, result) = ran(cli).await;
+    let (_, notes, result) = run_parsed(cli).await;
     (notes, result)
 }
 
@@ -22,21 +22,21 @@ fn write(file: &Path, text: &str, mode: u32) {
     fs::set_permissions(file, Permissions::from_mode(mode)).unwrap();
 }
 
-/// The token that each request had.
-fn tokens(server: &Responder) -> Vec<String> {
+/// Returns the token sent with each request.
+fn tokens(server: &MockServer) -> Vec<String> {
     let token = |headers: &[String]| {
         let found = headers.iter().find_map(|header| header.strip_prefix("authorization: Bearer "));
         found.unwrap_or("none").to_owned()
     };
-    server.asked().iter().map(|asked| token(&asked.headers)).collect()
+    server.requests().iter().map(|request| token(&request.headers)).collect()
 }
 
 #[tokio::test]
-async fn what_is_typed_goes_over_the_context_option_by_option() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, token) = (folder.path().join("contexts.toml"), folder.path().join("a.token"));
-    let answers = || (0..5).map(|_| json("1")).collect();
-    let (a, b) = (Responder::start(answers()).await, Responder::start(answers()).await);
+async fn flags_override_context_per_option() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, token) = (dir.path().join("contexts.toml"), dir.path().join("a.token"));
+    let replies = || (0..5).map(|_| json("1")).collect();
+    let (a, b) = (MockServer::start(replies()).await, MockServer::start(replies()).await);
     write(&token, "of-a\n", 0o600);
     let text = format!(
         "current = \"a\"\n[context.a]\nendpoints = [\"{}\"]\ntoken_file = {token:?}\n[context.b]\nendpoints = [\"{}\"]\n",
@@ -44,7 +44,7 @@ async fn what_is_typed_goes_over_the_context_option_by_option() {
     );
     write(&file, &text, 0o600);
 
-    // Other nodes than those of the context do not get its token.
+    // Endpoints outside the context do not receive its token.
     for line in ["cpu", "--context b cpu", &format!("cpu --endpoints {}", b.endpoint)] {
         let (notes, result) = hearth(&file, line).await;
         result.unwrap();
@@ -52,7 +52,7 @@ async fn what_is_typed_goes_over_the_context_option_by_option() {
     }
     let (notes, result) = hearth(&file, "cpu --token typed").await;
     result.unwrap();
-    let expected = "hearth: others on this machine can see --token: HEARTH_TOKEN or --token-file hides it\n";
+    let expected = "hearth: --token is visible to other users on this machine: use HEARTH_TOKEN or --token-file instead\n";
     assert_eq!(notes, expected);
     assert_eq!(
         (tokens(&a), tokens(&b)),
@@ -60,27 +60,27 @@ async fn what_is_typed_goes_over_the_context_option_by_option() {
     );
 
     let (_, result) = hearth(&file, "--context c cpu").await;
-    assert_eq!(result.unwrap_err().to_string(), "there is no context \"c\", only a, b");
+    assert_eq!(result.unwrap_err().to_string(), "context \"c\" not found (available: a, b)");
     write(&file, "current = \"a\"\n[context.a]\nendpoint = \"x:1\"\n", 0o600);
     let (_, result) = hearth(&file, "cpu").await;
     let expected = format!("{}, line 3: unknown field `endpoint`", file.display());
     let error = result.unwrap_err().to_string();
     assert!(error.starts_with(&expected), "{error}");
-    // What asks no cluster does not care.
+    // A command that needs no cluster ignores the invalid file.
     hearth(&file, "completions bash").await.1.unwrap();
 }
 
 #[tokio::test]
-async fn a_file_that_holds_no_secret_token_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, token) = (folder.path().join("none"), folder.path().join("t"));
-    let shown = token.display();
-    let line = format!("cpu --endpoints 127.0.0.1:1 --token-file {shown}");
+async fn reports_invalid_or_insecure_token_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, token) = (dir.path().join("none"), dir.path().join("t"));
+    let path = token.display();
+    let line = format!("cpu --endpoints 127.0.0.1:1 --token-file {path}");
     for (text, expected) in [
-        (None, format!("cannot read the token in {shown}: No such file or directory (os error 2)")),
-        (Some(" \n".to_owned()), format!("{shown} holds no token: it is empty")),
-        (Some("x".repeat(4097)), format!("{shown} holds no token: it has more than 4096 bytes")),
-        (Some("two\nlines".to_owned()), "the token holds a character that no token has".to_owned()),
+        (None, format!("cannot read token file {path}: No such file or directory (os error 2)")),
+        (Some(" \n".to_owned()), format!("token file {path} is empty")),
+        (Some("x".repeat(4097)), format!("invalid token file {path}: larger than 4096 bytes")),
+        (Some("two\nlines".to_owned()), "the token contains an invalid character".to_owned()),
     ] {
         if let Some(text) = text {
             write(&token, &text, 0o600);
@@ -89,22 +89,22 @@ async fn a_file_that_holds_no_secret_token_is_named() {
         assert_eq!((notes.as_str(), result.unwrap_err().to_string()), ("", expected));
     }
 
-    let server = Responder::start(vec![json("1")]).await;
+    let server = MockServer::start(vec![json("1")]).await;
     write(&token, "good", 0o640);
     let (notes, result) =
-        hearth(&file, &format!("cpu --endpoints {} --token-file {shown}", server.endpoint)).await;
+        hearth(&file, &format!("cpu --endpoints {} --token-file {path}", server.endpoint)).await;
     result.unwrap();
-    assert_eq!(notes, format!("hearth: others may read the token in {shown}: chmod 600 {shown}\n"));
+    assert_eq!(notes, format!("hearth: token file {path} is accessible to other users: run chmod 600 {path}\n"));
     assert_eq!(tokens(&server), ["good"]);
 }
 
 #[tokio::test]
-async fn a_certificate_and_its_key_are_given_together() {
+async fn cert_and_key_require_each_other() {
     let none = Path::new("/no/such/file");
     for (line, expected) in [
-        ("cpu --cert c.crt", "--cert needs its key: --key FILE"),
-        ("cpu --key c.key", "--key needs its certificate: --cert FILE"),
-        ("cpu --context prod", "there is no context \"prod\", none at all"),
+        ("cpu --cert c.crt", "--cert requires --key FILE"),
+        ("cpu --key c.key", "--key requires --cert FILE"),
+        ("cpu --context prod", "context \"prod\" not found (no contexts are defined)"),
     ] {
         let (_, result) = hearth(none, line).await;
         assert_eq!(result.unwrap_err().to_string(), expected);

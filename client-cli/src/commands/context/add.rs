@@ -5,60 +5,56 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::file::{Context, Contexts};
-use super::kept_in;
+use super::contexts_path;
 use crate::commands::arguments::name;
-use crate::commands::connection::Connection;
+use crate::commands::connection::ConnectionArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::private::absolute;
 
-/// Keeps where a cluster is, and how to get in, under a name.
+/// Saves a cluster's endpoints and credentials as a named context.
 ///
-/// What is kept is what the options below "Connection" say, or their variables. The first context is used at once.
+/// Saves the options listed under "Connection", whether set by flag or environment variable. The first context becomes the current one.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For instance: hearth context add prod --endpoints https://host1:8080,https://host2:8080 --ca ca.crt --token-file admin.token
-The file is ~/.config/hearth/contexts.toml. It has no token in it, only where the token is.
-With -o json: {\"name\",\"current\"}.")]
+#[command(after_help = "Example: hearth context add prod --endpoints https://host1:8080,https://host2:8080 --ca ca.crt --token-file admin.token\nContexts are stored in ~/.config/hearth/contexts.toml, which contains the path of the token file but never the token.\nWith -o json: {\"name\",\"current\"}.")]
 pub struct Add {
-    /// What it is to be called: 1 to 64 letters, digits, dots, dashes and underscores
+    /// Name of the context: 1 to 64 letters, digits, dots, dashes or underscores
     #[arg(value_parser = name)]
     pub name: String,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct AddOutput<'a> {
     name: &'a str,
     current: bool,
 }
 
 impl Add {
-    /// Checks what was given, and adds it to the file.
-    pub fn run(self, mut connection: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (file, name) = (kept_in(&connection)?, self.name);
-        if connection.token_is_typed {
-            let what = "a context keeps no token: write it to a file, and name that one with --token-file";
-            return Err(Failure::Usage(what.to_owned()));
+    /// Validates the options and adds the context to the contexts file.
+    pub fn run(self, mut connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+        let (file, name) = (contexts_path(&connection)?, self.name);
+        if connection.token_from_flag {
+            let message = "a context cannot store a token: write it to a file and pass --token-file";
+            return Err(Failure::Usage(message.to_owned()));
         }
         if connection.endpoints.is_empty() {
-            return Err(Failure::Usage("where is the cluster? --endpoints is missing".to_owned()));
+            return Err(Failure::Usage("--endpoints is required to add a context".to_owned()));
         }
         let mut contexts = Contexts::read(&file)?;
         if contexts.all.contains_key(&name) {
-            let what =
-                format!("there is a context {name:?} already: `hearth context remove {name}` forgets it");
-            return Err(Failure::Failed(what));
+            let message =
+                format!("context {name:?} already exists: run `hearth context remove {name}` first");
+            return Err(Failure::Failed(message));
         }
-        let kept = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
+        let to_absolute = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
         let context = Context {
             endpoints: connection.endpoints.clone(),
-            ca: kept(&connection.ca)?,
-            cert: kept(&connection.cert)?,
-            key: kept(&connection.key)?,
-            token_file: kept(&connection.token_file)?,
+            ca: to_absolute(&connection.ca)?,
+            cert: to_absolute(&connection.cert)?,
+            key: to_absolute(&connection.key)?,
+            token_file: to_absolute(&connection.token_file)?,
         };
-        // A file that cannot be used is better named now than by each command that comes. Neither a token of a variable
-        // nor another context is a part of this one.
+        // Create a client to report unusable files now rather than on every later command. A token from the environment and other contexts must not affect this check.
         (connection.token, connection.context, connection.contexts) = (None, None, None);
         connection.client(output)?;
 
@@ -66,9 +62,9 @@ impl Add {
         contexts.all.insert(name.clone(), context);
         contexts.write(&file)?;
         match output.format {
-            Format::Json => output.json(&Shown { name: &name, current: is_current }),
-            Format::Table if is_current => output.line(&format!("added {name}, which is asked from now on")),
-            Format::Table => output.line(&format!("added {name}; `hearth context use {name}` has it asked")),
+            Format::Json => output.json(&AddOutput { name: &name, current: is_current }),
+            Format::Table if is_current => output.line(&format!("added {name} and made it the current context")),
+            Format::Table => output.line(&format!("added {name}; select it with `hearth context use {name}`")),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The file of contexts: `contexts.toml` in `$XDG_CONFIG_HOME/hearth`, else in `~/.config/hearth`.
+//! The contexts file: `contexts.toml` in `$XDG_CONFIG_HOME/hearth`, or else in `~/.config/hearth`.
 //!
-//! It holds no secrets, only where they are.
+//! The file contains paths to secrets, never the secrets themselves.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -14,19 +14,19 @@ use crate::commands::failure::Failure;
 use crate::commands::private;
 use crate::endpoint::Endpoint;
 
-/// All contexts.
+/// The contents of the contexts file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::commands) struct Contexts {
-    /// The one that counts when none is named.
+    /// Name of the context used when none is specified.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) current: Option<String>,
-    /// Each by its name.
+    /// All contexts, by name.
     #[serde(default, rename = "context")]
     pub(super) all: BTreeMap<String, Context>,
 }
 
-/// Where a cluster is, and how to get in. All paths are absolute.
+/// The endpoints and credentials of a cluster. All paths are absolute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::commands) struct Context {
@@ -41,10 +41,10 @@ pub(in crate::commands) struct Context {
     pub(in crate::commands) token_file: Option<PathBuf>,
 }
 
-/// Where this user's contexts are kept; `None` for a user without a home.
-pub(in crate::commands) fn usual_place() -> Option<PathBuf> {
+/// Returns the path of the user's contexts file, or `None` if the user has no home directory.
+pub(in crate::commands) fn default_path() -> Option<PathBuf> {
     let configuration = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
-    // The XDG specification has relative paths ignored.
+    // The XDG specification requires relative paths to be ignored.
     let configuration = configuration.filter(|path| path.is_absolute()).or_else(|| {
         let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
         Some(Path::new(&home).join(".config"))
@@ -53,12 +53,12 @@ pub(in crate::commands) fn usual_place() -> Option<PathBuf> {
 }
 
 impl Contexts {
-    /// Those in `file`; none when there is no such file.
+    /// Reads the contexts from `file`. A missing file is treated as empty.
     pub(in crate::commands) fn read(file: &Path) -> Result<Self, Failure> {
         let text = match fs::read_to_string(file) {
             Ok(text) => text,
             Err(error) => match error.kind() {
-                // The last: a container whose user has no home, but another one's in HOME.
+                // `PermissionDenied` occurs in containers where HOME points to another user's home directory.
                 ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => {
                     return Ok(Self::default());
                 }
@@ -75,27 +75,27 @@ impl Contexts {
     /// Replaces the file.
     pub(super) fn write(&self, file: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self)
-            .map_err(|error| Failure::Failed(format!("the contexts cannot be written: {error}")))?;
+            .map_err(|error| Failure::Failed(format!("cannot serialize the contexts: {error}")))?;
         if let Some(dir) = file.parent() {
             private::create_dirs(dir)?;
         }
         private::write(file, &text)
     }
 
-    /// The one called `name`, or without a name the current one, if any.
+    /// Returns the context called `name`, or the current context, if any, when `name` is `None`.
     pub(in crate::commands) fn take(mut self, name: Option<&str>) -> Result<Option<Context>, Failure> {
         let Some(name) = name.map(str::to_owned).or_else(|| self.current.clone()) else { return Ok(None) };
         match self.all.remove(&name) {
             Some(context) => Ok(Some(context)),
-            None => Err(self.missing(&name)),
+            None => Err(self.not_found(&name)),
         }
     }
 
-    /// That there is no context `name`, and which there are.
-    pub(super) fn missing(&self, name: &str) -> Failure {
+    /// Builds the error for an unknown context. It lists the available ones.
+    pub(super) fn not_found(&self, name: &str) -> Failure {
         let names: Vec<&str> = self.all.keys().map(String::as_str).collect();
-        let others =
-            if names.is_empty() { "none at all".to_owned() } else { format!("only {}", names.join(", ")) };
-        Failure::Usage(format!("there is no context {name:?}, {others}"))
+        let available =
+            if names.is_empty() { "no contexts are defined".to_owned() } else { format!("available: {}", names.join(", ")) };
+        Failure::Usage(format!("context {name:?} not found ({available})"))
     }
 }

@@ -8,14 +8,13 @@ use super::file::{Context, Contexts};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Lists all contexts; a star marks the one that is asked when no other is named.
+/// Lists all contexts. An asterisk marks the current one.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-With -o json: [{\"name\",\"current\",\"endpoints\":[],\"ca\",\"cert\",\"key\",\"token_file\"}], without what is not there.")]
+#[command(after_help = "With -o json: [{\"name\",\"current\",\"endpoints\":[],\"ca\",\"cert\",\"key\",\"token_file\"}]. Unset fields are omitted.")]
 pub struct List {}
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ContextOutput<'a> {
     name: &'a str,
     current: bool,
     #[serde(flatten)]
@@ -23,14 +22,14 @@ struct Shown<'a> {
 }
 
 impl List {
-    /// Shows what is in `file`.
+    /// Prints the contexts in `file`.
     pub fn run(self, file: &Path, output: &mut Output<'_>) -> Result<(), Failure> {
         let contexts = Contexts::read(file)?;
         let is_current = |name: &String| contexts.current.as_ref() == Some(name);
         let all = contexts.all.iter();
         if output.format == Format::Json {
-            let shown = all.map(|(name, context)| Shown { name, current: is_current(name), context });
-            return output.json(&shown.collect::<Vec<_>>());
+            let items = all.map(|(name, context)| ContextOutput { name, current: is_current(name), context });
+            return output.json(&items.collect::<Vec<_>>());
         }
         let rows = all.map(|(name, context)| {
             let endpoints: Vec<String> = context.endpoints.iter().map(ToString::to_string).collect();

@@ -1,8 +1,8 @@
-//! `hearth context`: names for clusters, so that nobody has to say where they are and how to get in.
+//! `hearth context`: named connection profiles (endpoints and credentials).
 
 use std::path::PathBuf;
 
-use super::connection::Connection;
+use super::connection::ConnectionArgs;
 use super::failure::Failure;
 use super::output::Output;
 
@@ -12,34 +12,34 @@ pub mod file;
 pub mod list;
 pub mod remove;
 
-/// What to do with contexts.
+/// Subcommands of `hearth context`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Context {
-    /// Keep the options below "Connection" under a name
+    /// Save the connection options as a named context
     Add(add::Add),
-    /// Have this cluster asked when no other is named
+    /// Set the current context
     Use(choose::Use),
-    /// List them
+    /// List all contexts
     List(list::List),
-    /// Forget one; its files stay
+    /// Remove a context, without deleting the files it refers to
     Remove(remove::Remove),
 }
 
 impl Context {
-    /// Runs the command; no cluster is asked.
-    pub fn run(self, connection: Connection, output: &mut Output<'_>) -> Result<(), Failure> {
+    /// Runs the command. Does not contact any cluster.
+    pub fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::Add(command) => command.run(connection, output),
-            Self::Use(command) => command.run(&kept_in(&connection)?, output),
-            Self::List(command) => command.run(&kept_in(&connection)?, output),
-            Self::Remove(command) => command.run(&kept_in(&connection)?, output),
+            Self::Use(command) => command.run(&contexts_path(&connection)?, output),
+            Self::List(command) => command.run(&contexts_path(&connection)?, output),
+            Self::Remove(command) => command.run(&contexts_path(&connection)?, output),
         }
     }
 }
 
-/// The file that keeps them.
-fn kept_in(connection: &Connection) -> Result<PathBuf, Failure> {
-    let missing = || "there is nowhere to keep contexts: set HOME or XDG_CONFIG_HOME".to_owned();
+/// Returns the path of the contexts file.
+fn contexts_path(connection: &ConnectionArgs) -> Result<PathBuf, Failure> {
+    let missing = || "cannot locate the contexts file: set HOME or XDG_CONFIG_HOME".to_owned();
     connection.contexts.clone().ok_or_else(|| Failure::Failed(missing()))
 }
 

@@ -8,33 +8,33 @@ use super::file::Contexts;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Forgets a context. The files that it names stay.
+/// Removes a context. The files that it refers to are not deleted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: {\"name\",\"removed\"}.")]
 pub struct Remove {
-    /// The context
+    /// Name of the context
     pub name: String,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct RemoveOutput<'a> {
     name: &'a str,
     removed: bool,
 }
 
 impl Remove {
-    /// Takes it out of `file`.
+    /// Removes the context from `file`.
     pub fn run(self, file: &Path, output: &mut Output<'_>) -> Result<(), Failure> {
         let (mut contexts, name) = (Contexts::read(file)?, self.name);
         if contexts.all.remove(&name).is_none() {
-            return Err(contexts.missing(&name));
+            return Err(contexts.not_found(&name));
         }
         let was_current = contexts.current.take_if(|current| *current == name).is_some();
         contexts.write(file)?;
         match output.format {
-            Format::Json => output.json(&Shown { name: &name, removed: true }),
+            Format::Json => output.json(&RemoveOutput { name: &name, removed: true }),
             Format::Table if was_current && !contexts.all.is_empty() => output
-                .line(&format!("removed {name}; `hearth context use NAME` says which is asked from now on")),
+                .line(&format!("removed {name}; select a new current context with `hearth context use NAME`")),
             Format::Table => output.line(&format!("removed {name}")),
         }
     }

@@ -1,16 +1,16 @@
-//! What every command prints, in `transcript.txt`, and the file that it leaves.
+//! Compares the output of every `hearth context` command with `transcript.txt`, and checks the resulting file.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use super::file::Contexts;
-use crate::commands::tests::{Transcript, ran, without_environment};
+use crate::commands::tests::{Transcript, run_parsed, without_environment};
 use crate::commands::usage::parse;
 
 #[tokio::test]
-async fn every_command_is_as_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("hearth/contexts.toml");
+async fn output_matches_transcript() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("hearth/contexts.toml");
     let mut transcript = Transcript { contexts: Some(file.clone()), ..Transcript::default() };
     for line in [
         "context add -h",
@@ -42,9 +42,9 @@ async fn every_command_is_as_written() {
 }
 
 #[tokio::test]
-async fn paths_are_kept_from_the_root_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("contexts.toml");
+async fn stores_absolute_paths() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("contexts.toml");
     let args = [
         "hearth",
         "context",
@@ -61,9 +61,9 @@ async fn paths_are_kept_from_the_root_on() {
     ];
     let mut cli = parse(without_environment(), args).unwrap();
     cli.connection.contexts = Some(file.clone());
-    ran(cli).await.2.unwrap();
+    run_parsed(cli).await.2.unwrap();
     let context = Contexts::read(&file).unwrap().take(None).unwrap().unwrap();
-    let here = std::env::current_dir().unwrap();
-    assert_eq!((context.ca, context.key), (Some(here.join("ca.crt")), Some(here.join("k"))));
+    let cwd = std::env::current_dir().unwrap();
+    assert_eq!((context.ca, context.key), (Some(cwd.join("ca.crt")), Some(cwd.join("k"))));
     assert_eq!(context.cert, Some("/c".into()));
 }

@@ -4,71 +4,69 @@ use clap::ArgGroup;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::commands::arguments::{Fencing, Idempotency, if_match};
+use crate::commands::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::commands::confirm::confirm;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::kv::{self, Condition};
 use crate::list::{List, PAGE_KEYS_MAX};
 
-/// Deletes a key, or all keys with a prefix at once.
+/// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "hearth kv delete [OPTIONS] <KEY | --prefix <PREFIX>>")]
-#[command(after_help = "\
-Exit code 3 when there is no such key; no key with the prefix is no failure. With -o json: {\"key\",\"deleted\":true}, \
-and with --prefix {\"prefix\",\"deleted\",\"revision\"}, where deleted is how many.")]
+#[command(after_help = "Exits with code 3 if the key does not exist. A prefix that matches no keys is not an error.\nWith -o json: {\"key\",\"deleted\":true}, or with --prefix {\"prefix\",\"deleted\",\"revision\"}, where deleted is the number of keys.")]
 #[command(group(ArgGroup::new("which").required(true).args(["key", "prefix"])))]
 pub struct Delete {
-    /// The key
+    /// Key to delete
     pub key: Option<String>,
-    /// Delete all keys that begin with this; asks first
+    /// Delete all keys with this prefix, after confirmation
     #[arg(long)]
     pub prefix: Option<String>,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
-    /// Only if the key has this revision; `*`: if it exists
+    /// Delete only if the key has this revision; `*` matches any existing key
     #[arg(long, value_name = "REVISION", value_parser = if_match, conflicts_with = "prefix")]
     pub if_match: Option<Condition>,
-    /// Makes it safe to send it again.
+    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: Idempotency,
-    /// The lock that the write depends on.
+    pub idempotency: IdempotencyArgs,
+    /// Fencing options.
     #[command(flatten)]
-    pub fencing: Fencing,
+    pub fencing: FenceArgs,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct DeleteOutput<'a> {
     key: &'a str,
     deleted: bool,
 }
 
 #[derive(Serialize)]
-struct ShownPrefix<'a> {
+struct DeletePrefixOutput<'a> {
     prefix: &'a str,
     deleted: u64,
     revision: u64,
 }
 
 impl Delete {
-    /// Deletes, and says so.
+    /// Deletes the key or prefix and prints the result.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
         match (&self.key, &self.prefix) {
             (Some(key), _) => self.delete_key(key, client, output).await,
             (None, Some(prefix)) => self.delete_prefix(prefix, client, output).await,
-            (None, None) => Err(Failure::Usage("a key or --prefix is needed".to_owned())),
+            (None, None) => Err(Failure::Usage("a key or --prefix is required".to_owned())),
         }
     }
 
     async fn delete_key(&self, key: &str, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let how = kv::Delete { only_if: self.if_match, idempotency_key: Some(self.idempotency.key()) };
-        if !client.kv_delete(key, &how).await? {
-            return Err(Failure::NoKey(key.to_owned()));
+        let options = kv::Delete { only_if: self.if_match, idempotency_key: Some(self.idempotency.key()) };
+        if !client.kv_delete(key, &options).await? {
+            return Err(Failure::KeyNotFound(key.to_owned()));
         }
         match output.format {
-            Format::Json => output.json(&Shown { key, deleted: true }),
+            Format::Json => output.json(&DeleteOutput { key, deleted: true }),
             Format::Table => output.line("deleted"),
         }
     }
@@ -83,28 +81,28 @@ impl Delete {
             return Err(Failure::Usage("the prefix must not be empty".to_owned()));
         }
         if !self.yes {
-            confirm(&question(prefix, client).await?)?;
+            confirm(&delete_prompt(prefix, client).await?)?;
         }
-        let gone = client.kv_delete_prefix(prefix, Some(&self.idempotency.key())).await?;
+        let result = client.kv_delete_prefix(prefix, Some(&self.idempotency.key())).await?;
         match output.format {
             Format::Json => {
-                output.json(&ShownPrefix { prefix, deleted: gone.deleted, revision: gone.revision })
+                output.json(&DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision })
             }
-            Format::Table => output.line(&format!("deleted {}", keys(gone.deleted))),
+            Format::Table => output.line(&format!("deleted {}", format_key_count(result.deleted))),
         }
     }
 }
 
-/// `Delete the 3 keys that begin with "a/"?`
-async fn question(prefix: &str, client: &Client) -> Result<String, Failure> {
+/// Builds a prompt such as `Delete the 3 keys that begin with "a/"?`.
+async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure> {
     let list = List { prefix: prefix.to_owned(), page_keys: Some(PAGE_KEYS_MAX), ..List::default() };
     let page = client.kv_list(&list).await?;
     let more = if page.next.is_some() { "more than " } else { "" };
-    let count = keys(page.items.len() as u64);
+    let count = format_key_count(page.items.len() as u64);
     let begin = if page.items.len() == 1 { "begins" } else { "begin" };
     Ok(format!("Delete the {more}{count} that {begin} with {prefix:?}?"))
 }
 
-fn keys(count: u64) -> String {
+fn format_key_count(count: u64) -> String {
     format!("{count} key{}", if count == 1 { "" } else { "s" })
 }

@@ -2,26 +2,24 @@
 
 use super::list::List;
 use crate::client::Client;
-use crate::commands::arguments::Freshness;
+use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Writes keys with their values, one to a line, for `hearth kv import`.
+/// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-The lines are those of `hearth kv list --all --values -o json`. They are read page by page: what is written meanwhile may \
-be there or not. For the whole store at one moment there is `hearth backup save`.")]
+#[command(after_help = "The output is the same as that of `hearth kv list --all --values -o json`. Keys are read page by page, so concurrent writes may or may not be included. For a consistent snapshot of the entire store, use `hearth backup save`.")]
 pub struct Export {
-    /// What the keys begin with [default: all keys]
+    /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// How fresh the first page must be; no later one is older.
+    /// Read consistency of the first page. Later pages are at least as recent.
     #[command(flatten)]
-    pub freshness: Freshness,
+    pub freshness: ConsistencyArgs,
 }
 
 impl Export {
-    /// Writes all of them.
+    /// Prints all matching keys.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         output.format = Format::Json;
         let list = List {

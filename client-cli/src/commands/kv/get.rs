@@ -5,33 +5,29 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::shown::{ShownValue, ms};
+use super::shown::{ValueOutput, to_millis};
 use crate::client::Client;
-use crate::commands::arguments::Freshness;
+use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::kv::Value;
 
-/// Writes the value byte for byte. On a terminal the last line is completed, and what is no text is not shown.
+/// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not print binary values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Exit code 3 when there is no such key.
-With -o json: {\"key\",\"revision\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}, without \
-expires_in_ms when the key stays. A value that is not UTF-8 comes in base64, as \"value_base64\" in place of \
-\"value\"; with --out-file there is neither.")]
+#[command(after_help = "Exits with code 3 if the key does not exist.\nWith -o json: {\"key\",\"revision\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. expires_in_ms is omitted if the key has no TTL. A value that is not UTF-8 is returned as \"value_base64\" instead of \"value\". With --out-file, both are omitted.")]
 pub struct Get {
-    /// The key
+    /// Key to read
     pub key: String,
-    /// How fresh the answer must be.
+    /// Read consistency options.
     #[command(flatten)]
-    pub freshness: Freshness,
-    /// Write the value to this file, replacing it; `-` is stdout, whatever the value is
+    pub freshness: ConsistencyArgs,
+    /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is binary
     #[arg(long, value_name = "FILE")]
     pub out_file: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct GetOutput<'a> {
     key: &'a str,
     revision: u64,
     content_type: Option<&'a str>,
@@ -39,21 +35,21 @@ struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_in_ms: Option<u64>,
     #[serde(flatten)]
-    value: ShownValue<'a>,
+    value: ValueOutput<'a>,
 }
 
 impl Get {
-    /// Asks, and writes the value.
+    /// Fetches and prints the value.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let value = client.kv_get(&self.key, self.freshness.consistency()).await?;
-        let value = value.ok_or_else(|| Failure::NoKey(self.key.clone()))?;
+        let value = value.ok_or_else(|| Failure::KeyNotFound(self.key.clone()))?;
         let file = self.out_file.as_ref().filter(|path| path.as_os_str() != "-");
         if let Some(path) = file {
             std::fs::write(path, &value.bytes)
                 .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", path.display())))?;
         }
         match (output.format, file) {
-            (Format::Json, _) => output.json(&self.shown(&value, file.is_none().then_some(&value.bytes))),
+            (Format::Json, _) => output.json(&self.to_output(&value, file.is_none().then_some(&value.bytes))),
             (Format::Table, None) if self.out_file.is_some() => output.bytes(&value.bytes),
             (Format::Table, None) => output.value(&value.bytes),
             (Format::Table, Some(path)) => output.line(&format!(
@@ -65,15 +61,15 @@ impl Get {
         }
     }
 
-    /// `bytes` are those of the value, unless they went elsewhere.
-    fn shown<'a>(&'a self, value: &'a Value, bytes: Option<&'a Bytes>) -> Shown<'a> {
-        Shown {
+    /// Builds the JSON output. `bytes` is `None` if the value was written to a file.
+    fn to_output<'a>(&'a self, value: &'a Value, bytes: Option<&'a Bytes>) -> GetOutput<'a> {
+        GetOutput {
             key: &self.key,
             revision: value.revision,
             content_type: value.content_type.as_deref(),
             size: value.bytes.len(),
-            expires_in_ms: ms(value.expires_in),
-            value: ShownValue::of(bytes.map(|bytes| &**bytes)),
+            expires_in_ms: to_millis(value.expires_in),
+            value: ValueOutput::new(bytes.map(|bytes| &**bytes)),
         }
     }
 }

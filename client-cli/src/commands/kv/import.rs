@@ -12,49 +12,43 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::batch::{BODY_BYTES_MAX, Done, OPERATIONS_MAX, Operation};
+use crate::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX, Operation};
 use crate::client::Client;
-use crate::commands::arguments::Fencing;
+use crate::commands::arguments::FenceArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::error::{Error, Problem};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Condition;
 
-/// A value of 1 MiB whose every byte is escaped, and what else is on its line.
+/// Maximum line length. Fits a 1 MiB value with every byte escaped, plus the other fields.
 const LINE_BYTES_MAX: u64 = 8 << 20;
-/// As of a command that Ctrl-C ends by itself.
+/// Conventional exit code of a process terminated by Ctrl-C.
 const EXIT_INTERRUPTED: u8 = 130;
-/// Bytes of an operation as JSON without its key, value and media type.
+/// JSON size of an operation, excluding its key, value and content type.
 const OPERATION_BYTES: usize = 200;
 
-/// Sets keys from lines of JSON, as `hearth kv export` writes them. Goes on after a node fails, and says where to go on after
-/// anything else.
+/// Writes keys from JSON lines in the format of `hearth kv export`. Continues if a node fails. After any other error, prints the line from which to resume.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-A line is an object with key, value (text) or value_base64, and if wanted content_type and expires_in_ms, after which the \
-key goes away by itself. The exported fields revision, created_revision and size are accepted but not restored. \
-Any other field is an error.
-
-Keys that are there are overwritten, and others left alone. With -o json: {\"set\",\"kept\",\"lines\"}.")]
+#[command(after_help = "Each line is an object with key and either value (text) or value_base64, and optionally content_type and expires_in_ms (the TTL). The exported fields revision, created_revision and size are accepted but not restored. Any other field is an error.\n\nExisting keys are overwritten. Keys that are not in the input are left unchanged. With -o json: {\"set\",\"kept\",\"lines\"}.")]
 pub struct Import {
-    /// The file with the lines; `-` is stdin
+    /// Input file; `-` reads from stdin
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    /// Begin behind this line
+    /// Resume after this line number
     #[arg(long, value_name = "LINE", default_value_t = 0, hide_default_value = true)]
     pub after_line: u64,
-    /// Leave keys alone that are there
+    /// Do not overwrite existing keys
     #[arg(long)]
     pub keep: bool,
-    /// The lock that the write depends on.
+    /// Fencing options.
     #[command(flatten)]
-    pub fencing: Fencing,
+    pub fencing: FenceArgs,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line {
+struct ImportLine {
     key: String,
     value: Option<String>,
     value_base64: Option<String>,
@@ -68,29 +62,29 @@ struct Line {
     _size: Option<u64>,
 }
 
-impl Line {
-    /// The operation, and about how long it is as JSON.
-    fn read(text: &[u8], keep: bool) -> Result<(Operation, usize), String> {
+impl ImportLine {
+    /// Parses a line. Returns the operation and its approximate size as JSON.
+    fn parse(text: &[u8], keep: bool) -> Result<(Operation, usize), String> {
         let line: Self = serde_json::from_slice(text).map_err(|error| {
-            // Of its lines there is one.
+            // The parser sees a single line, so its line number is meaningless.
             let reason = error.to_string().replace("at line 1 column", "at column");
-            if error.is_data() { reason } else { format!("no JSON: {reason}") }
+            if error.is_data() { reason } else { format!("invalid JSON: {reason}") }
         })?;
         let value = match (line.value, line.value_base64) {
             (Some(text), None) => Bytes::from(text),
             (None, Some(base64)) => {
                 BASE64.decode(base64).map_err(|error| format!("value_base64: {error}"))?.into()
             }
-            _ => return Err("exactly one of value, value_base64".to_owned()),
+            _ => return Err("expected exactly one of value and value_base64".to_owned()),
         };
-        let texts = 6 * line.key.len() + 2 * line.content_type.as_ref().map_or(0, String::len);
-        let bytes = OPERATION_BYTES + texts + value.len().div_ceil(3) * 4;
+        let text_bytes = 6 * line.key.len() + 2 * line.content_type.as_ref().map_or(0, String::len);
+        let bytes = OPERATION_BYTES + text_bytes + value.len().div_ceil(3) * 4;
         let mut operation = Operation::put(line.key, value);
         if let Some(content_type) = line.content_type {
             operation = operation.content_type(content_type);
         }
         if let Some(ms) = line.expires_in_ms {
-            // One that is about to go has to go as well.
+            // A key that is about to expire must still get a TTL.
             operation = operation.ttl(Duration::from_millis(ms.max(1)));
         }
         if keep {
@@ -100,20 +94,20 @@ impl Line {
     }
 }
 
-/// Operations that wait to be sent, and the lines that they are from.
+/// Operations waiting to be sent, with their input line numbers.
 #[derive(Default)]
-struct Waiting {
+struct PendingBatch {
     operations: Vec<Operation>,
     lines: Vec<u64>,
     bytes: usize,
 }
 
-/// What was done so far.
+/// Progress of the import.
 #[derive(Default)]
 struct Progress {
     set: u64,
     kept: u64,
-    /// All up to this line are done.
+    /// All lines up to and including this one have been imported.
     line: u64,
 }
 
@@ -141,12 +135,12 @@ impl Import {
         bar.finish_and_clear();
         let Progress { set, kept, line } = progress;
         if let Err(error) = sent {
-            output.note(&format!("{set} keys are set; to go on: --after-line {line}"));
+            output.note(&format!("{set} keys were set; resume with --after-line {line}"));
             return Err(error);
         }
         match output.format {
             Format::Json => output.json(&json!({"set": set, "kept": kept, "lines": line})),
-            Format::Table if self.keep => output.line(&format!("{set} keys set, {kept} were there")),
+            Format::Table if self.keep => output.line(&format!("{set} keys set, {kept} already existed")),
             Format::Table => output.line(&format!("{set} keys set")),
         }
     }
@@ -158,7 +152,7 @@ impl Import {
         bar: &ProgressBar,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let (mut waiting, mut text) = (Waiting::default(), Vec::new());
+        let (mut batch, mut text) = (PendingBatch::default(), Vec::new());
         for number in 1u64.. {
             text.clear();
             let read = source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut text);
@@ -169,73 +163,73 @@ impl Import {
             }
             bar.inc(read as u64);
             if read as u64 == LINE_BYTES_MAX && text.last() != Some(&b'\n') {
-                waiting.send(client, progress).await?;
+                batch.send(client, progress).await?;
                 return Err(Failure::Failed(format!("line {number}: longer than {LINE_BYTES_MAX} bytes")));
             }
             if number <= self.after_line || text.trim_ascii().is_empty() {
                 continue;
             }
-            let (operation, bytes) = match Line::read(&text, self.keep) {
+            let (operation, bytes) = match ImportLine::parse(&text, self.keep) {
                 Ok(read) => read,
                 Err(reason) => {
-                    waiting.send(client, progress).await?;
+                    batch.send(client, progress).await?;
                     return Err(Failure::Failed(format!("line {number}: {reason}")));
                 }
             };
-            if waiting.operations.len() == OPERATIONS_MAX || waiting.bytes + bytes > BODY_BYTES_MAX {
-                waiting.send(client, progress).await?;
+            if batch.operations.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
+                batch.send(client, progress).await?;
             }
-            waiting.operations.push(operation);
-            waiting.lines.push(number);
-            waiting.bytes += bytes;
+            batch.operations.push(operation);
+            batch.lines.push(number);
+            batch.bytes += bytes;
         }
-        waiting.send(client, progress).await
+        batch.send(client, progress).await
     }
 }
 
-impl Waiting {
-    /// Sends them, and begins anew.
+impl PendingBatch {
+    /// Sends the pending operations and clears the batch.
     async fn send(&mut self, client: &Client, progress: &mut Progress) -> Result<(), Failure> {
         let Self { mut operations, lines, .. } = std::mem::take(self);
         if operations.is_empty() {
             return Ok(());
         }
-        // A node refuses the whole request for one operation that is wrong.
-        let mut wrong = None;
+        // One invalid operation makes the node reject the entire request. Resend the operations before it.
+        let mut invalid = None;
         let results = loop {
-            let refused = match client.batch(&operations, Some(&IdempotencyKey::random())).await {
+            let batch_error = match client.batch(&operations, Some(&IdempotencyKey::random())).await {
                 Ok(results) => break results,
                 Err(error) => error,
             };
-            let Some((at, reason)) = refused_operation(&refused).filter(|_| wrong.is_none()) else {
-                return Err(without_key(refused).into());
+            let Some((index, reason)) = rejected_operation(&batch_error).filter(|_| invalid.is_none()) else {
+                return Err(strip_idempotency_key(batch_error).into());
             };
-            wrong = lines.get(at).map(|line| format!("line {line}: {reason}"));
-            operations.truncate(at);
+            invalid = lines.get(index).map(|line| format!("line {line}: {reason}"));
+            operations.truncate(index);
             if operations.is_empty() {
                 break Vec::new();
             }
         };
-        let mut first = None;
+        let mut first_failure = None;
         for (result, line) in results.into_iter().zip(lines) {
             match result {
-                Done::Failed { code, .. } if code == "precondition_failed" => progress.kept += 1,
-                result => match failure(line, result) {
-                    Some(failed) => _ = first.get_or_insert(failed),
+                BatchOpResult::Failed { code, .. } if code == "precondition_failed" => progress.kept += 1,
+                result => match line_failure(line, result) {
+                    Some(failed) => _ = first_failure.get_or_insert(failed),
                     None => progress.set += 1,
                 },
             }
-            if first.is_none() {
+            if first_failure.is_none() {
                 progress.line = line;
             }
         }
-        first.or(wrong.map(Failure::Failed)).map_or(Ok(()), Err)
+        first_failure.or(invalid.map(Failure::Failed)).map_or(Ok(()), Err)
     }
 }
 
-/// Why the key on `line` was not set, or that nobody knows whether it was; `None` when it was.
-fn failure(line: u64, result: Done) -> Option<Failure> {
-    let Done::Failed { status, code, detail, retryable, outcome } = result else { return None };
+/// Returns the failure for the key on `line` if it was not set or its outcome is unknown, and `None` if it was set.
+fn line_failure(line: u64, result: BatchOpResult) -> Option<Failure> {
+    let BatchOpResult::Failed { status, code, detail, retryable, outcome } = result else { return None };
     let problem = Problem {
         status,
         title: format!("line {line}"),
@@ -252,8 +246,8 @@ fn failure(line: u64, result: Done) -> Option<Failure> {
     Some(Error::Api(Box::new(problem)).into())
 }
 
-/// The same without an idempotency key: it was drawn for one request, and nobody can give it again.
-fn without_key(error: Error) -> Error {
+/// Removes the idempotency key from an error. The key was generated for one request, and the user cannot reuse it.
+fn strip_idempotency_key(error: Error) -> Error {
     match error {
         Error::OutcomeUnknown { endpoint, reason, .. } => {
             Error::OutcomeUnknown { endpoint, reason, idempotency_key: None }
@@ -262,11 +256,11 @@ fn without_key(error: Error) -> Error {
     }
 }
 
-/// The place and the reason in a refusal like `operations[17]: key: empty`.
-fn refused_operation(error: &Error) -> Option<(usize, &str)> {
+/// Parses the index and the reason from a rejection such as `operations[17]: key: must not be empty`.
+fn rejected_operation(error: &Error) -> Option<(usize, &str)> {
     let Error::Api(problem) = error else { return None };
-    let (at, reason) = problem.detail.strip_prefix("operations[")?.split_once(']')?;
-    Some((at.parse().ok()?, reason.trim_start_matches([':', ' '])))
+    let (index, reason) = problem.detail.strip_prefix("operations[")?.split_once(']')?;
+    Some((index.parse().ok()?, reason.trim_start_matches([':', ' '])))
 }
 
 #[cfg(test)]
@@ -275,48 +269,48 @@ mod tests {
 
     use super::*;
     use crate::commands::Cli;
-    use crate::commands::ending::Ending;
+    use crate::commands::ending::ExitReport;
     use crate::error::Outcome;
 
     #[test]
-    fn it_is_told_when_nobody_knows_whether_keys_were_set() {
-        let ending = Ending::of(&Cli::try_parse_from(["hearth", "-o", "json", "kv", "import"]).unwrap());
-        let unanswered = without_key(Error::OutcomeUnknown {
+    fn reports_unknown_outcome_without_idempotency_key() {
+        let report = ExitReport::new(&Cli::try_parse_from(["hearth", "-o", "json", "kv", "import"]).unwrap());
+        let timed_out = strip_idempotency_key(Error::OutcomeUnknown {
             endpoint: "a:1".parse().unwrap(),
-            reason: "no answer came in time".to_owned(),
+            reason: "the request timed out".to_owned(),
             idempotency_key: Some(IdempotencyKey::random()),
         });
-        let unknown = Done::Failed {
+        let unknown = BatchOpResult::Failed {
             status: 504,
             code: "outcome_unknown".to_owned(),
-            detail: "no majority has it on disk yet".to_owned(),
+            detail: "not yet persisted by a majority".to_owned(),
             retryable: false,
             outcome: Outcome::Unknown,
         };
-        for failed in [Failure::from(unanswered), failure(7, unknown).unwrap()] {
-            let text = ending.text(&failed);
+        for failed in [Failure::from(timed_out), line_failure(7, unknown).unwrap()] {
+            let text = report.text(&failed);
             assert!(text.contains(r#""outcome":"unknown""#) && !text.contains("idempotency"), "{text}");
-            assert_eq!(ending.code(&failed), 4);
+            assert_eq!(report.code(&failed), 4);
         }
     }
 
     #[test]
-    fn lines_of_an_export() {
+    fn parses_exported_lines() {
         let full = br#"{"key":"k","revision":7,"created_revision":7,"size":1,"content_type":"a/b","expires_in_ms":0,"value":"x"}"#;
         let expected = Operation::put("k", "x").content_type("a/b").ttl(Duration::from_millis(1));
-        assert_eq!(Line::read(full, false).unwrap().0, expected);
+        assert_eq!(ImportLine::parse(full, false).unwrap().0, expected);
         let binary = br#"{"key":"k","value_base64":"AP8="}"#;
         let expected = Operation::put("k", vec![0, 255]).only_if(Condition::Absent);
-        assert_eq!(Line::read(binary, true).unwrap().0, expected);
+        assert_eq!(ImportLine::parse(binary, true).unwrap().0, expected);
         for (line, expected) in [
-            (r#"{"key":"k"}"#, "exactly one of value, value_base64"),
-            (r#"{"key":"k","value":"","value_base64":""}"#, "exactly one of value, value_base64"),
+            (r#"{"key":"k"}"#, "expected exactly one of value and value_base64"),
+            (r#"{"key":"k","value":"","value_base64":""}"#, "expected exactly one of value and value_base64"),
             (r#"{"value":"x"}"#, "missing field `key` at column 13"),
             (r#"{"key":"k","value":"x","ttl":"1s"}"#, "unknown field `ttl`"),
-            ("foo", "no JSON: expected ident at column 2"),
+            ("foo", "invalid JSON: expected ident at column 2"),
             (r#"{"key":"k","value_base64":"*"}"#, "value_base64: "),
         ] {
-            let reason = Line::read(line.as_bytes(), false).unwrap_err();
+            let reason = ImportLine::parse(line.as_bytes(), false).unwrap_err();
             assert!(reason.starts_with(expected), "{line}: {reason}");
         }
     }

@@ -1,4 +1,4 @@
-//! What commands read from files and stdin.
+//! Reads command input from files and stdin.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -6,11 +6,10 @@ use std::path::Path;
 
 use crate::commands::failure::Failure;
 
-/// More than any node takes: only to keep a mistaken file or an endless stdin out of memory. What is
-/// smaller is the server's to judge.
+/// Maximum input size. Exceeds every server limit, and only keeps a wrong file or endless stdin from exhausting memory. The server enforces the actual limits.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
-/// What a file holds, or stdin for `-`. Blocks: nothing else goes on in the meantime.
+/// Reads a file, or stdin for `-`. Blocking is fine because nothing else runs concurrently.
 pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
     if path.as_os_str() == "-" {
         return read_bounded(io::stdin(), "stdin");
@@ -20,7 +19,7 @@ pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
     read_bounded(file, &name)
 }
 
-/// Everything that `reader` gives, if it is not too much.
+/// Reads `reader` to the end. Fails if the input exceeds `INPUT_BYTES_MAX`.
 fn read_bounded(reader: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = reader
@@ -28,7 +27,7 @@ fn read_bounded(reader: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
         .read_to_end(&mut bytes)
         .map_err(|error| Failure::Failed(format!("cannot read {name}: {error}")))?;
     if read as u64 > INPUT_BYTES_MAX {
-        return Err(Failure::Failed(format!("{name} holds more than can be sent: {INPUT_BYTES_MAX} bytes")));
+        return Err(Failure::Failed(format!("{name} exceeds the maximum input size of {INPUT_BYTES_MAX} bytes")));
     }
     Ok(bytes)
 }

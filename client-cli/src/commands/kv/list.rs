@@ -2,51 +2,46 @@
 
 use serde::Serialize;
 
-use super::shown::{ShownValue, ms, short};
+use super::shown::{ValueOutput, to_millis, preview};
 use crate::client::Client;
-use crate::commands::arguments::Freshness;
+use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Columns, Format, Output};
-use crate::commands::text::{size, time_left};
+use crate::commands::text::{format_size, format_ttl};
 use crate::list::{self, Item, PAGE_KEYS_MAX};
 
-/// Lists keys in the order of their bytes.
+/// Lists keys in byte order.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-CREATED is the revision that created the key, REVISION the one that last wrote it. When there are more keys, \
-stderr says how to go on.
-With -o json a line for each key: {\"key\",\"revision\",\"created_revision\",\"size\",\"content_type\",\
-\"expires_in_ms\"}, and with --values \"value\", or \"value_base64\" when it is not UTF-8; with --keys-only the key as a \
-string.")]
+#[command(after_help = "CREATED is the revision that created the key, and REVISION is the revision that last modified it. If there are more keys, a note on stderr shows how to continue.\nWith -o json, one line per key: {\"key\",\"revision\",\"created_revision\",\"size\",\"content_type\",\"expires_in_ms\"}. --values adds \"value\", or \"value_base64\" if the value is not UTF-8. --keys-only prints each key as a string.")]
 pub struct List {
-    /// What the keys begin with [default: all keys]
+    /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// Only keys behind this one, in the order of the list
+    /// Start after this key, in listing order
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
-    /// How many keys at most
+    /// Maximum number of keys to list
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: u64,
-    /// All keys, page by page; what is written meanwhile may be there or not
+    /// List all keys, page by page. Concurrent writes may or may not be included
     #[arg(long, conflicts_with = "limit")]
     pub all: bool,
-    /// From the last key to the first
+    /// List keys in descending order
     #[arg(long)]
     pub reverse: bool,
-    /// Show the values too: in a table, their beginning
+    /// Include values. Table output truncates long values
     #[arg(long)]
     pub values: bool,
-    /// Show nothing but the keys, one to a line
+    /// Print only the keys, one per line
     #[arg(long, conflicts_with = "values")]
     pub keys_only: bool,
-    /// How fresh the first page must be; no later one is older.
+    /// Read consistency of the first page. Later pages are at least as recent.
     #[command(flatten)]
-    pub freshness: Freshness,
+    pub freshness: ConsistencyArgs,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ItemOutput<'a> {
     key: &'a str,
     revision: u64,
     created_revision: u64,
@@ -54,15 +49,15 @@ struct Shown<'a> {
     content_type: Option<&'a str>,
     expires_in_ms: Option<u64>,
     #[serde(flatten)]
-    value: ShownValue<'a>,
+    value: ValueOutput<'a>,
 }
 
 impl List {
-    /// Asks page by page and writes each as it comes.
+    /// Fetches the pages and prints each one as it arrives.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let mut left = if self.all { u64::MAX } else { self.limit };
-        let page_keys = u16::try_from(left).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
-        let mut walk = client.kv_walk(list::List {
+        let mut remaining = if self.all { u64::MAX } else { self.limit };
+        let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
+        let mut paginator = client.kv_paginate(list::List {
             prefix: self.prefix,
             after: self.after,
             page_keys: Some(page_keys),
@@ -76,24 +71,24 @@ impl List {
             table.hide_last();
         }
         let mut last = None;
-        while let Some(page) = walk.next_page().await? {
+        while let Some(page) = paginator.next_page().await? {
             let mut items = page.items;
-            let cut = left < items.len() as u64;
-            items.truncate(usize::try_from(left).unwrap_or(usize::MAX));
-            left -= items.len() as u64;
+            let is_truncated = remaining < items.len() as u64;
+            items.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
+            remaining -= items.len() as u64;
             if self.keys_only {
                 items.iter().try_for_each(|item| write_key(&item.key, output))?;
             } else {
                 write_page(&items, &mut table, output)?;
             }
             last = items.pop().map(|item| item.key).or(last);
-            if left == 0 && (cut || page.next.is_some()) {
+            if remaining == 0 && (is_truncated || page.next.is_some()) {
                 output.finish()?;
                 output
-                    .note(&format!("there are more keys: --after {:?}, or --all", last.unwrap_or_default()));
+                    .note(&format!("more keys are available: continue with --after {:?}, or use --all", last.unwrap_or_default()));
                 break;
             }
-            if left == 0 {
+            if remaining == 0 {
                 break;
             }
         }
@@ -110,20 +105,20 @@ fn write_key(key: &str, output: &mut Output<'_>) -> Result<(), Failure> {
 
 fn write_page(items: &[Item], table: &mut Columns<7>, output: &mut Output<'_>) -> Result<(), Failure> {
     match output.format {
-        Format::Json => items.iter().try_for_each(|item| output.json(&shown(item))),
+        Format::Json => items.iter().try_for_each(|item| output.json(&item_output(item))),
         Format::Table => table.write(items.iter().map(row).collect(), output),
     }
 }
 
-fn shown(item: &Item) -> Shown<'_> {
-    Shown {
+fn item_output(item: &Item) -> ItemOutput<'_> {
+    ItemOutput {
         key: &item.key,
         revision: item.revision,
         created_revision: item.created_revision,
         size: item.size,
         content_type: item.content_type.as_deref(),
-        expires_in_ms: ms(item.expires_in),
-        value: ShownValue::of(item.value.as_deref()),
+        expires_in_ms: to_millis(item.expires_in),
+        value: ValueOutput::new(item.value.as_deref()),
     }
 }
 
@@ -132,9 +127,9 @@ fn row(item: &Item) -> [String; 7] {
         item.key.clone(),
         item.revision.to_string(),
         item.created_revision.to_string(),
-        size(item.size),
-        time_left(item.expires_in),
+        format_size(item.size),
+        format_ttl(item.expires_in),
         item.content_type.clone().unwrap_or_default(),
-        item.value.as_deref().map(short).unwrap_or_default(),
+        item.value.as_deref().map(preview).unwrap_or_default(),
     ]
 }

@@ -15,10 +15,10 @@ mod shown;
 pub mod txn;
 pub mod watch;
 
-/// What to do with keys.
+/// Subcommands of `hearth kv`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Kv {
-    /// Write the value of a key to stdout, or to a file
+    /// Print the value of a key, or write it to a file
     Get(get::Get),
     /// Set a key to a value
     #[command(alias = "set")]
@@ -28,13 +28,13 @@ pub enum Kv {
     Delete(delete::Delete),
     /// List keys by prefix
     List(list::List),
-    /// Apply several operations as one, under conditions
+    /// Apply several operations atomically, subject to conditions
     Txn(txn::Txn),
-    /// Write keys with their values as lines of JSON
+    /// Export keys and values as JSON lines
     Export(export::Export),
-    /// Set keys from such lines
+    /// Import keys and values from JSON lines
     Import(import::Import),
-    /// Show changes as they happen
+    /// Stream changes to keys as they happen
     Watch(watch::Watch),
 }
 

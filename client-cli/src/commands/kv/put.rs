@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::input::read_input;
 use crate::client::Client;
-use crate::commands::arguments::{Fencing, Idempotency, if_match};
+use crate::commands::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
@@ -21,54 +21,54 @@ use crate::kv::{self, Condition};
 #[command(after_help = "With -o json: {\"key\",\"revision\",\"created\"}.")]
 #[command(group(ArgGroup::new("source").required(true).args(["value", "file"])))]
 pub struct Put {
-    /// The key
+    /// Key to write
     pub key: String,
-    /// The value; `-` reads it from stdin
+    /// Value to store; `-` reads it from stdin
     #[arg(allow_negative_numbers = true)]
     pub value: Option<String>,
-    /// Read the value from this file; `-` is stdin
+    /// Read the value from this file; `-` reads from stdin
     #[arg(long)]
     pub file: Option<PathBuf>,
-    /// Have the key go away by itself after this time: 500ms, 30s, 2m, 7d [default: it stays]
+    /// Expire the key after this duration, e.g. 500ms, 30s, 2m or 7d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_long)]
     pub ttl: Option<Duration>,
-    /// Only if the key has this revision; `*`: if it exists
+    /// Write only if the key has this revision; `*` matches any existing key
     #[arg(long, value_name = "REVISION", value_parser = if_match)]
     pub if_match: Option<Condition>,
-    /// Only if there is no such key
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_match")]
     pub if_absent: bool,
-    /// The media type to keep with it [default: text/plain for UTF-8, else application/octet-stream]
+    /// Media type to store with the value [default: text/plain for UTF-8, otherwise application/octet-stream]
     #[arg(long, value_name = "TYPE")]
     pub content_type: Option<String>,
-    /// Makes it safe to send it again.
+    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: Idempotency,
-    /// The lock that the write depends on.
+    pub idempotency: IdempotencyArgs,
+    /// Fencing options.
     #[command(flatten)]
-    pub fencing: Fencing,
+    pub fencing: FenceArgs,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct PutOutput<'a> {
     key: &'a str,
     revision: u64,
     created: bool,
 }
 
 impl Put {
-    /// Reads the value, writes it to the cluster, and says which revision it got.
+    /// Reads the value, stores it, and prints the new revision.
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
         let bytes = self.read_value()?;
-        let content_type = self.content_type.take().unwrap_or_else(|| guessed(&bytes).to_owned());
-        let how = kv::Put {
+        let content_type = self.content_type.take().unwrap_or_else(|| guess_content_type(&bytes).to_owned());
+        let options = kv::Put {
             content_type: Some(content_type),
             ttl: self.ttl,
             only_if: if self.if_absent { Some(Condition::Absent) } else { self.if_match },
             idempotency_key: Some(self.idempotency.key()),
         };
-        let written = client.kv_put(&self.key, bytes, &how).await.map_err(|error| match error {
+        let written = client.kv_put(&self.key, bytes, &options).await.map_err(|error| match error {
             Error::Api(problem) if self.if_absent && problem.code == "precondition_failed" => {
                 Failure::KeyExists { key: self.key.clone(), revision: problem.current_revision }
             }
@@ -76,16 +76,16 @@ impl Put {
         })?;
         match output.format {
             Format::Json => {
-                output.json(&Shown { key: &self.key, revision: written.revision, created: written.created })
+                output.json(&PutOutput { key: &self.key, revision: written.revision, created: written.created })
             }
             Format::Table => {
-                let done = if written.created { "created" } else { "updated" };
-                output.line(&format!("{done}, revision {}", written.revision))
+                let action = if written.created { "created" } else { "updated" };
+                output.line(&format!("{action}, revision {}", written.revision))
             }
         }
     }
 
-    /// The value from wherever it is.
+    /// Reads the value from the argument, a file or stdin.
     fn read_value(&mut self) -> Result<Vec<u8>, Failure> {
         match (self.value.take(), self.file.take()) {
             (Some(value), _) if value != "-" => Ok(value.into_bytes()),
@@ -94,7 +94,7 @@ impl Put {
     }
 }
 
-/// The media type when none is given.
-fn guessed(bytes: &[u8]) -> &'static str {
+/// Returns the default media type for a value.
+fn guess_content_type(bytes: &[u8]) -> &'static str {
     if std::str::from_utf8(bytes).is_ok() { "text/plain; charset=utf-8" } else { "application/octet-stream" }
 }

@@ -3,44 +3,43 @@
 use std::path::PathBuf;
 
 use super::input::read_input;
-use super::shown::short;
+use super::shown::preview;
 use crate::client::Client;
-use crate::commands::arguments::{Fencing, Idempotency};
+use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::txn::{self, Applied, Done};
+use crate::txn::{self, TxnResult, OpResult};
 
-/// Applies several operations as one, under conditions: `then` when all conditions in `if` hold, else
-/// `else`; all of it or nothing.
+/// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise those in `else`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The transaction is JSON; each part may be left out:
+The transaction is a JSON object. Every part is optional:
 
   {\"if\":   [{\"key\":\"lock\",\"exists\":false}, {\"key\":\"mode\",\"text\":\"on\"}],
    \"then\": [{\"op\":\"put\",\"key\":\"lock\",\"text\":\"me\",\"ttl\":\"30s\"}, {\"op\":\"add\",\"key\":\"visits\"}],
    \"else\": [{\"op\":\"get\",\"key\":\"lock\"}]}
 
-A condition names a key and one of exists (true, false), revision (0: there is no such key), text, or value (base64). \
-Operations are put (key, one of text and value, and if wanted content_type and one of ttl and session), delete (key), get (key) and add (key, \
-and by, which is 1 if left out; an integer of 64 bits in decimal). They see what those before them did. At most 128 \
+A condition has a key and one of exists (true or false), revision (0 means that the key is absent), text, or value (base64). \
+The operations are put (key, text or value, optional content_type, optional ttl or session), delete (key), get (key) and add (key, \
+optional by, default 1; the value is a decimal 64-bit integer). Each operation sees the effects of earlier ones. The limit is 128 \
 operations and 128 conditions.
 
-Succeeds also when `else` was applied. With -o json: {\"succeeded\",\"revision\",\"results\":[{\"op\",\"key\",…}]}, values in \
+The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\"results\":[{\"op\",\"key\",…}]}, with values in \
 base64.")]
 pub struct Txn {
-    /// The file with the transaction; `-` is stdin
+    /// File containing the transaction; `-` reads from stdin
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    /// Makes it safe to send it again.
+    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: Idempotency,
-    /// The lock that the write depends on.
+    pub idempotency: IdempotencyArgs,
+    /// Fencing options.
     #[command(flatten)]
-    pub fencing: Fencing,
+    pub fencing: FenceArgs,
 }
 
 impl Txn {
-    /// Reads and checks the transaction, applies it, and writes what it did.
+    /// Reads and validates the transaction, applies it, and prints the results.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
         let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
@@ -56,23 +55,23 @@ impl Txn {
     }
 }
 
-fn summary(applied: &Applied) -> String {
+fn summary(applied: &TxnResult) -> String {
     let branch =
-        if applied.succeeded { "the conditions hold: then" } else { "a condition does not hold: else" };
+        if applied.succeeded { "conditions met: applied `then`" } else { "conditions not met: applied `else`" };
     format!("{branch}, revision {}", applied.revision)
 }
 
-fn row(done: &Done) -> [String; 3] {
-    let (op, key, result) = match done {
-        Done::Put { key, created: true } => ("put", key, "created".to_owned()),
-        Done::Put { key, created: false } => ("put", key, "updated".to_owned()),
-        Done::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
-        Done::Delete { key, deleted: false } | Done::Get { key, record: None, .. } => {
-            (if matches!(done, Done::Get { .. }) { "get" } else { "delete" }, key, "no such key".to_owned())
+fn row(op_result: &OpResult) -> [String; 3] {
+    let (op, key, result) = match op_result {
+        OpResult::Put { key, created: true } => ("put", key, "created".to_owned()),
+        OpResult::Put { key, created: false } => ("put", key, "updated".to_owned()),
+        OpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
+        OpResult::Delete { key, deleted: false } | OpResult::Get { key, record: None, .. } => {
+            (if matches!(op_result, OpResult::Get { .. }) { "get" } else { "delete" }, key, "no such key".to_owned())
         }
-        Done::Add { key, result } => ("add", key, result.to_string()),
-        Done::Get { key, record: Some(got), .. } => {
-            ("get", key, format!("revision {}: {}", got.revision, short(&got.value)))
+        OpResult::Add { key, result } => ("add", key, result.to_string()),
+        OpResult::Get { key, record: Some(stored), .. } => {
+            ("get", key, format!("revision {}: {}", stored.revision, preview(&stored.value)))
         }
     };
     [op.to_owned(), key.clone(), result]

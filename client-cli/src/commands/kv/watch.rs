@@ -5,65 +5,60 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::shown::{ShownValue, ms, short};
+use super::shown::{ValueOutput, to_millis, preview};
 use crate::client::Client;
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Columns, Format, Output};
-use crate::commands::text::size;
-use crate::watch::{Change, Event, Step, WatchOptions};
+use crate::commands::text::format_size;
+use crate::watch::{Change, Event, WatchUpdate, WatchOptions};
 
-/// Shows every change of the keys with a prefix as it happens, in order of revision, none left out and none
-/// twice. Ends with Ctrl-C.
+/// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with Ctrl-C.
 ///
-/// When a node goes away it goes on at another, and says so on stderr.
+/// If a node becomes unavailable, the watch resumes on another node and prints a note to stderr.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Exit code 0 after Ctrl-C and --limit. Fails when changes were missed, as the nodes keep only so many.
-With -o json a line for each change: {\"event\":\"put\"|\"delete\"|\"expire\",\"id\",\"key\",\"revision\"}, and \
-for a put \"created\", \"created_revision\", \"content_type\", \"size\", \"expires_in_ms\", and \"value\", or \
-\"value_base64\" when it is not UTF-8. The last id goes to --after to resume.")]
+#[command(after_help = "Exits with code 0 after Ctrl-C or when --limit is reached. Fails if changes were missed because the nodes keep only a limited history.\nWith -o json, one line per change: {\"event\":\"put\"|\"delete\"|\"expire\",\"id\",\"key\",\"revision\"}. A put also has \"created\", \"created_revision\", \"content_type\", \"size\", \"expires_in_ms\", and \"value\" (or \"value_base64\" if the value is not UTF-8). To resume, pass the last id to --after.")]
 pub struct Watch {
-    /// What the keys begin with [default: all keys]
+    /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// Begin after this revision, or after the event with this id [default: now]
+    /// Start after this revision or event ID [default: now]
     #[arg(long, value_name = "REVISION")]
     pub after: Option<String>,
-    /// Leave the values out
+    /// Omit values from the events
     #[arg(long)]
     pub no_values: bool,
-    /// End after so many changes
+    /// Exit after this many changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
-    /// Give up when no node can be reached for this long
+    /// Give up if no node can be reached for this long
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
     pub reconnect_timeout: Duration,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct EventOutput<'a> {
     event: &'static str,
     id: &'a str,
     key: &'a str,
     revision: u64,
     #[serde(flatten)]
-    set: Option<ShownSet<'a>>,
+    set: Option<PutEventOutput<'a>>,
 }
 
 #[derive(Serialize)]
-struct ShownSet<'a> {
+struct PutEventOutput<'a> {
     created: bool,
     created_revision: u64,
     content_type: Option<&'a str>,
     size: u64,
     expires_in_ms: Option<u64>,
     #[serde(flatten)]
-    value: ShownValue<'a>,
+    value: ValueOutput<'a>,
 }
 
 impl Watch {
-    /// Watches until Ctrl-C, the limit, or an error that resuming does not help.
+    /// Watches until Ctrl-C, the limit, or an unrecoverable error.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut watch = client.watch(WatchOptions {
             prefix: self.prefix,
@@ -72,30 +67,30 @@ impl Watch {
             reconnect_timeout: self.reconnect_timeout,
             ..WatchOptions::default()
         });
-        let mut table = Columns::new(["REVISION", "EVENT", "KEY", "VALUE"]).at_least([8, 6, 32, 0]);
-        let (mut left, mut was_lost) = (self.limit, false);
+        let mut table = Columns::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
+        let (mut remaining, mut was_lost) = (self.limit, false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
-        while left != Some(0) {
+        while remaining != Some(0) {
             let step = tokio::select! {
                 step = watch.next() => step?,
                 signal = &mut interrupted => return Ok(signal?),
             };
             match step {
-                Step::Event(event) => {
+                WatchUpdate::Event(event) => {
                     write_event(&event, &mut table, output)?;
-                    left = left.map(|left| left - 1);
+                    remaining = remaining.map(|remaining| remaining - 1);
                 }
-                Step::Opened { endpoint, .. } if was_lost => {
+                WatchUpdate::Opened { endpoint, .. } if was_lost => {
                     was_lost = false;
-                    output.note(&format!("watching again at {endpoint}"));
+                    output.note(&format!("reconnected to {endpoint}"));
                 }
-                // For a person, that it has begun.
-                Step::Opened { .. } if output.format == Format::Table => table.write(Vec::new(), output)?,
-                Step::Opened { .. } => {}
-                Step::Lost { endpoint, reason } => {
+                // Print the header to show that the watch has started.
+                WatchUpdate::Opened { .. } if output.format == Format::Table => table.write(Vec::new(), output)?,
+                WatchUpdate::Opened { .. } => {}
+                WatchUpdate::Disconnected { endpoint, reason } => {
                     was_lost = true;
                     let after = watch.last_id().unwrap_or("now");
-                    output.note(&format!("lost {endpoint}: {reason}; resuming after {after}"));
+                    output.note(&format!("lost connection to {endpoint}: {reason}; resuming after {after}"));
                 }
             }
             output.finish()?;
@@ -106,12 +101,12 @@ impl Watch {
 
 fn write_event(event: &Event, table: &mut Columns<4>, output: &mut Output<'_>) -> Result<(), Failure> {
     match output.format {
-        Format::Json => output.json(&shown(event)),
+        Format::Json => output.json(&event_output(event)),
         Format::Table => table.write(vec![row(event)], output),
     }
 }
 
-fn name(change: &Change) -> &'static str {
+fn event_name(change: &Change) -> &'static str {
     match change {
         Change::Put(_) => "put",
         Change::Delete => "delete",
@@ -119,25 +114,25 @@ fn name(change: &Change) -> &'static str {
     }
 }
 
-fn shown(event: &Event) -> Shown<'_> {
+fn event_output(event: &Event) -> EventOutput<'_> {
     let set = match &event.change {
-        Change::Put(set) => Some(ShownSet {
+        Change::Put(set) => Some(PutEventOutput {
             created: set.created,
             created_revision: set.created_revision,
             content_type: set.content_type.as_deref(),
             size: set.size,
-            expires_in_ms: ms(set.expires_in),
-            value: ShownValue::of(set.value.as_deref()),
+            expires_in_ms: to_millis(set.expires_in),
+            value: ValueOutput::new(set.value.as_deref()),
         }),
         Change::Delete | Change::Expire => None,
     };
-    Shown { event: name(&event.change), id: &event.id, key: &event.key, revision: event.revision, set }
+    EventOutput { event: event_name(&event.change), id: &event.id, key: &event.key, revision: event.revision, set }
 }
 
 fn row(event: &Event) -> [String; 4] {
     let value = match &event.change {
-        Change::Put(set) => set.value.as_deref().map_or_else(|| format!("({})", size(set.size)), short),
+        Change::Put(set) => set.value.as_deref().map_or_else(|| format!("({})", format_size(set.size)), preview),
         Change::Delete | Change::Expire => String::new(),
     };
-    [event.revision.to_string(), name(&event.change).to_owned(), event.key.clone(), value]
+    [event.revision.to_string(), event_name(&event.change).to_owned(), event.key.clone(), value]
 }

@@ -1,4 +1,4 @@
-//! A CA, and what it signs.
+//! A certificate authority and the certificates that it signs.
 
 use std::fs;
 use std::path::Path;
@@ -14,99 +14,98 @@ use super::secret::random;
 use crate::commands::failure::Failure;
 use crate::tokens::Role;
 
-/// How far into the past a new certificate begins: machines whose clocks are behind must take it at once.
-const CLOCKS_DIFFER_MAX: Duration = Duration::from_secs(3600);
+/// Amount by which new certificates are backdated, so that machines with slow clocks accept them immediately.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
-/// Signs certificates.
+/// A certificate authority.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// What it signs ends no later: nobody would take it any more.
-    ends: SystemTime,
+    /// Expiry of the CA. Issued certificates expire no later, because they could not be verified afterwards.
+    not_after: SystemTime,
 }
 
-/// From when to when a certificate counts.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lifetime {
-    pub(super) begins: SystemTime,
-    pub(super) ends: SystemTime,
+pub(super) struct Validity {
+    pub(super) not_before: SystemTime,
+    pub(super) not_after: SystemTime,
 }
 
-/// A certificate and its key, both PEM.
-pub(super) struct Signed {
+/// A certificate and its private key, both PEM-encoded.
+pub(super) struct IssuedCertificate {
     pub(super) certificate: String,
     pub(super) key: String,
-    pub(super) ends: SystemTime,
+    pub(super) not_after: SystemTime,
 }
 
-/// Whose a certificate is, which decides what it is good for.
+/// The subject of a certificate, which determines its key usage.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Subject<'a> {
-    /// A node that answers clients under these names and addresses, and under its own name and those of its machine.
+    /// A node serving clients. Valid for `hosts`, the node name and the loopback names.
     Server { node: &'a str, hosts: &'a [String] },
-    /// A node among nodes: it calls and is called.
+    /// A node communicating with its peers, as both TLS client and server.
     Peer { node: &'a str },
-    /// Somebody who asks nodes, and what they may do.
+    /// A client and its role.
     Client { name: &'a str, role: Role },
 }
 
-impl Lifetime {
-    /// From now on.
-    pub(super) fn of(time: Duration) -> Self {
+impl Validity {
+    /// Returns a validity period that lasts for `time` from now.
+    pub(super) fn from_now(time: Duration) -> Self {
         let now = SystemTime::now();
-        Self { begins: now - CLOCKS_DIFFER_MAX, ends: now + time }
+        Self { not_before: now - CLOCK_SKEW_MAX, not_after: now + time }
     }
 }
 
 impl Authority {
-    /// A new CA, and its certificate.
-    pub(super) fn create(name: &str, lifetime: Lifetime) -> Result<(Self, Signed), Failure> {
-        let mut params = params(Vec::new(), lifetime)?;
+    /// Creates a new CA and its self-signed certificate.
+    pub(super) fn create(name: &str, validity: Validity) -> Result<(Self, IssuedCertificate), Failure> {
+        let mut params = params(Vec::new(), validity)?;
         params.distinguished_name.push(DnType::CommonName, name);
-        // By default a certificate signs nothing. No other CA below this one: nobody needs it, and who steals a key of a
-        // node cannot make one.
+        // By default, a certificate cannot sign others. A path length of 0 forbids intermediate CAs: none is needed, and a stolen node key cannot be used to create one.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        // By default a key may be used for everything, and strict checks do not take that for a CA.
+        // By default, key usage is unrestricted, which strict verifiers reject for a CA.
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
-        let certificate = params.self_signed(&key).map_err(unsigned)?.pem();
-        let signed = Signed { certificate, key: key.serialize_pem(), ends: lifetime.ends };
-        Ok((Self { issuer: Issuer::new(params, key), ends: lifetime.ends }, signed))
+        let certificate = params.self_signed(&key).map_err(signing_error)?.pem();
+        let signed = IssuedCertificate { certificate, key: key.serialize_pem(), not_after: validity.not_after };
+        Ok((Self { issuer: Issuer::new(params, key), not_after: validity.not_after }, signed))
     }
 
-    /// The CA whose key is in `dir`, in `NAME.key`. `NAME.crt` may hold others as well, while one takes over from the other.
+    /// Loads the CA whose key is `NAME.key` in `dir`. During a CA rotation, `NAME.crt` may also contain other certificates.
     pub(super) fn read(dir: &Path, name: &str) -> Result<Self, Failure> {
         let (key_file, file) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.crt")));
         let read = |file: &Path| {
-            let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
-            fs::read_to_string(file).map_err(unreadable)
+            let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
+            fs::read_to_string(file).map_err(read_error)
         };
-        let unusable =
-            |error| Failure::Failed(format!("{} holds no usable key: {error}", key_file.display()));
-        let key = KeyPair::from_pem(&read(&key_file)?).map_err(unusable)?;
-        let mut all = Certificate::all(read(&file)?.as_bytes(), &file)?.into_iter();
-        let Some(own) = all.find(|certificate| certificate.public_key == key.public_key_raw()) else {
+        let invalid_key =
+            |error| Failure::Failed(format!("{} does not contain a valid private key: {error}", key_file.display()));
+        let key = KeyPair::from_pem(&read(&key_file)?).map_err(invalid_key)?;
+        let mut certificates = Certificate::parse_all(read(&file)?.as_bytes(), &file)?.into_iter();
+        let Some(ca) = certificates.find(|certificate| certificate.public_key == key.public_key_raw()) else {
             let (key_file, file) = (key_file.display(), file.display());
-            return Err(Failure::Failed(format!("{key_file} is not the key of a certificate in {file}")));
+            return Err(Failure::Failed(format!("{key_file} does not match any certificate in {file}")));
         };
-        if own.ends <= SystemTime::now() {
-            return Err(Failure::Failed(format!("the CA in {} has ended: make a new one", file.display())));
+        if ca.not_after <= SystemTime::now() {
+            return Err(Failure::Failed(format!("the CA in {} has expired: create a new one", file.display())));
         }
-        Ok(Self { issuer: Issuer::from_ca_cert_der(&own.der, key).map_err(unsigned)?, ends: own.ends })
+        Ok(Self { issuer: Issuer::from_ca_cert_der(&ca.der, key).map_err(signing_error)?, not_after: ca.not_after })
     }
 
-    /// Makes a key, and a certificate for it that ends with the lifetime or with this CA.
-    pub(super) fn sign(&self, subject: Subject<'_>, lifetime: Lifetime) -> Result<Signed, Failure> {
-        let lifetime = Lifetime { ends: lifetime.ends.min(self.ends), ..lifetime };
-        let mut params = params(subject.names(), lifetime)?;
+    /// Generates a key and signs a certificate for it. The certificate expires no later than this CA.
+    pub(super) fn sign(&self, subject: Subject<'_>, validity: Validity) -> Result<IssuedCertificate, Failure> {
+        let validity = Validity { not_after: validity.not_after.min(self.not_after), ..validity };
+        let mut params = params(subject.names(), validity)?;
         params.distinguished_name.push(DnType::CommonName, subject.name());
         if let Subject::Client { role, .. } = subject {
             params.distinguished_name.push(DnType::OrganizationalUnitName, role.to_string());
         }
-        // By default nothing is said of it. So it is: this signs no certificates.
+        // By default, basic constraints are omitted. State explicitly that this is not a CA.
         params.is_ca = IsCa::ExplicitNoCa;
-        // By default a key may be used for everything. This one signs handshakes, and nothing else.
+        // By default, key usage is unrestricted. This key only signs handshakes.
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // The same. A server's certificate must not be good to ask other nodes with.
+        // Extended key usage is also unrestricted by default. A server certificate must not be usable to authenticate to other nodes.
         params.extended_key_usages = match subject {
             Subject::Server { .. } => vec![ExtendedKeyUsagePurpose::ServerAuth],
             Subject::Peer { .. } => {
@@ -115,8 +114,8 @@ impl Authority {
             Subject::Client { .. } => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(unsigned)?.pem();
-        Ok(Signed { certificate, key: key.serialize_pem(), ends: lifetime.ends })
+        let certificate = params.signed_by(&key, &self.issuer).map_err(signing_error)?.pem();
+        Ok(IssuedCertificate { certificate, key: key.serialize_pem(), not_after: validity.not_after })
     }
 }
 
@@ -128,47 +127,45 @@ impl Subject<'_> {
         }
     }
 
-    /// What it is looked up by when a connection is made; nobody connects to a client.
+    /// Returns the subject alternative names. A client has none, because it accepts no connections.
     fn names(&self) -> Vec<String> {
         let mut names = match self {
             Self::Client { .. } => return Vec::new(),
             Self::Peer { node } => return vec![(*node).to_owned()],
             Self::Server { hosts, .. } => hosts.to_vec(),
         };
-        for own in [self.name(), "localhost", "127.0.0.1", "::1"] {
-            if !names.iter().any(|name| name == own) {
-                names.push(own.to_owned());
+        for default_name in [self.name(), "localhost", "127.0.0.1", "::1"] {
+            if !names.iter().any(|name| name == default_name) {
+                names.push(default_name.to_owned());
             }
         }
         names
     }
 }
 
-/// What all certificates have in common, in place of rcgen's defaults.
-fn params(names: Vec<String>, lifetime: Lifetime) -> Result<CertificateParams, Failure> {
-    let mut params = CertificateParams::new(names).map_err(unsigned)?;
-    // 1975 to 4096 by default: a stolen key would be good for ever.
+/// Returns the parameters shared by all certificates, overriding rcgen's defaults.
+fn params(names: Vec<String>, validity: Validity) -> Result<CertificateParams, Failure> {
+    let mut params = CertificateParams::new(names).map_err(signing_error)?;
+    // The default is 1975 to 4096, which would keep a stolen key valid forever.
     let date =
         |time: SystemTime| date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    (params.not_before, params.not_after) = (date(lifetime.begins), date(lifetime.ends));
-    // A hash of the key by default: two certificates for one key would have the same number, and TLS libraries refuse the
-    // second one. 16 bytes, of which the first is neither zero nor negative.
+    (params.not_before, params.not_after) = (date(validity.not_before), date(validity.not_after));
+    // The default is a hash of the key, so two certificates for one key would share a serial number and TLS libraries would reject the second. Use 16 random bytes, with the first one nonzero and positive.
     let mut serial = random::<16>()?;
     serial[0] = (serial[0] & 0x7f) | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    // "rcgen self signed cert" by default.
+    // The default is "rcgen self signed cert".
     params.distinguished_name = DistinguishedName::new();
-    // Left out by default. Strict checks ask for it, as Python makes them since 3.13; and it tells which of two CAs of the
-    // same name has signed.
+    // Omitted by default. Strict verifiers, such as Python 3.13 and later, require it. It also identifies the signer when two CAs have the same name.
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }
 
-/// P-384 by default. P-256 is as good for years to come, signs several times as fast, and everything can check it.
+/// Generates a P-256 key instead of the default P-384. P-256 is secure for the foreseeable future, signs several times faster, and is universally supported.
 fn new_key() -> Result<KeyPair, Failure> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unsigned)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(signing_error)
 }
 
-fn unsigned(error: rcgen::Error) -> Failure {
-    Failure::Failed(format!("the certificate cannot be made: {error}"))
+fn signing_error(error: rcgen::Error) -> Failure {
+    Failure::Failed(format!("cannot create the certificate: {error}"))
 }

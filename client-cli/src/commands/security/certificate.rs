@@ -1,4 +1,4 @@
-//! What stands in a certificate.
+//! Parses X.509 certificates.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,38 +11,38 @@ use x509_parser::extensions::GeneralName;
 
 use crate::commands::failure::Failure;
 
-/// A certificate, as far as people ask about it.
+/// The fields of a certificate that are of interest to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Certificate {
-    /// The common name of its subject.
-    pub(super) whose: String,
-    /// `ca`, `server` or `peer` for nodes, else what the client may do.
+    /// The subject's common name.
+    pub(super) common_name: String,
+    /// `ca`, `server` or `peer`, or the role of a client.
     pub(super) role: String,
-    /// The names and addresses that it is for.
+    /// The DNS names and IP addresses that the certificate is valid for.
     pub(super) names: Vec<String>,
-    /// From then on it counts no more.
-    pub(super) ends: SystemTime,
-    /// As it stands there.
+    /// Expiry time.
+    pub(super) not_after: SystemTime,
+    /// The raw subject public key.
     pub(super) public_key: Vec<u8>,
     pub(super) der: CertificateDer<'static>,
 }
 
 impl Certificate {
-    /// All those in the text of a PEM file; there may be none. `file` is for the error.
-    pub(super) fn all(text: &[u8], file: &Path) -> Result<Vec<Self>, Failure> {
-        let damaged = |error: String| Failure::Failed(format!("{} is damaged: {error}", file.display()));
-        let found = CertificateDer::pem_slice_iter(text).map(|der| {
-            let der = der.map_err(|error| damaged(error.to_string()))?;
+    /// Parses all certificates, possibly none, in PEM text. `file` is used only in error messages.
+    pub(super) fn parse_all(text: &[u8], file: &Path) -> Result<Vec<Self>, Failure> {
+        let invalid = |error: String| Failure::Failed(format!("{} contains an invalid certificate: {error}", file.display()));
+        let certificates = CertificateDer::pem_slice_iter(text).map(|der| {
+            let der = der.map_err(|error| invalid(error.to_string()))?;
             let (_, parsed) =
-                x509_parser::parse_x509_certificate(&der).map_err(|error| damaged(error.to_string()))?;
-            let (whose, names, role) = (common_name(&parsed), names(&parsed), role(&parsed));
-            // What ends before 1970 has ended.
-            let ends = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
+                x509_parser::parse_x509_certificate(&der).map_err(|error| invalid(error.to_string()))?;
+            let (subject, names, role) = (common_name(&parsed), names(&parsed), role(&parsed));
+            // An expiry before 1970 is treated as the epoch, which is also in the past.
+            let not_after = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
             let public_key = parsed.public_key().subject_public_key.data.to_vec();
-            let ends = UNIX_EPOCH + Duration::from_secs(ends);
-            Ok(Self { whose, role, names, ends, public_key, der: der.clone() })
+            let not_after = UNIX_EPOCH + Duration::from_secs(not_after);
+            Ok(Self { common_name: subject, role, names, not_after, public_key, der: der.clone() })
         });
-        found.collect()
+        certificates.collect()
     }
 }
 
@@ -53,8 +53,8 @@ fn common_name(certificate: &X509Certificate<'_>) -> String {
 
 fn role(certificate: &X509Certificate<'_>) -> String {
     let usage = certificate.extended_key_usage().ok().flatten();
-    let is_for = usage.map(|usage| (usage.value.server_auth, usage.value.client_auth));
-    match is_for {
+    let purposes = usage.map(|usage| (usage.value.server_auth, usage.value.client_auth));
+    match purposes {
         _ if certificate.is_ca() => "ca".to_owned(),
         Some((true, true)) => "peer".to_owned(),
         Some((true, false)) => "server".to_owned(),
@@ -67,16 +67,16 @@ fn role(certificate: &X509Certificate<'_>) -> String {
 
 fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let shown = names.value.general_names.iter().filter_map(|name| match name {
+    let formatted = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(octets) => address(octets).map(|address| address.to_string()),
         _ => None,
     });
-    shown.collect()
+    formatted.collect()
 }
 
-/// An address of four or sixteen bytes.
+/// Parses a 4-byte IPv4 or 16-byte IPv6 address.
 fn address(octets: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
+    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
 }

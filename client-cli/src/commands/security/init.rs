@@ -8,170 +8,158 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::{Authority, Lifetime, Subject};
-use super::node::{Authorities, Home, Node, Others, Place, configure, copy_shared_files};
+use super::authority::{Authority, Validity, Subject};
+use super::node::{Authorities, NodeLocation, Node, Peers, NodeAddresses, configure, copy_shared_files};
 use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random, secret, token};
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::private;
-use crate::commands::text::shell_word;
+use crate::commands::text::shell_quote;
 use crate::tokens::Role;
 
-/// The name of the first token, and of the first client certificate.
+/// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
 
-/// Makes all that a new cluster needs to listen on a network: CAs, certificates, a secret, a token, and a folder for each
-/// node with its configuration.
+/// Generates everything a new cluster needs to run on a network: CAs, certificates, a peer secret, an admin token, and a configuration directory for each node.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-For instance: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 n3=10.0.0.3
-
-  ca.crt ca.key             the CA of what nodes show to clients, and of clients
-  peer-ca.crt peer-ca.key   the CA of nodes: who has a certificate of it can be a member
-  peer.secret               what nodes prove to each other that they know
-  admin.token tokens.toml   a token that may do everything, and what the nodes keep of it
-  admin.crt admin.key       a client certificate with the admin role
-  n1/ n2/ …                 what each node needs, to be copied to its machine
-
-The keys of both CAs stay here: no node needs them. Nodes on one host get ports one after the other.
-With -o json: {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}.")]
+#[command(after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 n3=10.0.0.3\n\n  ca.crt ca.key             CA for the nodes' HTTPS certificates and for client certificates\n  peer-ca.crt peer-ca.key   CA for peers; any holder of a peer certificate can join the cluster\n  peer.secret               shared secret with which nodes authenticate each other\n  admin.token tokens.toml   an admin token, and its hash for the nodes\n  admin.crt admin.key       a client certificate with the admin role\n  n1/ n2/ …                 the files for each node, to be copied to its machine\n\nKeep both CA keys here: no node needs them. Nodes on the same host get consecutive ports.\nWith -o json: {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}.")]
 pub struct Init {
-    /// Each node: its name, then the names and addresses at which others reach it, the usual one first
+    /// Node name, followed by its host names and IP addresses. The first host is advertised
     #[arg(required = true, value_name = "NODE=HOST,…", value_parser = Node::parse)]
     pub nodes: Vec<Node>,
-    /// The directory to make; it must not be there yet
+    /// Directory to create. Must not exist yet
     #[arg(long, value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
-    /// Where each node's folder will be on its own machine [default: it stays where it is made]
+    /// Path of each node's directory on its own machine [default: the path where it is generated]
     #[arg(long, value_name = "DIR")]
     pub install_dir: Option<PathBuf>,
-    /// How long certificates are good
+    /// Validity period of the certificates
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration::parse_long)]
     pub valid_for: Duration,
-    /// How long the CAs are good
+    /// Validity period of the CAs
     #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = duration::parse_long)]
     pub ca_valid_for: Duration,
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct InitOutput {
     dir: PathBuf,
     ca: PathBuf,
     token_file: PathBuf,
     endpoints: Vec<String>,
-    nodes: Vec<ShownNode>,
+    nodes: Vec<NodeOutput>,
 }
 
-/// A node's folder.
+/// JSON output for one node's directory.
 #[derive(Serialize)]
-pub(super) struct ShownNode {
+pub(super) struct NodeOutput {
     pub(super) name: String,
     pub(super) dir: PathBuf,
-    /// Where the node will find its configuration.
+    /// Path of the configuration file on the node's machine.
     pub(super) config: PathBuf,
 }
 
 impl Init {
-    /// Makes the directory, and says how to go on.
+    /// Creates the directory and prints the next steps.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut names = BTreeSet::new();
-        if let Some(twice) = self.nodes.iter().find(|node| !names.insert(&node.name)) {
-            return Err(Failure::Usage(format!("there are two nodes {}", twice.name)));
+        if let Some(duplicate) = self.nodes.iter().find(|node| !names.insert(&node.name)) {
+            return Err(Failure::Usage(format!("duplicate node name {}", duplicate.name)));
         }
         check_install_dir(self.install_dir.as_deref())?;
         let dir = private::absolute(&self.dir)?;
         if dir.symlink_metadata().is_ok() {
-            let there = dir.display();
-            let what =
-                format!("{there} is there already: `hearth security issue` adds to it, --dir names another");
-            return Err(Failure::Failed(what));
+            let path = dir.display();
+            let message =
+                format!("{path} already exists: use `hearth security issue` to add nodes, or choose another --dir");
+            return Err(Failure::Failed(message));
         }
         if let Some(parent) = dir.parent() {
             private::create_dirs(parent)?;
         }
         private::create_dir(&dir)?;
-        let made = self.fill(&dir);
-        if made.is_err() {
-            // It was made here, and half of it helps nobody; that it cannot be removed is less than what is told.
+        let result = self.generate(&dir);
+        if result.is_err() {
+            // Remove the incomplete directory created above. The original error matters more than a failure to remove it.
             drop(fs::remove_dir_all(&dir));
         }
-        self.tell(&dir, &made?, output)
+        self.print_next_steps(&dir, &result?, output)
     }
 
-    /// Writes everything to `dir`.
-    fn fill(&self, dir: &Path) -> Result<Vec<Place>, Failure> {
-        // Tells the CAs of two clusters apart, in browsers and in `security show`.
+    /// Generates all files in `dir`.
+    fn generate(&self, dir: &Path) -> Result<Vec<NodeAddresses>, Failure> {
+        // Distinguishes the CAs of different clusters in browsers and in `security show`.
         let cluster = hex(&random::<4>()?);
-        let (lifetime, ca_lifetime) = (Lifetime::of(self.valid_for), Lifetime::of(self.ca_valid_for));
-        let (http, ca) = Authority::create(&format!("Hearth CA {cluster}"), ca_lifetime)?;
-        let (peer, peer_ca) = Authority::create(&format!("Hearth peer CA {cluster}"), ca_lifetime)?;
+        let (validity, ca_validity) = (Validity::from_now(self.valid_for), Validity::from_now(self.ca_valid_for));
+        let (http, ca) = Authority::create(&format!("Hearth CA {cluster}"), ca_validity)?;
+        let (peer, peer_ca) = Authority::create(&format!("Hearth peer CA {cluster}"), ca_validity)?;
         let authorities = Authorities { http, peer };
         ca.write(dir, "ca")?;
         peer_ca.write(dir, "peer-ca")?;
         authorities
             .http
-            .sign(Subject::Client { name: ADMIN, role: Role::Admin }, lifetime)?
+            .sign(Subject::Client { name: ADMIN, role: Role::Admin }, validity)?
             .write(dir, ADMIN)?;
 
         let (token, entry) = token(ADMIN, Role::Admin)?;
         let certificate =
             vec![CertificateEntry { name: ADMIN.to_owned(), role: Role::Admin, revoked: false }];
         let tokens = toml::to_string(&TokenFile { token: vec![entry], certificate })
-            .map_err(|error| Failure::Failed(format!("the tokens cannot be written: {error}")))?;
+            .map_err(|error| Failure::Failed(format!("cannot serialize the token file: {error}")))?;
         private::write(&dir.join("tokens.toml"), &format!("{TOKEN_FILE_COMMENT}{tokens}"))?;
         private::write(&dir.join("admin.token"), &format!("{token}\n"))?;
         private::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
 
-        let mut places = Vec::new();
+        let mut members = Vec::new();
         for node in &self.nodes {
-            authorities.certify(node, dir, lifetime)?;
+            authorities.certify(node, dir, validity)?;
             copy_shared_files(&node.name, dir)?;
-            places.push(node.place(&places));
+            members.push(node.assign_addresses(&members));
         }
-        for place in &places {
-            configure(place, Others::Founders(&places), dir, &self.home(place, dir))?;
+        for member in &members {
+            configure(member, Peers::Initial(&members), dir, &self.location(member, dir))?;
         }
-        Ok(places)
+        Ok(members)
     }
 
-    fn home(&self, place: &Place, dir: &Path) -> Home {
-        Home::of(&place.name, dir, self.install_dir.as_deref())
+    fn location(&self, member: &NodeAddresses, dir: &Path) -> NodeLocation {
+        NodeLocation::new(&member.name, dir, self.install_dir.as_deref())
     }
 
-    /// What was made, and the commands that come next.
-    fn tell(&self, dir: &Path, places: &[Place], output: &mut Output<'_>) -> Result<(), Failure> {
-        let nodes = places.iter().map(|place| ShownNode {
-            name: place.name.clone(),
-            dir: dir.join(&place.name),
-            config: self.home(place, dir).configuration(),
+    /// Prints what was generated and the commands to run next.
+    fn print_next_steps(&self, dir: &Path, members: &[NodeAddresses], output: &mut Output<'_>) -> Result<(), Failure> {
+        let nodes = members.iter().map(|member| NodeOutput {
+            name: member.name.clone(),
+            dir: dir.join(&member.name),
+            config: self.location(member, dir).config_path(),
         });
-        let shown = Shown {
+        let result = InitOutput {
             dir: dir.to_owned(),
             ca: dir.join("ca.crt"),
             token_file: dir.join("admin.token"),
-            endpoints: places.iter().map(|place| format!("https://{}", place.http)).collect(),
+            endpoints: members.iter().map(|member| format!("https://{}", member.http)).collect(),
             nodes: nodes.collect(),
         };
         if output.format == Format::Json {
-            return output.json(&shown);
+            return output.json(&result);
         }
-        let word = |path: &Path| shell_word(&path.display().to_string());
-        output.line(&format!("made {}: whoever can read it can do everything", dir.display()))?;
+        let quote = |path: &Path| shell_quote(&path.display().to_string());
+        output.line(&format!("created {}: keep it private, because it grants full access to the cluster", dir.display()))?;
         match &self.install_dir {
-            None => output.line("start each node, on its machine with its folder in the same place:\n")?,
-            Some(there) => {
-                let there = there.display();
+            None => output.line("copy each node's directory to the same path on its machine, and start the node:\n")?,
+            Some(install_path) => {
+                let install_path = install_path.display();
                 output.line(&format!(
-                    "copy what is in each node's folder to {there} on its machine, and start it:\n"
+                    "copy the contents of each node's directory to {install_path} on its machine, and start the node:\n"
                 ))?;
             }
         }
         let commands: BTreeSet<String> =
-            shown.nodes.iter().map(|node| format!("  hearthd --config {}", word(&node.config))).collect();
+            result.nodes.iter().map(|node| format!("  hearthd --config {}", quote(&node.config))).collect();
         commands.iter().try_for_each(|command| output.line(command))?;
-        if let Some(first) = places.iter().min_by_key(|place| &place.name) {
-            let data_dir = word(&self.home(first, dir).data_dir());
+        if let Some(first) = members.iter().min_by_key(|member| &member.name) {
+            let data_dir = quote(&self.location(first, dir).data_dir());
             output.line(&format!(
                 "\nthen create the cluster, once, on the machine of {}:\n\n  hearth cluster bootstrap --data-dir {data_dir}",
                 first.name
@@ -179,22 +167,22 @@ impl Init {
         }
         let options = format!(
             "--endpoints {} --ca {} --token-file {}",
-            shell_word(&shown.endpoints.join(",")),
-            word(&shown.ca),
-            word(&shown.token_file),
+            shell_quote(&result.endpoints.join(",")),
+            quote(&result.ca),
+            quote(&result.token_file),
         );
-        output.line(&format!("\nthen ask them:\n\n  hearth {options} status"))?;
+        output.line(&format!("\nthen check the cluster:\n\n  hearth {options} status"))?;
         output.line(&format!(
-            "\nor keep how, and ask with `hearth status` alone:\n\n  hearth context add main {options}"
+            "\nor save these options as a context, so that `hearth status` is enough:\n\n  hearth context add main {options}"
         ))
     }
 }
 
-/// It is on another machine: only from its root on does it mean anything there.
+/// Checks that the install directory is absolute, because it refers to another machine.
 pub(super) fn check_install_dir(dir: Option<&Path>) -> Result<(), Failure> {
     match dir {
         Some(dir) if !dir.is_absolute() => {
-            Err(Failure::Usage(format!("--install-dir {} must begin with a slash", dir.display())))
+            Err(Failure::Usage(format!("--install-dir {} must be an absolute path", dir.display())))
         }
         _ => Ok(()),
     }

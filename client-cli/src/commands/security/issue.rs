@@ -6,59 +6,56 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::Lifetime;
-use super::init::{ShownNode, check_install_dir};
+use super::authority::Validity;
+use super::init::{NodeOutput, check_install_dir};
 use super::node::{
-    Authorities, Home, Node, Others, Place, configure, copy_shared_files, installed_in, is_configured, places,
+    Authorities, NodeLocation, Node, Peers, NodeAddresses, configure, copy_shared_files, configured_install_dir, is_configured, configured_nodes,
 };
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::private;
-use crate::commands::text::shell_word;
-use crate::tls::date;
+use crate::commands::text::shell_quote;
+use crate::tls::format_timestamp;
 
-/// Makes the folder of a node that comes later, or renews the certificates of one that is there.
+/// Generates the directory for a new node, or renews the certificates of an existing node.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-A new node gets a complete folder, with a configuration that joins the others. For an existing node, only server.crt, \
-server.key, peer.crt and peer.key change. A running node reloads them by itself.
-With -o json: [{\"name\",\"dir\",\"config\",\"is_new\",\"ends_at\"}].")]
+#[command(after_help = "A new node gets a complete directory, with a configuration that joins the existing nodes. For an existing node, only server.crt, server.key, peer.crt and peer.key change. A running node reloads them automatically.\nWith -o json: [{\"name\",\"dir\",\"config\",\"is_new\",\"ends_at\"}].")]
 pub struct Issue {
-    /// Each node: its name, then the names and addresses at which others reach it, the usual one first
+    /// Node name, followed by its host names and IP addresses. The first host is advertised
     #[arg(required = true, value_name = "NODE=HOST,…", value_parser = Node::parse)]
     pub nodes: Vec<Node>,
-    /// The directory that `hearth security init` made
+    /// Directory created by `hearth security init`
     #[arg(long, value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
-    /// Where a new node's folder will be on its own machine [default: where the others have theirs]
+    /// Path of a new node's directory on its own machine [default: the same as for the existing nodes]
     #[arg(long, value_name = "DIR")]
     pub install_dir: Option<PathBuf>,
-    /// How long the certificates are good, if the CA is good for so long
+    /// Validity period of the certificates, limited by that of the CA
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration::parse_long)]
     pub valid_for: Duration,
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct IssueOutput {
     #[serde(flatten)]
-    node: ShownNode,
-    /// Whether it had no configuration yet.
+    node: NodeOutput,
+    /// Whether the node had no configuration before.
     is_new: bool,
-    /// When its certificates end.
+    /// Expiry time of the node's certificates.
     ends_at: String,
 }
 
 impl Issue {
-    /// Writes the folders, and says what to do with them.
+    /// Writes the node directories and prints the next steps.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         check_install_dir(self.install_dir.as_deref())?;
         let dir = private::absolute(&self.dir)?;
-        let (authorities, lifetime) = (Authorities::read(&dir)?, Lifetime::of(self.valid_for));
-        let mut known = places(&dir)?;
-        let install_dir = self.install_dir.clone().or_else(|| installed_in(&dir));
+        let (authorities, validity) = (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
+        let mut known = configured_nodes(&dir)?;
+        let install_dir = self.install_dir.clone().or_else(|| configured_install_dir(&dir));
         for node in &self.nodes {
-            if let Some(Place { http, .. }) = known.get(&node.name).filter(|place| !node.covers(&place.http))
+            if let Some(NodeAddresses { http, .. }) = known.get(&node.name).filter(|addresses| !node.covers(&addresses.http))
             {
                 return Err(Failure::Failed(format!(
                     "{} advertises {http}, which the new certificate would not cover. Add that host, or first change \
@@ -67,48 +64,48 @@ impl Issue {
                 )));
             }
         }
-        let mut all = Vec::new();
+        let mut issued = Vec::new();
         for node in &self.nodes {
-            let server = authorities.certify(node, &dir, lifetime)?;
-            let home = Home::of(&node.name, &dir, install_dir.as_deref());
+            let server = authorities.certify(node, &dir, validity)?;
+            let location = NodeLocation::new(&node.name, &dir, install_dir.as_deref());
             let is_new = !is_configured(&node.name, &dir);
             if is_new {
                 copy_shared_files(&node.name, &dir)?;
                 output.note("if you edited tokens.toml on the running nodes, copy that file to the new node");
-                let members: Vec<Place> = known.values().cloned().collect();
-                let place = node.place(&members);
-                configure(&place, Others::Members(&members), &dir, &home)?;
+                let members: Vec<NodeAddresses> = known.values().cloned().collect();
+                let addresses = node.assign_addresses(&members);
+                configure(&addresses, Peers::Existing(&members), &dir, &location)?;
                 if members.is_empty() {
                     let file = dir.join(&node.name);
                     output.note(&format!(
-                        "{} does not say whom to join: nobody else is known here",
+                        "the configuration in {} has no join addresses, because no other nodes were found",
                         file.display()
                     ));
                 }
-                known.insert(node.name.clone(), place);
+                known.insert(node.name.clone(), addresses);
             }
-            let node = ShownNode {
+            let node = NodeOutput {
                 name: node.name.clone(),
                 dir: dir.join(&node.name),
-                config: home.configuration(),
+                config: location.config_path(),
             };
-            let ends = server.ends.duration_since(UNIX_EPOCH).unwrap_or_default();
-            all.push(Shown { node, is_new, ends_at: date(ends.as_secs()) });
+            let expiry = server.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
+            issued.push(IssueOutput { node, is_new, ends_at: format_timestamp(expiry.as_secs()) });
         }
         if output.format == Format::Json {
-            return output.json(&all);
+            return output.json(&issued);
         }
-        for Shown { node, is_new, ends_at } in &all {
-            let folder = node.dir.display();
+        for IssueOutput { node, is_new, ends_at } in &issued {
+            let node_dir = node.dir.display();
             if *is_new {
-                let config = shell_word(&node.config.display().to_string());
+                let config = shell_quote(&node.config.display().to_string());
                 output.line(&format!(
-                    "made {folder}, good until {ends_at}: copy it to its machine, and start the node"
+                    "created {node_dir}, valid until {ends_at}: copy it to the node's machine and start the node"
                 ))?;
                 output.line(&format!("\n  hearthd --config {config}\n"))?;
             } else {
                 output.line(&format!(
-                    "renewed {folder} until {ends_at}. Copy only server.crt, server.key, peer.crt and peer.key to its machine"
+                    "renewed {node_dir} until {ends_at}. Copy only server.crt, server.key, peer.crt and peer.key to its machine"
                 ))?;
             }
         }

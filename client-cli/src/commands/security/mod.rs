@@ -1,8 +1,6 @@
-//! `hearth security`: certificates, secrets and the first token, made on this machine. No cluster is asked.
+//! `hearth security`: generates certificates, secrets and the initial token locally, without contacting a cluster.
 //!
-//! Two CAs. That of HTTP signs what nodes show to clients, and the certificates of clients. That of peers signs for nodes
-//! alone: with one of its certificates one can be a member, which no client should. Each stays where it was made; a node
-//! gets only what it needs.
+//! There are two CAs. The HTTP CA signs the nodes' server certificates and client certificates. The peer CA signs only node certificates, because a peer certificate lets its holder join the cluster, which no client should be able to do. The CA keys stay where they were generated, and each node gets only the files that it needs.
 
 use super::failure::Failure;
 use super::output::Output;
@@ -17,21 +15,21 @@ pub mod revoke;
 mod secret;
 pub mod show;
 
-/// Where everything is, unless `--dir` says otherwise.
+/// Default value of `--dir`.
 const DIR: &str = "hearth-security";
 
-/// What to do for security.
+/// Subcommands of `hearth security`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Security {
-    /// Make all that a new cluster needs: CAs, certificates, a secret, a token, and each node's configuration
+    /// Generate CAs, certificates, a peer secret, a token and node configurations for a new cluster
     Init(init::Init),
-    /// Make what one more node needs, or renew a node's certificates
+    /// Generate the files for an additional node, or renew a node's certificates
     Issue(issue::Issue),
-    /// Make or renew a client certificate
+    /// Issue or renew a client certificate
     Client(client::Client),
     /// Revoke a client certificate, or a token in the nodes' token file
     Revoke(revoke::Revoke),
-    /// Show whose certificates there are, and when they end; fails when one has ended
+    /// List certificates and their expiry dates; fails if any has expired
     Show(show::Show),
 }
 

@@ -1,4 +1,4 @@
-//! What a node needs: a folder with its certificates, the secrets that all nodes share, and its configuration.
+//! Generates a node's directory: its certificates, the shared secrets and its configuration.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,21 +8,21 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
-use super::authority::{Authority, Lifetime, Signed, Subject};
+use super::authority::{Authority, Validity, IssuedCertificate, Subject};
 use crate::commands::arguments::name;
 use crate::commands::failure::Failure;
 use crate::commands::private;
 use crate::endpoint::is_loopback;
 
-/// The ports of the first node on a machine.
+/// Ports of the first node on a machine.
 const HTTP_PORT: u16 = 8080;
 const PEER_PORT: u16 = 7080;
 
-/// Its configuration, in its folder.
-const CONFIGURATION: &str = "hearthd.toml";
-/// What every node has a copy of, from the folder that `security init` made.
-const SHARED: [&str; 4] = ["ca.crt", "peer-ca.crt", "peer.secret", "tokens.toml"];
-/// The keys of `[security]`, and the files in a node's folder that they name.
+/// Name of the configuration file in a node's directory.
+const CONFIG_FILE: &str = "hearthd.toml";
+/// Files that are copied to every node from the directory created by `security init`.
+const SHARED_FILES: [&str; 4] = ["ca.crt", "peer-ca.crt", "peer.secret", "tokens.toml"];
+/// The `[security]` settings, and the files in a node's directory that they refer to.
 const FILES: [(&str, &str); 5] = [
     ("tls_cert", "server.crt"),
     ("tls_key", "server.key"),
@@ -30,29 +30,26 @@ const FILES: [(&str, &str); 5] = [
     ("tokens", "tokens.toml"),
     ("peer_secret", "peer.secret"),
 ];
-/// Those in place of `peer_secret`.
+/// The settings that can replace `peer_secret`.
 const PEER_FILES: [(&str, &str); 3] =
     [("peer_cert", "peer.crt"), ("peer_key", "peer.key"), ("peer_ca", "peer-ca.crt")];
-/// What stands before [`PEER_FILES`], which are comments.
-const CERTIFICATES: &str = "
-# In place of peer_secret, on all nodes alike: with certificates no node can speak for another one. But they end, and a
-# node whose certificate has ended finds the others no more.
-";
-/// Where a node that is installed as a service keeps its data.
+/// Comment written above the commented-out [`PEER_FILES`] settings.
+const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same method. Certificates prevent one node from impersonating\n# another, but they expire, and a node with an expired certificate can no longer reach its peers.\n";
+/// Data directory of a node that is installed as a service.
 const INSTALLED_DATA: &str = "/var/lib/hearth";
 
-/// A node as it is given: `n1=10.0.0.1,node1.example`.
+/// A node as specified on the command line: `n1=10.0.0.1,node1.example`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Its name, which a certificate can have.
+    /// The node name, which must be valid in a certificate.
     pub name: String,
-    /// Names and addresses at which others reach it, without ports; at least one. The first is what others are told.
+    /// Host names and IP addresses, without ports. Never empty. The first one is advertised.
     pub hosts: Vec<String>,
 }
 
-/// Where a node answers, `host:port` each.
+/// A node's name and advertised addresses, each as `host:port`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Place {
+pub(super) struct NodeAddresses {
     pub(super) name: String,
     #[serde(rename = "http_advertise")]
     pub(super) http: String,
@@ -60,113 +57,113 @@ pub(super) struct Place {
     pub(super) peer: String,
 }
 
-/// Whom a node meets when it starts with an empty disk.
+/// The nodes that a node contacts when it starts with an empty data directory.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Others<'a> {
-    /// All of them begin a cluster together.
-    Founders(&'a [Place]),
-    /// They are one already.
-    Members(&'a [Place]),
+pub(super) enum Peers<'a> {
+    /// The initial members, which bootstrap a new cluster together.
+    Initial(&'a [NodeAddresses]),
+    /// The members of an existing cluster.
+    Existing(&'a [NodeAddresses]),
 }
 
 /// The two CAs of a cluster.
 pub(super) struct Authorities {
-    /// Of what is shown to clients, and of clients.
+    /// Signs server and client certificates.
     pub(super) http: Authority,
-    /// Of nodes among nodes.
+    /// Signs peer certificates.
     pub(super) peer: Authority,
 }
 
 impl Node {
-    /// Reads `NAME=HOST,…`.
+    /// Parses `NAME=HOST,…`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (own, hosts) =
-            text.split_once('=').ok_or("expected NAME=HOST,… as in n1=10.0.0.1,node1.example")?;
-        let own = name(own).map_err(|limit| format!("the name {limit}"))?;
-        if ServerName::try_from(own.as_str()).is_err() {
+        let (node_name, hosts) =
+            text.split_once('=').ok_or("expected NAME=HOST,… such as n1=10.0.0.1,node1.example")?;
+        let node_name = name(node_name).map_err(|limit| format!("the name {limit}"))?;
+        if ServerName::try_from(node_name.as_str()).is_err() {
             return Err(format!(
-                "{own:?} cannot stand in a certificate: a node's name must be that of a host"
+                "node name {node_name:?} cannot be used in a certificate: it must be a valid host name"
             ));
         }
         let hosts = hosts.split(',').map(|host| {
             let host = host.trim().trim_start_matches('[').trim_end_matches(']');
             match ServerName::try_from(host) {
                 Ok(_) => Ok(host.to_owned()),
-                Err(_) => Err(format!("{host:?} is no name or address of a host; it has no port here")),
+                Err(_) => Err(format!("{host:?} is not a valid host name or IP address; do not include a port")),
             }
         });
-        Ok(Self { name: own, hosts: hosts.collect::<Result<_, _>>()? })
+        Ok(Self { name: node_name, hosts: hosts.collect::<Result<_, _>>()? })
     }
 
     /// Returns whether a certificate for this node is valid for `address`, a `host:port`.
     pub(super) fn covers(&self, address: &str) -> bool {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        is_loopback(host) || self.hosts.iter().chain([&self.name]).any(|own| own.eq_ignore_ascii_case(host))
+        is_loopback(host) || self.hosts.iter().chain([&self.name]).any(|known| known.eq_ignore_ascii_case(host))
     }
 
-    /// Where it answers: at the usual ports, or the next ones that no node of `others` has on the same host.
-    pub(super) fn place(&self, others: &[Place]) -> Place {
+    /// Assigns the default ports, or the next ones that no node in `others` uses on the same host.
+    pub(super) fn assign_addresses(&self, others: &[NodeAddresses]) -> NodeAddresses {
         let host = self.hosts.first().map(String::as_str).unwrap_or_default();
-        let free = |first: u16, taken: fn(&Place) -> &str| {
+        let free = |first: u16, taken: fn(&NodeAddresses) -> &str| {
             let mut ports = (first..=u16::MAX).map(|port| address(host, port));
             let free = ports.find(|address| others.iter().all(|other| taken(other) != address));
             free.unwrap_or_else(|| address(host, first))
         };
         let http = free(HTTP_PORT, |other| &other.http);
-        Place { name: self.name.clone(), http, peer: free(PEER_PORT, |other| &other.peer) }
+        NodeAddresses { name: self.name.clone(), http, peer: free(PEER_PORT, |other| &other.peer) }
     }
 }
 
-/// `host:port`, an IPv6 address in brackets.
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 impl Authorities {
-    /// Those in `dir`.
+    /// Loads both CAs from `dir`.
     pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
         Ok(Self { http: Authority::read(dir, "ca")?, peer: Authority::read(dir, "peer-ca")? })
     }
 
-    /// Writes the certificates and keys of `node` to its folder in `dir`, and returns the HTTPS certificate.
-    pub(super) fn certify(&self, node: &Node, dir: &Path, lifetime: Lifetime) -> Result<Signed, Failure> {
-        let folder = dir.join(&node.name);
-        private::create_dirs(&folder)?;
+    /// Writes the certificates and keys of `node` to its directory in `dir`, and returns the HTTPS certificate.
+    pub(super) fn certify(&self, node: &Node, dir: &Path, validity: Validity) -> Result<IssuedCertificate, Failure> {
+        let node_dir = dir.join(&node.name);
+        private::create_dirs(&node_dir)?;
         let Node { name, hosts } = node;
-        let peer = self.peer.sign(Subject::Peer { node: name }, lifetime)?;
-        let server = self.http.sign(Subject::Server { node: name, hosts }, lifetime)?;
-        peer.write(&folder, "peer")?;
-        server.write(&folder, "server")?;
+        let peer = self.peer.sign(Subject::Peer { node: name }, validity)?;
+        let server = self.http.sign(Subject::Server { node: name, hosts }, validity)?;
+        peer.write(&node_dir, "peer")?;
+        server.write(&node_dir, "server")?;
         Ok(server)
     }
 }
 
-/// Copies the files that all nodes share to the new folder of the node `name`.
+/// Copies the files that all nodes share to the new directory of the node `name`.
 ///
-/// Each comes from the copy in `dir` that changed last, so that an edit to one node's file is not undone.
+/// Uses the most recently modified copy of each file in `dir`, so that an edit to one node's file is not undone.
 pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
-    for file in SHARED {
+    for file in SHARED_FILES {
         let newest = copies(file, dir)?
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
-        let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
-        private::write(&dir.join(name).join(file), &fs::read_to_string(&from).map_err(unreadable)?)?;
+        let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
+        private::write(&dir.join(name).join(file), &fs::read_to_string(&from).map_err(read_error)?)?;
     }
     Ok(())
 }
 
-/// Returns the paths of `file` in `dir` and in its node folders, where it exists.
+/// Returns the existing copies of `file` in `dir` and in its node directories.
 pub(super) fn copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let folders = places(dir)?.into_keys().map(|name| dir.join(name));
+    let node_dirs = configured_nodes(dir)?.into_keys().map(|name| dir.join(name));
     Ok(std::iter::once(dir.to_owned())
-        .chain(folders)
-        .map(|folder| folder.join(file))
+        .chain(node_dirs)
+        .map(|directory| directory.join(file))
         .filter(|path| path.exists())
         .collect())
 }
 
-impl Signed {
+impl IssuedCertificate {
     /// Writes `NAME.key` and `NAME.crt`.
     pub(super) fn write(&self, dir: &Path, name: &str) -> Result<(), Failure> {
         private::write(&dir.join(format!("{name}.key")), &self.key)?;
@@ -174,114 +171,113 @@ impl Signed {
     }
 }
 
-/// The nodes that have a configuration in `dir`, by name.
-pub(super) fn places(dir: &Path) -> Result<BTreeMap<String, Place>, Failure> {
-    let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        let file = entry.map_err(unreadable)?.path().join(CONFIGURATION);
-        // Not every entry is the folder of a node, and somebody may have changed what is in it.
-        let place = fs::read_to_string(file).ok().and_then(|text| toml::from_str::<Place>(&text).ok());
-        found.extend(place.map(|place| (place.name.clone(), place)));
+/// Returns the nodes that have a configuration in `dir`, by name.
+pub(super) fn configured_nodes(dir: &Path) -> Result<BTreeMap<String, NodeAddresses>, Failure> {
+    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
+    let mut nodes = BTreeMap::new();
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        let file = entry.map_err(read_error)?.path().join(CONFIG_FILE);
+        // Skip entries that are not node directories, and configurations that no longer parse.
+        let addresses = fs::read_to_string(file).ok().and_then(|text| toml::from_str::<NodeAddresses>(&text).ok());
+        nodes.extend(addresses.map(|addresses| (addresses.name.clone(), addresses)));
     }
-    Ok(found)
+    Ok(nodes)
 }
 
-/// Where the nodes in `dir` have their folders on their own machines; `None` when those stay in `dir`.
-pub(super) fn installed_in(dir: &Path) -> Option<PathBuf> {
-    let there = fs::read_dir(dir).ok()?.filter_map(|entry| {
-        let folder = entry.ok()?.path();
-        let text = fs::read_to_string(folder.join(CONFIGURATION)).ok()?;
+/// Returns the install directory configured for the nodes in `dir`, or `None` if they run from `dir` itself.
+pub(super) fn configured_install_dir(dir: &Path) -> Option<PathBuf> {
+    let candidate = fs::read_dir(dir).ok()?.filter_map(|entry| {
+        let node_dir = entry.ok()?.path();
+        let text = fs::read_to_string(node_dir.join(CONFIG_FILE)).ok()?;
         let configuration: toml::Table = toml::from_str(&text).ok()?;
         let certificate = configuration.get("security")?.get("tls_cert")?.as_str()?;
-        Path::new(certificate).parent().filter(|there| *there != folder).map(Path::to_owned)
+        Path::new(certificate).parent().filter(|candidate| *candidate != node_dir).map(Path::to_owned)
     });
-    there.min()
+    candidate.min()
 }
 
-/// Where a node finds its folder.
+/// The location of a node's directory at run time.
 #[derive(Debug, Clone)]
-pub(super) struct Home {
-    /// Absolute.
-    pub(super) folder: PathBuf,
-    /// Whether that is on another machine, where the node is to be a service.
-    pub(super) is_elsewhere: bool,
+pub(super) struct NodeLocation {
+    /// Absolute path of the directory.
+    pub(super) dir: PathBuf,
+    /// Whether the node is installed as a service on another machine.
+    pub(super) is_installed: bool,
 }
 
-impl Home {
-    /// That of `name`: `install_dir` on its own machine, else in `dir`.
-    pub(super) fn of(name: &str, dir: &Path, install_dir: Option<&Path>) -> Self {
-        let folder = install_dir.map_or_else(|| dir.join(name), Path::to_owned);
-        Self { folder, is_elsewhere: install_dir.is_some() }
+impl NodeLocation {
+    /// Returns the location for the node `name`: `install_dir` if given, otherwise its directory in `dir`.
+    pub(super) fn new(name: &str, dir: &Path, install_dir: Option<&Path>) -> Self {
+        let node_dir = install_dir.map_or_else(|| dir.join(name), Path::to_owned);
+        Self { dir: node_dir, is_installed: install_dir.is_some() }
     }
 
-    /// The node's data directory.
+    /// Returns the node's data directory.
     pub(super) fn data_dir(&self) -> PathBuf {
-        if self.is_elsewhere { PathBuf::from(INSTALLED_DATA) } else { self.folder.join("data") }
+        if self.is_installed { PathBuf::from(INSTALLED_DATA) } else { self.dir.join("data") }
     }
 
-    /// The configuration there.
-    pub(super) fn configuration(&self) -> PathBuf {
-        self.folder.join(CONFIGURATION)
+    /// Returns the path of the node's configuration file.
+    pub(super) fn config_path(&self) -> PathBuf {
+        self.dir.join(CONFIG_FILE)
     }
 }
 
-/// Whether the node has a configuration in `dir`, whatever stands in it.
+/// Returns whether the node has a configuration file in `dir`, regardless of its contents.
 pub(super) fn is_configured(name: &str, dir: &Path) -> bool {
-    dir.join(name).join(CONFIGURATION).symlink_metadata().is_ok()
+    dir.join(name).join(CONFIG_FILE).symlink_metadata().is_ok()
 }
 
-/// Writes the configuration of the node at `place` to its folder in `dir`.
-pub(super) fn configure(place: &Place, others: Others<'_>, dir: &Path, home: &Home) -> Result<(), Failure> {
-    let text = configuration(place, others, home)?;
-    private::write(&dir.join(&place.name).join(CONFIGURATION), &text)
+/// Writes a node's configuration to its directory in `dir`.
+pub(super) fn configure(addresses: &NodeAddresses, peers: Peers<'_>, dir: &Path, location: &NodeLocation) -> Result<(), Failure> {
+    let text = render_config(addresses, peers, location)?;
+    private::write(&dir.join(&addresses.name).join(CONFIG_FILE), &text)
 }
 
-fn configuration(place: &Place, others: Others<'_>, home: &Home) -> Result<String, Failure> {
+fn render_config(addresses: &NodeAddresses, peers: Peers<'_>, location: &NodeLocation) -> Result<String, Failure> {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let path = |path: PathBuf| match path.to_str() {
         Some(text) => Ok(quoted(text)),
         None => Err(Failure::Usage(format!("{} is not UTF-8: choose another directory", path.display()))),
     };
-    let Place { name, http, peer } = place;
-    let others = match others {
-        Others::Founders(places) => {
+    let NodeAddresses { name, http, peer } = addresses;
+    let peers = match peers {
+        Peers::Initial(nodes) => {
             let all: Vec<String> =
-                places.iter().map(|Place { name, peer, .. }| format!("{name}={peer}")).collect();
+                nodes.iter().map(|NodeAddresses { name, peer, .. }| format!("{name}={peer}")).collect();
             ("initial_cluster", quoted(&all.join(",")))
         }
-        Others::Members(places) => {
-            let all: Vec<String> = places.iter().map(|place| quoted(&place.peer)).collect();
+        Peers::Existing(nodes) => {
+            let all: Vec<String> = nodes.iter().map(|addresses| quoted(&addresses.peer)).collect();
             ("join", format!("[{}]", all.join(", ")))
         }
     };
-    let mut text = String::from("# `hearthd --print-config` shows all keys.\n\n");
+    let mut text = String::from("# `hearthd --print-config` shows all settings.\n\n");
     for (key, value) in [
         ("name", quoted(name)),
-        others,
+        peers,
         ("bootstrap", quoted("manual")),
-        ("data_dir", path(home.data_dir())?),
-        ("http_listen", quoted(&listen(http))),
+        ("data_dir", path(location.data_dir())?),
+        ("http_listen", quoted(&listen_address(http))),
         ("http_advertise", quoted(http)),
-        ("peer_listen", quoted(&listen(peer))),
+        ("peer_listen", quoted(&listen_address(peer))),
         ("peer_advertise", quoted(peer)),
     ] {
         text.push_str(&format!("{key} = {value}\n"));
     }
     text.push_str("\n[security]\n");
     for (key, file) in FILES {
-        text.push_str(&format!("{key} = {}\n", path(home.folder.join(file))?));
+        text.push_str(&format!("{key} = {}\n", path(location.dir.join(file))?));
     }
-    text.push_str(CERTIFICATES);
+    text.push_str(PEER_TLS_COMMENT);
     for (key, file) in PEER_FILES {
-        text.push_str(&format!("# {key} = {}\n", path(home.folder.join(file))?));
+        text.push_str(&format!("# {key} = {}\n", path(location.dir.join(file))?));
     }
     Ok(text)
 }
 
-/// What a node listens at that is reached at `address`: all of its machine's addresses, or only that one when it is on
-/// loopback.
-fn listen(address: &str) -> String {
+/// Returns the listen address for an advertised `address`: the wildcard address, or loopback if `address` is loopback.
+fn listen_address(address: &str) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     match (is_loopback(bare), bare.contains(':')) {

@@ -21,10 +21,10 @@ The revocation takes effect on a node when its tokens.toml is copied there. Late
 To revoke a token from `hearth token create`, use `hearth token revoke`.
 With -o json: {\"name\",\"files\":[]}.")]
 pub struct Revoke {
-    /// The name of the token, or the common name of the certificate
+    /// Name of the token, or common name of the certificate
     #[arg(value_parser = name)]
     pub name: String,
-    /// The directory that `hearth security init` made
+    /// Directory created by `hearth security init`
     #[arg(long, value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
 }

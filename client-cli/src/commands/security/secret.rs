@@ -1,4 +1,4 @@
-//! Random secrets, and the first token.
+//! Generates random secrets and the initial token.
 
 use std::fmt::Write;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::commands::failure::Failure;
 use crate::tokens::Role;
 
-/// The file of a node's own tokens, `security.tokens`.
+/// A node's local token file (`security.tokens`).
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TokenFile {
-    pub(super) token: Vec<Entry>,
+    pub(super) token: Vec<TokenEntry>,
     #[serde(default)]
     pub(super) certificate: Vec<CertificateEntry>,
 }
@@ -32,47 +32,47 @@ pub(super) const TOKEN_FILE_COMMENT: &str = "\
 
 ";
 
-/// One token, as a node keeps it: it can tell the secret when it sees it, and not find it out.
+/// A token as stored by a node. The node can verify the secret but cannot recover it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(super) struct TokenEntry {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) role: Role,
-    /// 16 random bytes in hexadecimal, which are the key of the hash.
+    /// 16 random bytes in hexadecimal, used as the HMAC key.
     pub(super) salt: String,
     /// HMAC-SHA256 of the secret's 64 digits, in hexadecimal.
     pub(super) hash: String,
 }
 
-/// Random bytes from the system.
+/// Returns random bytes from the operating system.
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Failure> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Failure::Failed("the system gives no random numbers".to_owned()))?;
+    filled.map_err(|_| Failure::Failed("cannot get random bytes from the operating system".to_owned()))?;
     Ok(bytes)
 }
 
-/// 32 random bytes in hexadecimal: nobody guesses them.
+/// Generates a secret of 32 random bytes, in hexadecimal.
 pub(super) fn secret() -> Result<String, Failure> {
     Ok(hex(&random::<32>()?))
 }
 
-/// A new token, and what a node keeps of it.
-pub(super) fn token(name: &str, role: Role) -> Result<(String, Entry), Failure> {
+/// Generates a token and the entry that a node stores for it.
+pub(super) fn token(name: &str, role: Role) -> Result<(String, TokenEntry), Failure> {
     let (id, salt, secret) = (hex(&random::<8>()?), random::<16>()?, secret()?);
     let token = format!("hearth_{id}_{secret}");
     let (name, hash) = (name.to_owned(), hash(&salt, &secret));
-    Ok((token, Entry { id, name, role, salt: hex(&salt), hash }))
+    Ok((token, TokenEntry { id, name, role, salt: hex(&salt), hash }))
 }
 
-/// What a node compares. A token is random, and as long as the hash: nothing slower is needed, as for passwords.
+/// Hashes a token secret. The secret is random and as long as the hash, so a slow password hash is unnecessary.
 pub(super) fn hash(salt: &[u8], secret: &str) -> String {
     hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), secret.as_bytes()).as_ref())
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(digits, "{byte:02x}");
         digits
     })

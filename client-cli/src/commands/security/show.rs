@@ -12,81 +12,77 @@ use super::certificate::Certificate;
 use super::revoke::is_revoked;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::text::shell_word;
-use crate::tls::date;
+use crate::commands::text::shell_quote;
+use crate::tls::format_timestamp;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// With fewer left it is time to renew.
-const DAYS_MIN: u64 = 30;
-/// What a server's certificate is for besides what was given to `security issue`.
-const OWN_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// Certificates with fewer days left than this should be renewed.
+const RENEWAL_DAYS: u64 = 30;
+/// Names added to every server certificate besides those passed to `security issue`.
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Shows whose certificates there are, and when they end.
+/// Lists certificates and their expiry dates.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-ROLE  ca: it signs others; server: a node for its clients; peer: a node among nodes; else what a client may do
-
-What ends in fewer than 30 days is marked, and the command that renews it is shown. Exit code 1 when one has ended.
-With -o json: [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\",\"revoked\"}].")]
+#[command(after_help = "ROLE  ca: a certificate authority; server: a node's HTTPS certificate; peer: a node's peer certificate; otherwise a client's role\n\nCertificates that expire within 30 days are marked, and their renewal commands are printed. Exits with code 1 if any has expired.\nWith -o json: [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\",\"revoked\"}].")]
 pub struct Show {
-    /// PEM files, and directories with files NAME.crt and NAME.pem
+    /// PEM files, or directories containing .crt and .pem files
     #[arg(value_name = "DIR|FILE", default_value = DIR)]
     pub paths: Vec<PathBuf>,
 }
 
-/// A certificate in a file.
-struct Found {
+/// A certificate found in a file.
+struct CertificateStatus {
     file: PathBuf,
     certificate: Certificate,
-    /// Whole days; `None` when it has ended.
+    /// Number of full days until expiry, or `None` if already expired.
     days_left: Option<u64>,
-    /// Whether it is a client certificate that the token file beside it revokes.
+    /// Whether this is a client certificate revoked by the token file in the same directory.
     is_revoked: bool,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct CertificateOutput<'a> {
     file: &'a Path,
     whose: &'a str,
     role: &'a str,
     names: &'a [String],
     ends_at: String,
-    /// 0 when it has ended, too.
+    /// Also 0 for an expired certificate.
     days_left: u64,
     revoked: bool,
 }
 
 impl Show {
-    /// Reads and shows them; [`Failure::Reported`] when one has ended.
+    /// Prints the certificates. Returns [`Failure::Reported`] if any has expired.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let now = SystemTime::now();
-        let mut all = Vec::new();
+        let mut certificates = Vec::new();
         for path in &self.paths {
-            let before = all.len();
+            let before = certificates.len();
             if path.is_dir() {
                 for file in files(path, 1)? {
-                    read(file, now, &mut all)?;
+                    read(file, now, &mut certificates)?;
                 }
             } else {
-                read(path.clone(), now, &mut all)?;
+                read(path.clone(), now, &mut certificates)?;
             }
-            if all.len() == before {
-                return Err(Failure::Failed(format!("there is no certificate in {}", path.display())));
+            if certificates.len() == before {
+                return Err(Failure::Failed(format!("no certificates found in {}", path.display())));
             }
         }
         match output.format {
-            Format::Json => output.json(&all.iter().map(Found::shown).collect::<Vec<_>>())?,
+            Format::Json => output.json(&certificates.iter().map(CertificateStatus::to_output).collect::<Vec<_>>())?,
             Format::Table => {
-                let header = ["FILE", "WHOSE", "ROLE", "NAMES", "ENDS AT", "DAYS LEFT"];
-                output.table(header, all.iter().map(Found::row).collect())?;
-                let renewals: BTreeSet<String> = all.iter().filter_map(Found::renewal).collect();
+                let header = ["FILE", "SUBJECT", "ROLE", "NAMES", "EXPIRES", "DAYS LEFT"];
+                output.table(header, certificates.iter().map(CertificateStatus::row).collect())?;
+                let renewals: BTreeSet<String> = certificates.iter().filter_map(CertificateStatus::renewal_command).collect();
                 if !renewals.is_empty() {
                     output.line("\nto renew them:\n")?;
                 }
                 renewals.iter().try_for_each(|command| output.line(&format!("  {command}")))?;
             }
         }
-        if all.iter().any(|found| found.days_left.is_none() && !found.is_revoked) {
+        if certificates.iter().any(|status| status.days_left.is_none() && !status.is_revoked) {
             Err(Failure::Reported)
         } else {
             Ok(())
@@ -94,98 +90,98 @@ impl Show {
     }
 }
 
-/// The files in `dir` that may hold certificates, by name, and those `deeper` levels below.
-fn files(dir: &Path, deeper: usize) -> Result<Vec<PathBuf>, Failure> {
-    let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
-    let entries = fs::read_dir(dir).map_err(unreadable)?.map(|entry| Ok(entry.map_err(unreadable)?.path()));
+/// Lists the files in `dir` that may contain certificates, sorted by name, descending at most `depth` levels.
+fn files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
+    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
+    let entries = fs::read_dir(dir).map_err(read_error)?.map(|entry| Ok(entry.map_err(read_error)?.path()));
     let mut entries = entries.collect::<Result<Vec<PathBuf>, Failure>>()?;
-    // What lies in the directory itself comes before what is in its folders.
+    // List files before subdirectories.
     entries.sort_by_key(|path| (path.is_dir(), path.clone()));
     let mut found = Vec::new();
     for path in entries {
         if !path.is_dir() {
             found.extend(
-                Some(path).filter(|path| path.extension().is_some_and(|end| end == "crt" || end == "pem")),
+                Some(path).filter(|path| path.extension().is_some_and(|extension| extension == "crt" || extension == "pem")),
             );
-        } else if deeper > 0 {
-            found.extend(files(&path, deeper - 1)?);
+        } else if depth > 0 {
+            found.extend(files(&path, depth - 1)?);
         }
     }
     Ok(found)
 }
 
-/// Adds the certificates in `file`.
-fn read(file: PathBuf, now: SystemTime, all: &mut Vec<Found>) -> Result<(), Failure> {
-    let unreadable = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
-    let text = fs::read(&file).map_err(unreadable)?;
-    for certificate in Certificate::all(&text, &file)? {
-        let left = certificate.ends.duration_since(now).ok();
-        let days_left = left.map(|left| left.as_secs() / DAY.as_secs());
+/// Appends the certificates in `file` to `statuses`.
+fn read(file: PathBuf, now: SystemTime, statuses: &mut Vec<CertificateStatus>) -> Result<(), Failure> {
+    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
+    let text = fs::read(&file).map_err(read_error)?;
+    for certificate in Certificate::parse_all(&text, &file)? {
+        let remaining = certificate.not_after.duration_since(now).ok();
+        let days_left = remaining.map(|remaining| remaining.as_secs() / DAY.as_secs());
         let is_client = ["read", "write", "admin"].contains(&certificate.role.as_str());
-        let is_revoked = is_client && file.parent().is_some_and(|dir| is_revoked(dir, &certificate.whose));
-        all.push(Found { file: file.clone(), certificate, days_left, is_revoked });
+        let is_revoked = is_client && file.parent().is_some_and(|dir| is_revoked(dir, &certificate.common_name));
+        statuses.push(CertificateStatus { file: file.clone(), certificate, days_left, is_revoked });
     }
     Ok(())
 }
 
-impl Found {
-    fn ends_at(&self) -> String {
-        date(self.certificate.ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+impl CertificateStatus {
+    fn expiry_date(&self) -> String {
+        format_timestamp(self.certificate.not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
 
-    fn shown(&self) -> Shown<'_> {
-        let Certificate { whose, role, names, .. } = &self.certificate;
+    fn to_output(&self) -> CertificateOutput<'_> {
+        let Certificate { common_name: whose, role, names, .. } = &self.certificate;
         let days_left = self.days_left.unwrap_or_default();
-        Shown {
+        CertificateOutput {
             file: &self.file,
             whose,
             role,
             names,
-            ends_at: self.ends_at(),
+            ends_at: self.expiry_date(),
             days_left,
             revoked: self.is_revoked,
         }
     }
 
     fn row(&self) -> [String; 6] {
-        let Certificate { whose, role, names, .. } = &self.certificate;
+        let Certificate { common_name: subject, role, names, .. } = &self.certificate;
         [
             self.file.display().to_string(),
-            whose.clone(),
+            subject.clone(),
             role.clone(),
             if names.is_empty() { "-".to_owned() } else { names.join(",") },
-            self.ends_at(),
+            self.expiry_date(),
             match self.days_left {
                 _ if self.is_revoked => "REVOKED".to_owned(),
-                None => "ENDED".to_owned(),
-                Some(days) if days < DAYS_MIN => format!("{days} !"),
+                None => "EXPIRED".to_owned(),
+                Some(days) if days < RENEWAL_DAYS => format!("{days} !"),
                 Some(days) => days.to_string(),
             },
         ]
     }
 
-    /// The command that makes a new one, when it is time: for what `security issue` and `security client` have made.
-    fn renewal(&self) -> Option<String> {
-        if self.is_revoked || self.days_left.is_some_and(|days| days >= DAYS_MIN) {
+    /// Returns the renewal command if renewal is due, for certificates created by `security issue` or `security client`.
+    fn renewal_command(&self) -> Option<String> {
+        if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_DAYS) {
             return None;
         }
-        let Certificate { whose, role, names, .. } = &self.certificate;
+        let Certificate { common_name: subject, role, names, .. } = &self.certificate;
         let dir = |path: Option<&Path>| match path?.to_str()? {
             "" => Some(".".to_owned()),
-            dir => Some(shell_word(dir)),
+            dir => Some(shell_quote(dir)),
         };
         match role.as_str() {
-            // Together with its certificate among nodes.
+            // This also renews the node's peer certificate.
             "server" => {
                 let dir = dir(self.file.parent()?.parent())?;
-                let hosts = names.iter().filter(|name| *name != whose && !OWN_NAMES.contains(&name.as_str()));
+                let hosts = names.iter().filter(|name| *name != subject && !LOOPBACK_NAMES.contains(&name.as_str()));
                 let hosts: Vec<&str> = hosts.map(String::as_str).collect();
                 let hosts = if hosts.is_empty() { "127.0.0.1".to_owned() } else { hosts.join(",") };
-                Some(format!("hearth security issue {whose}={hosts} --dir {dir}"))
+                Some(format!("hearth security issue {subject}={hosts} --dir {dir}"))
             }
             "read" | "write" | "admin" => {
                 let dir = dir(self.file.parent())?;
-                Some(format!("hearth security client {whose} --role {role} --dir {dir}"))
+                Some(format!("hearth security client {subject} --role {role} --dir {dir}"))
             }
             _ => None,
         }

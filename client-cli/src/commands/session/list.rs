@@ -5,18 +5,18 @@ use std::time::Duration;
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::text::time_left;
+use crate::commands::text::format_ttl;
 use crate::sessions::SessionInfo;
 
-/// Lists all sessions, the oldest first.
+/// Lists all sessions, oldest first.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With -o json: {\"session\",\"ttl_ms\",\"name\",\"owner\",\"keys\",\"locks\":[]}, a line each."
+    after_help = "With -o json, one line per session: {\"session\",\"ttl_ms\",\"name\",\"owner\",\"keys\",\"locks\":[]}."
 )]
 pub struct List {}
 
 impl List {
-    /// Asks and writes the table.
+    /// Fetches and prints the sessions.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let sessions = client.sessions().await?;
         match output.format {
@@ -31,6 +31,6 @@ impl List {
 
 fn row(session: SessionInfo) -> [String; 6] {
     let SessionInfo { id, ttl_ms, name, owner, keys, locks } = session;
-    let ttl = time_left(Some(Duration::from_millis(ttl_ms)));
+    let ttl = format_ttl(Some(Duration::from_millis(ttl_ms)));
     [id.to_string(), name, owner, ttl, keys.to_string(), locks.join(", ")]
 }

@@ -1,4 +1,4 @@
-//! `hearth session`: whose clients are there.
+//! `hearth session`: lists and closes client sessions.
 
 use super::failure::Failure;
 use super::output::Output;
@@ -7,12 +7,12 @@ use crate::client::Client;
 pub mod end;
 pub mod list;
 
-/// What to do with sessions.
+/// Subcommands of `hearth session`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Session {
     /// List all sessions, with the locks that they hold or wait for
     List(list::List),
-    /// End a session: its keys and locks go away with it
+    /// Close a session, deleting its keys and releasing its locks
     End(end::End),
 }
 

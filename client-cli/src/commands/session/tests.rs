@@ -2,12 +2,12 @@
 //! commands under real locks.
 
 use crate::commands::tests::Transcript;
-use crate::responder::{Reply, answer, json, problem};
+use crate::responder::{Reply, text_reply, json, problem};
 
 const LOCK: &str = r#"{"name":"nightly","permits":1,"holders":[{"session":12,"token":14}],
     "waiting":[{"session":13,"token":15,"value":"10.0.0.7:9000"}]}"#;
 
-fn listed() -> Reply {
+fn session_list() -> Reply {
     json(
         r#"{"revision":9,"items":[
         {"session":12,"ttl_ms":10000,"name":"./report.sh (process 7 on web-1)","owner":"ci","keys":2,"locks":["nightly"]},
@@ -15,20 +15,20 @@ fn listed() -> Reply {
     )
 }
 
-fn gone() -> Reply {
+fn session_not_found() -> Reply {
     problem("404 Not Found", "session_not_found", false, "not_applied")
 }
 
 #[tokio::test]
-async fn every_command_is_as_written() {
+async fn output_matches_transcript() {
     let mut transcript = Transcript::default();
     let locks = format!(r#"{{"revision":9,"items":[{LOCK}],"next":null}}"#);
     for (line, replies) in [
         ("session list -h", vec![]),
-        ("session list", vec![listed()]),
-        ("session list -o json", vec![listed()]),
-        ("session end 12", vec![answer("204 No Content", "text/plain", "")]),
-        ("session end 12", vec![gone()]),
+        ("session list", vec![session_list()]),
+        ("session list -o json", vec![session_list()]),
+        ("session end 12", vec![text_reply("204 No Content", "text/plain", "")]),
+        ("session end 12", vec![session_not_found()]),
         ("session end 0", vec![]),
         ("lock -h", vec![]),
         ("lock", vec![json(&locks)]),

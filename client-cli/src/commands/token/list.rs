@@ -3,21 +3,16 @@
 use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::text::time_left;
-use crate::tokens::{Info, Source};
+use crate::commands::text::format_ttl;
+use crate::tokens::{TokenInfo, TokenSource};
 
-/// Lists all tokens: those of the cluster, and those in the configuration of the node that answers.
+/// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-SOURCE  cluster: every node takes it, and `hearth token revoke` takes it away
-        configuration: in the node's token file; revoke it with `hearth security revoke`
-        certificate: a client certificate listed in that file; `hearth security show` lists all
-
-With -o json: the answer of GET /v1/tokens.")]
+#[command(after_help = "SOURCE  cluster: accepted by every node; revoke it with `hearth token revoke`\n        configuration: in the node's token file; revoke it with `hearth security revoke`\n        certificate: a client certificate listed in that file; `hearth security show` lists all certificates\n\nWith -o json: the response of GET /v1/tokens.")]
 pub struct List {}
 
 impl List {
-    /// Asks and writes the table.
+    /// Fetches and prints the tokens.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let tokens = client.tokens().await?;
         match output.format {
@@ -30,7 +25,7 @@ impl List {
     }
 }
 
-fn row(token: Info) -> [String; 6] {
+fn row(token: TokenInfo) -> [String; 6] {
     [
         token.name,
         if token.id.is_empty() { "-".to_owned() } else { token.id },
@@ -38,9 +33,9 @@ fn row(token: Info) -> [String; 6] {
         if token.prefixes.is_empty() { "all".to_owned() } else { token.prefixes.join(", ") },
         match token.expires_in {
             _ if token.expired => "expired".to_owned(),
-            None if token.source == Some(Source::Certificate) => "-".to_owned(),
+            None if token.source == Some(TokenSource::Certificate) => "-".to_owned(),
             None => "never".to_owned(),
-            time => time_left(time),
+            time => format_ttl(time),
         },
         token.source.map(|source| source.to_string()).unwrap_or_default(),
     ]

@@ -1,4 +1,4 @@
-//! `hearth token`: who may do what.
+//! `hearth token`: manages API tokens.
 
 use super::failure::Failure;
 use super::output::Output;
@@ -8,14 +8,14 @@ pub mod create;
 pub mod list;
 pub mod revoke;
 
-/// What to do with tokens.
+/// Subcommands of `hearth token`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Token {
-    /// Make a token, and write it to stdout: nobody can see it again
+    /// Create a token and print it. It cannot be shown again
     Create(create::Create),
     /// List all tokens, without their secrets
     List(list::List),
-    /// Take a token away: within a second no node takes it any more
+    /// Revoke a token. All nodes reject it within a second
     Revoke(revoke::Revoke),
 }
 

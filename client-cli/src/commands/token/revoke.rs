@@ -6,27 +6,27 @@ use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 
-/// Takes a token away: within a second no node takes it any more.
+/// Revokes a token. All nodes reject it within a second.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: {\"token\",\"revoked\"}.")]
 pub struct Revoke {
-    /// Its name or its id
+    /// Name or ID of the token
     #[arg(value_name = "NAME|ID")]
     pub name: String,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct RevokeOutput<'a> {
     token: &'a str,
     revoked: bool,
 }
 
 impl Revoke {
-    /// Tells the cluster.
+    /// Revokes the token.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         client.revoke_token(&self.name).await?;
         match output.format {
-            Format::Json => output.json(&Shown { token: &self.name, revoked: true }),
+            Format::Json => output.json(&RevokeOutput { token: &self.name, revoked: true }),
             Format::Table => output.line(&format!("revoked {}", self.name)),
         }
     }

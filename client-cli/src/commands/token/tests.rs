@@ -1,7 +1,7 @@
-//! What every command asks for and prints, in `transcript.txt`.
+//! Compares the requests and output of every `hearth token` command with `transcript.txt`.
 
-use crate::commands::tests::{Transcript, noted};
-use crate::responder::{Reply, Responder, answer, json, problem};
+use crate::commands::tests::{Transcript, hearth_with_stderr};
+use crate::responder::{Reply, MockServer, text_reply, json, problem};
 
 const SECRET: &str = "hearth_0123456789abcdef_5ec7e7";
 
@@ -9,10 +9,10 @@ fn created() -> Reply {
     let body = format!(
         r#"{{"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/"],"expires_in_ms":2592000000,"token":"{SECRET}"}}"#
     );
-    answer("201 Created", "application/json", &body)
+    text_reply("201 Created", "application/json", &body)
 }
 
-fn listed() -> Reply {
+fn token_list() -> Reply {
     json(
         r#"{"revision":9,"items":[
         {"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/","ci/"],"expires_in_ms":2591999000,"source":"cluster"},
@@ -23,22 +23,22 @@ fn listed() -> Reply {
 }
 
 #[tokio::test]
-async fn every_command_is_as_written() {
+async fn output_matches_transcript() {
     let mut transcript = Transcript::default();
     for (line, replies) in [
         ("token create -h", vec![]),
         ("token create ci --role write --prefix app/ --expires 30d", vec![created()]),
         ("token create ci --role write -o json", vec![created()]),
         ("token create ci --role admin", vec![problem("409 Conflict", "name_taken", false, "not_applied")]),
-        // The token that was made is of no use to anybody: it is not made a second time.
+        // If the response is lost, the token is unusable. The request is not retried.
         ("token create ci --role read", vec![Reply::Close, created()]),
         ("token list -h", vec![]),
-        ("token list", vec![listed()]),
-        ("token list -o json", vec![listed()]),
+        ("token list", vec![token_list()]),
+        ("token list -o json", vec![token_list()]),
         ("token list", vec![problem("401 Unauthorized", "unauthenticated", false, "not_applied")]),
         ("token revoke -h", vec![]),
-        ("token revoke ci", vec![answer("204 No Content", "text/plain", "")]),
-        ("token revoke ci -o json", vec![answer("204 No Content", "text/plain", "")]),
+        ("token revoke ci", vec![text_reply("204 No Content", "text/plain", "")]),
+        ("token revoke ci -o json", vec![text_reply("204 No Content", "text/plain", "")]),
         ("token revoke no", vec![problem("404 Not Found", "token_not_found", false, "not_applied")]),
         ("token revoke admin", vec![problem("409 Conflict", "token_configured", false, "not_applied")]),
         ("token revoke ci", vec![problem("403 Forbidden", "forbidden", false, "not_applied")]),
@@ -49,11 +49,11 @@ async fn every_command_is_as_written() {
 }
 
 #[tokio::test]
-async fn the_new_token_is_alone_on_stdout() {
-    let server = Responder::start(vec![created()]).await;
+async fn stdout_contains_only_the_token() {
+    let server = MockServer::start(vec![created()]).await;
     let args = ["token", "create", "ci", "--role", "write"];
-    let (stdout, notes, result) = noted(&server.endpoint.to_string(), &args).await;
+    let (stdout, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
     result.unwrap();
     assert_eq!(stdout, format!("{SECRET}\n"));
-    assert!(!notes.contains("5ec7e7") && notes.starts_with("hearth: made ci (0123456789abcdef)"), "{notes}");
+    assert!(!notes.contains("5ec7e7") && notes.starts_with("hearth: created token ci (0123456789abcdef)"), "{notes}");
 }

@@ -1,4 +1,4 @@
-//! What happens to nodes: killed, paused, cut off, without power, without data.
+//! Fault injection: kills, pauses, partitions, power loss and data loss.
 
 use std::fs::{File, TryLockError};
 use std::time::{Duration, Instant};
@@ -8,35 +8,34 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use super::node::Node;
-use super::{Cluster, READY_BOUND};
+use super::{Cluster, READY_TIMEOUT};
 use crate::network::Network;
 use crate::power_loss::Disk;
 use crate::power_loss::rules::Loss;
 use crate::wall_clock;
 
 impl Cluster {
-    /// Cuts `nodes` off from all others until it is called again; those stay together, and so do the others. Clients
-    /// still reach everybody.
+    /// Partitions `nodes` from all other nodes until the next call. Nodes on the same side stay connected, and clients still reach every node.
     ///
     /// # Errors
-    /// When the links cannot be cut: see [`Links`](super::options::Links).
+    /// Fails if the cluster has no simulated network. See [`Links`](super::options::Links).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
-        let network = self.network.as_ref().context("the links between these nodes cannot be cut")?;
+        let network = self.network.as_ref().context("the cluster has no simulated network")?;
         network.partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
-    /// Keeps entries and snapshots from `nodes` until it is called again: they hear of their leader, and lag.
+    /// Withholds log entries and snapshots from `nodes` until the next call. They still receive heartbeats, but fall behind.
     ///
     /// # Errors
-    /// As [`Cluster::partition`].
+    /// See [`Cluster::partition`].
     pub fn starve(&self, nodes: &[usize]) -> Result<()> {
-        let network = self.network.as_ref().context("the links between these nodes cannot be cut")?;
-        network.starve(nodes.iter().map(|i| self.nodes[*i].name.clone()));
+        let network = self.network.as_ref().context("the cluster has no simulated network")?;
+        network.block_replication(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
-    /// The network between the nodes, if it can be disturbed.
+    /// Returns the simulated network between the nodes, if there is one.
     #[must_use]
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
@@ -45,16 +44,15 @@ impl Cluster {
     /// Kills node `i` with SIGKILL and reaps it.
     ///
     /// # Errors
-    /// When it cannot be reaped.
+    /// Fails if the process cannot be reaped.
     pub fn kill(&mut self, i: usize) -> Result<()> {
         self.nodes[i].kill()
     }
 
-    /// Kills all nodes with SIGKILL: first the signals, then the reaping, so that none sees the
-    /// others gone for longer than that takes.
+    /// Kills all nodes with SIGKILL. All are signalled before any is reaped, so that they die at nearly the same time.
     ///
     /// # Errors
-    /// When one cannot be signalled or reaped.
+    /// Fails if a process cannot be signalled or reaped.
     pub fn kill_all(&mut self) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.is_started()) {
             node.process()?.signal(Signal::KILL)?;
@@ -62,15 +60,14 @@ impl Cluster {
         self.nodes.iter_mut().try_for_each(Node::kill)
     }
 
-    /// Takes the power from `nodes` at one moment: their processes are killed, and their disks have what `loss`
-    /// leaves.
+    /// Cuts the power of `nodes` simultaneously. Their processes are killed, and their disks lose unsynced data according to `loss`.
     ///
     /// # Errors
-    /// When one has no disk that can lose its power, or cannot be killed.
-    pub fn lose_power(&mut self, nodes: &[usize], loss: Loss, random: &mut StdRng) -> Result<()> {
+    /// Fails if a node has no simulated disk or cannot be killed.
+    pub fn lose_power(&mut self, nodes: &[usize], loss: Loss, rng: &mut StdRng) -> Result<()> {
         for i in nodes {
             let disk = self.nodes[*i].disk.as_ref();
-            disk.with_context(|| format!("the disk of {} has power for ever", self.nodes[*i].name))?.cut();
+            disk.with_context(|| format!("{} has no simulated disk", self.nodes[*i].name))?.cut_power();
         }
         for node in nodes.iter().map(|i| &self.nodes[*i]).filter(|node| node.is_started()) {
             node.process()?.signal(Signal::KILL)?;
@@ -79,23 +76,23 @@ impl Cluster {
             let node = &mut self.nodes[*i];
             node.disk.iter().for_each(Disk::release);
             node.kill()?;
-            node.disk.iter_mut().try_for_each(|disk| disk.restore(loss, random))?;
+            node.disk.iter_mut().try_for_each(|disk| disk.restore(loss, rng))?;
         }
         Ok(())
     }
 
-    /// Stops node `i` from running (SIGSTOP): its connections stay open and nothing answers.
+    /// Pauses node `i` with SIGSTOP. Its connections stay open, but it does not respond.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the node is not running.
     pub fn pause(&self, i: usize) -> Result<()> {
         self.nodes[i].process()?.pause()
     }
 
-    /// Lets a paused node go on (SIGCONT).
+    /// Resumes a paused node with SIGCONT.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the node is not running.
     pub fn resume(&self, i: usize) -> Result<()> {
         self.nodes[i].process()?.signal(Signal::CONT)
     }
@@ -106,15 +103,15 @@ impl Cluster {
     /// exec, which can take seconds at idle priority. An ordinary restart waits for the lock by itself.
     ///
     /// # Errors
-    /// The lock is still held after [`READY_BOUND`].
+    /// The lock is still held after [`READY_TIMEOUT`].
     pub fn wait_released(&self, i: usize) -> Result<()> {
         let node = &self.nodes[i];
         if let Ok(lock) = File::open(node.data_dir.join("LOCK")) {
-            let deadline = Instant::now() + READY_BOUND;
+            let deadline = Instant::now() + READY_TIMEOUT;
             while matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)) {
                 ensure!(
                     Instant::now() < deadline,
-                    "{} is still locked after {READY_BOUND:?}",
+                    "{} is still locked after {READY_TIMEOUT:?}",
                     node.data_dir.display()
                 );
                 std::thread::sleep(Duration::from_millis(5));
@@ -123,10 +120,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes the data of node `i`, which does not run.
+    /// Deletes the data directory of the stopped node `i`.
     ///
     /// # Errors
-    /// When it runs, or its data cannot be removed.
+    /// Fails if the node is running or its data cannot be deleted.
     pub fn wipe(&mut self, i: usize) -> Result<()> {
         let node = &self.nodes[i];
         ensure!(!node.is_started(), "{} is running", node.name);
@@ -134,12 +131,12 @@ impl Cluster {
         std::fs::remove_dir_all(&node.data_dir).with_context(|| format!("remove the data of {}", node.name))
     }
 
-    /// From its next start on the wall clock of node `i` is ahead by `seconds`.
+    /// Sets the wall clock of node `i` ahead by `seconds`, effective from its next start.
     ///
     /// # Errors
-    /// When there is no C compiler.
+    /// Fails if no C compiler is available.
     pub fn set_wall_clock_ahead(&mut self, i: usize, seconds: i64) -> Result<()> {
-        self.nodes[i].environment = wall_clock::off_by(seconds, self.directory.path())?;
+        self.nodes[i].environment = wall_clock::skew_environment(seconds, self.directory.path())?;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Who belongs to a cluster: its founders, and those that come, move and go.
+//! Creating the bootstrap nodes, and adding, moving and retiring nodes.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 
 use super::Cluster;
-use super::node::{INITIAL_CLUSTER, Node, arguments, node_arguments};
+use super::node::{INITIAL_CLUSTER, Node, base_arguments, node_arguments};
 use super::options::{Links, Options};
 use crate::http::Client;
 use crate::network::{Network, Relay};
@@ -15,27 +15,26 @@ use crate::volume::Volume;
 use crate::{address, binary, credentials, seed};
 
 impl Cluster {
-    /// Makes everything ready for the first start of the nodes, and starts none. Each will be told the initial
-    /// members in another order: the order must not matter.
+    /// Prepares the nodes without starting them. Each node gets the initial members in a different order, which must not matter.
     ///
     /// # Errors
-    /// When the server cannot be built, or there is no room for its data.
+    /// Fails if the server cannot be built or the storage for its data cannot be created.
     pub fn prepare(options: Options) -> Result<Self> {
         binary::hearthd()?;
         seed::seed();
         let directory =
             tempfile::Builder::new().prefix("hearth-cluster-").tempdir().context("temporary directory")?;
-        let network = (options.links == Links::Cuttable).then(Network::new);
+        let network = (options.links == Links::Simulated).then(Network::new);
         let mut members = Vec::with_capacity(options.nodes);
         for number in 1..=options.nodes {
             let (name, peer) = (format!("n{number}"), address::free_address()?);
             let relay = network.as_ref().map(|network| network.relay(&name, peer)).transpose()?;
             members.push((name, address::free_address()?, peer, relay));
         }
-        let told = |(name, _, peer, relay): &(String, _, SocketAddr, Option<Relay>)| {
+        let member_entry = |(name, _, peer, relay): &(String, _, SocketAddr, Option<Relay>)| {
             format!("{name}={}", relay.as_ref().map_or(*peer, |relay| relay.address))
         };
-        let mut list: Vec<String> = members.iter().map(told).collect();
+        let mut list: Vec<String> = members.iter().map(member_entry).collect();
         let absent: Vec<String> = (options.nodes + 1..)
             .zip(&options.absent)
             .map(|(number, peer)| format!("n{number}={peer}"))
@@ -48,15 +47,15 @@ impl Cluster {
             cluster.token = Some(credentials::ADMIN_TOKEN);
         }
         for (name, http, peer, relay) in members {
-            let room = cluster.directory().join(format!("{name}-volume"));
+            let mount_point = cluster.directory().join(format!("{name}-volume"));
             let volume = match (options.volume_bytes, options.disk_bytes) {
-                (Some(bytes), _) => Some(Volume::mount(&room, bytes)?),
-                (None, Some(bytes)) => Some(Volume::mount_disk(&room, bytes)?),
+                (Some(bytes), _) => Some(Volume::mount(&mount_point, bytes)?),
+                (None, Some(bytes)) => Some(Volume::mount_disk(&mount_point, bytes)?),
                 (None, None) => None,
             };
-            let disk = options.power_loss.map(|names| Disk::mount(&room, names)).transpose()?;
-            let room = volume.as_ref().map(Volume::path).or(disk.as_ref().map(Disk::path));
-            let data_dir = room.unwrap_or(cluster.directory()).join(&name);
+            let disk = options.power_loss.map(|names| Disk::mount(&mount_point, names)).transpose()?;
+            let mount_point = volume.as_ref().map(Volume::path).or(disk.as_ref().map(Disk::path));
+            let data_dir = mount_point.unwrap_or(cluster.directory()).join(&name);
             let initial = [&list[..], &absent].concat().join(",");
             let arguments = node_arguments(&name, &data_dir, http, peer, &initial);
             let node =
@@ -95,33 +94,32 @@ impl Cluster {
         })
     }
 
-    /// Makes everything ready for a further node, which joins through those that run, and gives its index. It is not
-    /// started. `flags` are for it alone; `name` may be that of a node that it replaces.
+    /// Prepares an additional node that joins through the running nodes, and returns its index. The node is not started. `flags` apply only to this node. `name` may be the name of a node that it replaces.
     ///
     /// # Errors
-    /// When there is no address for it.
+    /// Fails if no free address is available.
     pub fn add_node(&mut self, name: &str, flags: &[&str]) -> Result<usize> {
         let (http, peer) = (address::free_address()?, address::free_address()?);
         let relay = self.network.as_ref().map(|network| network.relay(name, peer)).transpose()?;
         let present = self.nodes.iter().filter(|node| node.is_started());
-        let join: Vec<String> = present.map(|node| node.peer_told().to_string()).collect();
+        let join: Vec<String> = present.map(|node| node.advertised_peer().to_string()).collect();
         let data_dir = self.directory().join(format!("{name}-{}", self.nodes.len() + 1));
-        let mut arguments = arguments(name, &data_dir, http, peer);
+        let mut arguments = base_arguments(name, &data_dir, http, peer);
         arguments.extend(["--join".to_owned(), join.join(",")]);
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut node = self.new_node(name.to_owned(), data_dir, http, peer, arguments)?;
         node.relay = relay;
-        // One that it replaces may have its name.
+        // The node that it replaces may have the same name.
         node.log = self.directory().join(format!("{name}-{}.log", self.nodes.len() + 1));
-        node.set_flag("--peer-advertise", node.peer_told().to_string());
+        node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
     }
 
-    /// Gives `nodes`, which do not run, other addresses for all later starts. They are told where all founders are then.
+    /// Assigns new addresses to the stopped `nodes` for all later starts, and updates their list of bootstrap nodes.
     ///
     /// # Errors
-    /// When one runs, or there are no addresses.
+    /// Fails if one of the nodes is running or no free address is available.
     pub fn move_nodes(&mut self, nodes: &[usize]) -> Result<()> {
         for i in nodes {
             let (http, peer) = (address::free_address()?, address::free_address()?);
@@ -131,11 +129,11 @@ impl Cluster {
             node.relay = self.network.as_ref().map(|network| network.relay(&node.name, peer)).transpose()?;
             node.set_flag("--http-listen", http.to_string());
             node.set_flag("--peer-listen", peer.to_string());
-            node.set_flag("--peer-advertise", node.peer_told().to_string());
+            node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         }
         let has_list = |node: &&Node| node.arguments.iter().any(|argument| argument == INITIAL_CLUSTER);
-        let founders = self.nodes.iter().filter(has_list);
-        let list: Vec<String> = founders.map(|node| format!("{}={}", node.name, node.peer_told())).collect();
+        let bootstrap_nodes = self.nodes.iter().filter(has_list);
+        let list: Vec<String> = bootstrap_nodes.map(|node| format!("{}={}", node.name, node.advertised_peer())).collect();
         for i in nodes {
             let node = &mut self.nodes[*i];
             if has_list(&&*node) {
@@ -145,10 +143,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills node `i` if it runs. From now on no method that is about all nodes counts it.
+    /// Kills node `i` if it is running, and excludes it from all later cluster-wide operations.
     ///
     /// # Errors
-    /// When it cannot be reaped.
+    /// Fails if the process cannot be reaped.
     pub fn retire(&mut self, i: usize) -> Result<()> {
         self.nodes[i].is_retired = true;
         self.nodes[i].kill()

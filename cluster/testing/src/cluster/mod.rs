@@ -19,23 +19,21 @@ use self::node::Node;
 use self::options::Options;
 use crate::network::Network;
 
-/// How long nodes may take until all are ready, also on a machine busy with a build.
-pub const READY_BOUND: Duration = Duration::from_secs(60);
-/// How long a graceful stop may take.
-pub const STOP_BOUND: Duration = Duration::from_secs(30);
+/// Maximum time for all nodes to become ready, even on a machine that is busy with a build.
+pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for a graceful shutdown.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Real `hearthd` processes that form one cluster.
 ///
-/// Invariants: every process is a child of this one and dies with it; node `i` keeps its name,
-/// directory and flags for the cluster's whole life, and its addresses until it is moved; no process runs when this is
-/// gone.
+/// Invariants: every process is a child of this process and dies with it. Node `i` keeps its name, directory and flags for the lifetime of the cluster, and its addresses until it is moved. Dropping the cluster kills all processes.
 #[derive(Debug)]
 pub struct Cluster {
     // Dropped before the directory that the processes write to.
     nodes: Vec<Node>,
-    /// Absent when the nodes reach each other directly.
+    /// `None` if the nodes connect to each other directly.
     network: Option<Network>,
-    /// For each node, beside those of its own.
+    /// Flags common to all nodes.
     flags: Vec<String>,
     /// The admin token, if the nodes require authentication.
     token: Option<&'static str>,
@@ -46,8 +44,7 @@ impl Cluster {
     /// Starts the nodes and waits until all of them are ready.
     ///
     /// # Errors
-    /// When the server cannot be built or started, or when a node is not ready within
-    /// [`READY_BOUND`]; the end of each node's log is in the message.
+    /// Fails if the server cannot be built or started, or if a node is not ready within [`READY_TIMEOUT`]. The error includes the end of each node's log.
     pub async fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
         cluster.restart_all().await?;
@@ -55,92 +52,92 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The nodes that are not retired, by index.
+    /// Returns the indexes of the nodes that are not retired.
     #[must_use]
     pub fn present(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|i| !self.nodes[*i].is_retired).collect()
     }
 
-    /// Node `i`, counted from 0.
+    /// Returns the node at the zero-based index `i`.
     #[must_use]
     pub fn node(&self, i: usize) -> &Node {
         &self.nodes[i]
     }
 
-    /// All nodes, running or not.
+    /// Returns all nodes, whether running or not.
     #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The nodes that were started, and not killed or terminated since.
+    /// Returns the nodes that have been started and not killed or terminated since.
     #[must_use]
     pub fn running(&self) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.is_started()).collect()
     }
 
-    /// Where the nodes answer HTTP, running or not, for a client of the whole cluster.
+    /// Returns the HTTP endpoints of all nodes that are not retired, whether running or not.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.nodes.iter().filter(|node| !node.is_retired).map(|node| Endpoint::from(node.http)).collect()
     }
 
-    /// Where data and logs lie.
+    /// Returns the directory that contains the data and logs.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Keeps data and logs when this is dropped, and gives their directory.
+    /// Preserves the data and logs when the cluster is dropped, and returns their directory.
     pub fn keep(&mut self) -> &Path {
         self.directory.disable_cleanup(true);
         self.directory.path()
     }
 
-    /// Asks node `i` to stop (SIGTERM) and waits until it has.
+    /// Sends SIGTERM to node `i` and waits for it to exit.
     ///
     /// # Errors
-    /// When it was not running or has not stopped within [`STOP_BOUND`].
+    /// Fails if the node is not running or does not exit within [`STOP_TIMEOUT`].
     pub async fn terminate(&mut self, i: usize) -> Result<ExitStatus> {
         self.nodes[i].process()?.signal(Signal::TERM)?;
         self.wait_stopped(i).await
     }
 
-    /// Waits until node `i` has ended by itself.
+    /// Waits for node `i` to exit on its own.
     ///
     /// # Errors
-    /// When it was not running or has not stopped within [`STOP_BOUND`].
+    /// Fails if the node is not running or does not exit within [`STOP_TIMEOUT`].
     pub async fn wait_stopped(&mut self, i: usize) -> Result<ExitStatus> {
         let process = self.nodes[i].process.take();
         let mut process = process.with_context(|| format!("{} is not running", self.nodes[i].name))?;
-        let stopped = process.wait_exit(STOP_BOUND).await;
+        let stopped = process.wait_exit(STOP_TIMEOUT).await;
         self.explain(stopped)
     }
 
-    /// How node `i` ended by itself, if it did.
-    pub fn ended(&mut self, i: usize) -> Option<ExitStatus> {
-        self.nodes[i].ended()
+    /// Returns the exit status of node `i` if it has exited on its own.
+    pub fn exit_status(&mut self, i: usize) -> Option<ExitStatus> {
+        self.nodes[i].exit_status()
     }
 
-    /// From its next start on node `i` has this flag, too.
+    /// Adds a flag to node `i`, effective from its next start.
     pub fn add_flag(&mut self, i: usize, flag: impl Into<String>) {
         self.nodes[i].arguments.push(flag.into());
     }
 
-    /// From its next start on node `i` does not have it any more.
+    /// Removes a flag from node `i`, effective from its next start.
     pub fn remove_flag(&mut self, i: usize, flag: &str) {
         self.nodes[i].arguments.retain(|argument| argument != flag);
     }
 
-    /// From its next start on node `i` runs `program`; `None`: the server that the sources make.
+    /// Sets the executable of node `i`, effective from its next start. `None` selects the server under test.
     pub fn set_program(&mut self, i: usize, program: Option<&Path>) {
         self.nodes[i].program = program.map(Path::to_owned);
     }
 
-    /// Starts node `i` again, with its data, and waits for nothing.
+    /// Starts node `i` with its existing data, without waiting for it.
     ///
     /// # Errors
-    /// When it is already running.
+    /// Fails if the node is already running.
     pub fn spawn(&mut self, i: usize) -> Result<()> {
         self.nodes[i].start()
     }
@@ -153,19 +150,19 @@ impl Cluster {
         self.nodes[i].start_with(configure)
     }
 
-    /// Starts node `i` again, with its data, and waits until it is ready.
+    /// Starts node `i` with its existing data, and waits until it is ready.
     ///
     /// # Errors
-    /// When it is already running or not ready within [`READY_BOUND`].
+    /// Fails if the node is already running or is not ready within [`READY_TIMEOUT`].
     pub async fn restart(&mut self, i: usize) -> Result<()> {
         self.nodes[i].start()?;
         self.wait_ready().await
     }
 
-    /// Starts all nodes that do not run, and waits until all are ready.
+    /// Starts all stopped nodes, and waits until all nodes are ready.
     ///
     /// # Errors
-    /// When one cannot be started or is not ready within [`READY_BOUND`].
+    /// Fails if a node cannot be started or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
         for node in self.nodes.iter_mut().filter(|node| !node.is_started() && !node.is_retired) {
             node.start()?;

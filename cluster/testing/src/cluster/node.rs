@@ -1,4 +1,4 @@
-//! One member of a cluster, and how it is started.
+//! A single node of a test cluster and its command line.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,67 +13,67 @@ use crate::power_loss::Disk;
 use crate::process::{self, Process};
 use crate::volume::Volume;
 
-/// The flag with the names and peer addresses of all founders.
+/// Flag that lists the names and peer addresses of all bootstrap nodes.
 pub(super) const INITIAL_CLUSTER: &str = "--initial-cluster";
 
-/// One member: where it lives, and its process while it runs.
+/// A node of a test cluster: its configuration and, while it is running, its process.
 #[derive(Debug)]
 pub struct Node {
-    /// Its name: n1, n2, ….
+    /// Node name: n1, n2, ….
     pub name: String,
-    /// Where it serves HTTP; the same across restarts, unless it is moved.
+    /// HTTP listen address. It stays the same across restarts unless the node is moved.
     pub http: SocketAddr,
-    /// Where it listens to its peers; as above.
+    /// Peer listen address. It stays the same across restarts unless the node is moved.
     pub peer: SocketAddr,
-    /// How they reach it, when not there.
+    /// Relay through which peers reach the node, if the network is simulated.
     pub(super) relay: Option<Relay>,
-    /// Whether it is to run no more.
+    /// Whether the node is permanently stopped.
     pub(super) is_retired: bool,
-    /// Its data directory.
+    /// Data directory.
     pub data_dir: PathBuf,
-    /// Its stdout and stderr, appended to across restarts.
+    /// File that receives stdout and stderr. It is appended to across restarts.
     pub log: PathBuf,
-    /// Talks to it.
+    /// HTTP client for this node.
     pub client: Client,
-    /// All arguments that it is started with.
+    /// Command-line arguments.
     pub arguments: Vec<String>,
-    /// Variables that it is started with.
+    /// Additional environment variables.
     pub(super) environment: Vec<(String, String)>,
-    /// Another `hearthd` than that of the sources.
+    /// Executable to run instead of the server under test.
     pub(super) program: Option<PathBuf>,
     // Dropped before the volume that it writes to.
     pub(super) process: Option<Process>,
-    /// The file system that its data directory is on, when it has one of its own.
+    /// Dedicated file system for the data directory, if any.
     pub volume: Option<Volume>,
-    /// The same when it can lose its power.
+    /// Simulated disk for the data directory that supports power loss, if any.
     pub disk: Option<Disk>,
 }
 
 impl Node {
-    /// The running process.
+    /// Returns the running process.
     ///
     /// # Errors
-    /// When the node was killed or terminated and not restarted.
+    /// Fails if the node was killed or terminated and has not been restarted.
     pub fn process(&self) -> Result<&Process> {
         self.process.as_ref().with_context(|| format!("{} is not running", self.name))
     }
 
-    /// Whether it was started and not killed or terminated since.
+    /// Returns whether the node has been started and not killed or terminated since.
     #[must_use]
     pub fn is_started(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Where the others reach it.
+    /// Returns the address at which peers reach this node.
     #[must_use]
-    pub fn peer_told(&self) -> SocketAddr {
+    pub fn advertised_peer(&self) -> SocketAddr {
         self.relay.as_ref().map_or(self.peer, |relay| relay.address)
     }
 
-    /// Has it start with this value of a flag from now on.
+    /// Sets the value of a flag for all later starts.
     pub(super) fn set_flag(&mut self, flag: &str, value: String) {
         match self.arguments.iter().position(|argument| argument == flag) {
-            Some(at) => self.arguments[at + 1] = value,
+            Some(index) => self.arguments[index + 1] = value,
             None => self.arguments.extend([flag.to_owned(), value]),
         }
     }
@@ -103,12 +103,12 @@ impl Node {
         }
     }
 
-    /// How its process ended by itself, if it did.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited on its own.
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.process.as_mut().and_then(|process| process.exit_status().ok().flatten())
     }
 
-    /// Whether `path` answers 200; else what it answers.
+    /// Succeeds if `GET path` returns 200. Otherwise, the error describes the response.
     pub(super) async fn probe(&self, path: &str) -> Result<(), String> {
         match self.client.get(path).await {
             Ok(reply) if reply.status == 200 => Ok(()),
@@ -118,7 +118,7 @@ impl Node {
     }
 }
 
-/// The arguments of a node that forms or rejoins the cluster `initial` (`n1=host:port,…`).
+/// Returns the arguments of a node that bootstraps or rejoins the cluster `initial` (`n1=host:port,…`).
 #[must_use]
 pub fn node_arguments(
     name: &str,
@@ -127,13 +127,13 @@ pub fn node_arguments(
     peer: SocketAddr,
     initial: &str,
 ) -> Vec<String> {
-    let mut arguments = arguments(name, data_dir, http, peer);
+    let mut arguments = base_arguments(name, data_dir, http, peer);
     arguments.extend([INITIAL_CLUSTER.to_owned(), initial.to_owned()]);
     arguments
 }
 
-/// Those of any node.
-pub(super) fn arguments(name: &str, data_dir: &Path, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
+/// Returns the arguments that every node needs.
+pub(super) fn base_arguments(name: &str, data_dir: &Path, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
     let pairs = [
         ("--name", name.to_owned()),
         ("--data-dir", data_dir.display().to_string()),

@@ -1,49 +1,46 @@
-//! What a cluster is made of.
+//! Configuration of a test cluster.
 
 use std::net::SocketAddr;
 
-use crate::power_loss::rules::Names;
+use crate::power_loss::rules::DirectorySemantics;
 
-/// How a cluster is started.
+/// Options for starting a cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Number of nodes, named n1, n2, ….
     pub nodes: usize,
-    /// Flags for every node, beside those for names, addresses and directories.
+    /// Flags for every node, in addition to those for names, addresses and directories.
     pub flags: Vec<String>,
-    /// Bytes of a file system of its own for each node's data; needs root. `None`: the temporary
-    /// directory's.
+    /// Size in bytes of a dedicated file system for each node's data. Needs root. If `None`, the data is stored in the temporary directory.
     pub volume_bytes: Option<u64>,
-    /// The same on a disk of its own, which can be frozen: see [`freeze`](crate::volume::Volume::freeze).
+    /// Like `volume_bytes`, but on a dedicated block device that can be frozen. See [`freeze`](crate::volume::Volume::freeze).
     pub disk_bytes: Option<u64>,
-    /// The same on a disk in memory that can lose its power, with these rules: see
-    /// [`lose_power`](super::Cluster::lose_power).
-    pub power_loss: Option<Names>,
-    /// Peer addresses of further initial members, named after the others, that are never started.
+    /// If set, each node's data is on an in-memory disk that simulates power loss with these rules. See [`lose_power`](super::Cluster::lose_power).
+    pub power_loss: Option<DirectorySemantics>,
+    /// Peer addresses of additional initial members that are never started. Their names continue the numbering.
     pub absent: Vec<SocketAddr>,
-    /// How the nodes reach each other.
+    /// Kind of network between the nodes.
     pub links: Links,
     /// Whether requests need a token. The cluster's own clients then send an admin token.
     pub authentication: bool,
 }
 
-/// How nodes reach each other.
+/// The kind of network between the nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Links {
-    /// At the addresses that they listen on.
+    /// Nodes connect directly to each other's listen addresses.
     #[default]
     Direct,
-    /// Through relays that can be cut: see [`partition`](super::Cluster::partition).
-    Cuttable,
+    /// Nodes connect through relays that can simulate partitions. See [`partition`](super::Cluster::partition).
+    Simulated,
 }
 
-/// Flags for a test of something else than elections: a leader that stands still for 3 s, or an fsync that takes as long,
-/// costs none.
-pub const STEADY: [&str; 3] =
+/// Flags for tests that are not about elections. With them, a leader or an fsync that stalls for 3 s does not cause an election.
+pub const STABLE_LEADER_FLAGS: [&str; 3] =
     ["--raft-election-timeout-min=4s", "--raft-election-timeout-max=6s", "--storage-stall-timeout=9s"];
 
 impl Default for Options {
-    /// Three nodes with the default settings.
+    /// Returns the options for three nodes with default settings.
     fn default() -> Self {
         Self {
             nodes: 3,

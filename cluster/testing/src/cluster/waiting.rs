@@ -1,34 +1,34 @@
-//! Waiting until a cluster is as a test needs it.
+//! Waiting for a cluster to reach a given state.
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{Cluster, READY_BOUND};
+use super::{Cluster, READY_TIMEOUT};
 use crate::process::log_tail;
 use crate::wait;
 
 impl Cluster {
-    /// Waits until a running node says that it leads, and gives its index.
+    /// Waits until a running node reports that it is the leader, and returns its index.
     ///
     /// # Errors
-    /// When none does within [`READY_BOUND`].
+    /// Fails if no node does so within [`READY_TIMEOUT`].
     pub async fn leader(&mut self) -> Result<usize> {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|i| self.nodes[*i].is_started()).collect();
         self.leader_among(&running).await
     }
 
-    /// Waits until one of `candidates` says that it leads, and gives its index.
+    /// Waits until one of `candidates` reports that it is the leader, and returns its index.
     ///
     /// # Errors
-    /// When none does within [`READY_BOUND`].
+    /// Fails if no candidate does so within [`READY_TIMEOUT`].
     pub async fn leader_among(&mut self, candidates: &[usize]) -> Result<usize> {
         let nodes = &self.nodes;
-        let found = wait::until(READY_BOUND, "a leader", async || {
+        let found = wait::until(READY_TIMEOUT, "a leader", async || {
             for i in candidates {
                 if nodes[*i].client.get("leader").await.is_ok_and(|reply| reply.status == 200) {
                     return Ok(*i);
                 }
             }
-            Err(format!("none of the nodes {candidates:?}, counted from 0, says that it leads"))
+            Err(format!("none of the nodes at indexes {candidates:?} is the leader"))
         });
         let found = found.await;
         self.explain(found)
@@ -37,7 +37,7 @@ impl Cluster {
     /// Waits until every node that was started is ready.
     ///
     /// # Errors
-    /// When one is not within [`READY_BOUND`], or, at once, when one has ended.
+    /// Fails if a node is not ready within [`READY_TIMEOUT`], or immediately if a node has exited.
     pub async fn wait_ready(&mut self) -> Result<()> {
         self.wait_ok("readyz").await
     }
@@ -49,13 +49,13 @@ impl Cluster {
     /// network. Only the log shows it, so this returns immediately with `--log-level=error`.
     ///
     /// # Errors
-    /// The addresses are not committed within [`READY_BOUND`].
+    /// The addresses are not committed within [`READY_TIMEOUT`].
     pub async fn wait_addresses(&mut self) -> Result<()> {
         if self.flags.iter().any(|flag| flag == "--log-level=error") {
             return Ok(());
         }
         let nodes = self.running();
-        let committed = wait::until(READY_BOUND, "all member addresses are committed", async || {
+        let committed = wait::until(READY_TIMEOUT, "all member addresses are committed", async || {
             let mut changes = String::new();
             for node in &nodes {
                 let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
@@ -76,10 +76,10 @@ impl Cluster {
     /// See [`Cluster::wait_ready`].
     pub async fn wait_ok(&mut self, path: &str) -> Result<()> {
         let nodes = &mut self.nodes;
-        let ready = wait::until(READY_BOUND, "all nodes ready", async || {
+        let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
             for node in nodes.iter_mut().filter(|node| node.is_started()) {
-                if let Some(status) = node.ended() {
-                    return Ok(Err(anyhow!("{} ended by itself with {status}", node.name)));
+                if let Some(status) = node.exit_status() {
+                    return Ok(Err(anyhow!("{} exited unexpectedly with {status}", node.name)));
                 }
                 node.probe(path).await?;
             }
@@ -89,14 +89,13 @@ impl Cluster {
         self.explain(ready)
     }
 
-    /// Waits until every running node has applied the same last log index, and gives it. Only
-    /// meaningful while nothing is written.
+    /// Waits until all running nodes have the same applied index, and returns it. Meaningful only while there are no writes.
     ///
     /// # Errors
-    /// When they differ still after [`READY_BOUND`].
+    /// Fails if the indexes still differ after [`READY_TIMEOUT`].
     pub async fn wait_converged(&mut self) -> Result<u64> {
         let nodes = &self.nodes;
-        let converged = wait::until(READY_BOUND, "all nodes at the same applied index", async || {
+        let converged = wait::until(READY_TIMEOUT, "all nodes at the same applied index", async || {
             let mut indexes = Vec::new();
             for node in nodes.iter().filter(|node| node.is_started()) {
                 let index = node.client.metric("hearth_raft_applied_index").await;
@@ -111,14 +110,13 @@ impl Cluster {
         self.explain(converged)
     }
 
-    /// Waits until every node has applied the same last log index, and gives it with the hash of the state
-    /// there. Only meaningful while nothing is written.
+    /// Waits until all nodes have the same applied index, and returns it with the state hash at that index. Meaningful only while there are no writes.
     ///
     /// # Errors
-    /// When their states differ, or their indexes still after [`READY_BOUND`].
+    /// Fails if the state hashes differ, or if the indexes still differ after [`READY_TIMEOUT`].
     pub async fn wait_equal(&mut self) -> Result<(u64, String)> {
         let nodes = &self.nodes;
-        let equal = wait::until(READY_BOUND, "all members at one log index", async || {
+        let equal = wait::until(READY_TIMEOUT, "all members at the same applied index", async || {
             let mut states = Vec::new();
             for node in nodes.iter().filter(|node| !node.is_retired) {
                 states.push(node.client.state().await.map_err(|error| format!("{}: {error:#}", node.name))?);
@@ -135,7 +133,7 @@ impl Cluster {
         self.explain(equal)
     }
 
-    /// Adds the end of each node's log to a failure, and keeps the directory.
+    /// Adds the end of each node's log to an error, and preserves the cluster's directory.
     pub(crate) fn explain<T>(&mut self, result: Result<T>) -> Result<T> {
         result.with_context(|| {
             self.directory.disable_cleanup(true);

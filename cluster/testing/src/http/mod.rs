@@ -1,5 +1,4 @@
-//! Plain HTTP to one node. No retries, no failover, no redirects: a fault test must know which node
-//! answered what, and a write sent twice would look like the server's mistake.
+//! A minimal HTTP client for a single node, without retries, failover or redirects. A fault test must know which node sent each response, and a duplicated write would look like a server bug.
 
 pub mod raw;
 
@@ -22,7 +21,7 @@ use tokio::time::timeout;
 
 use crate::events::Events;
 
-/// Above a node's own request timeout (5 s by default), so that it is the node that gives up first.
+/// Longer than the server's request timeout (5 s by default), so that the server times out first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const JSON: (&str, &str) = ("content-type", "application/json");
@@ -30,39 +29,39 @@ const TEXT: (&str, &str) = ("content-type", "text/plain");
 /// Maximum wait for the headers of a watch stream, which may be opened on a paused node.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What is known about a write after its answer, or after the lack of one.
+/// The outcome of a write as observed by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Answered 2xx: it is on disk on a majority.
+    /// The response was 2xx, so the write is durable on a majority of nodes.
     Acknowledged,
-    /// Refused before it was proposed, or never sent: it must not show up.
+    /// The write was never sent, or was rejected before being proposed. It must not take effect.
     NotApplied,
-    /// Perhaps applied, at most once: a time-out, a broken connection, or the node said so.
+    /// The write may have been applied, at most once. The request timed out, the connection broke, or the node reported an unknown outcome.
     Unknown,
 }
 
-/// An answer, read completely.
+/// A fully buffered HTTP response.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// The HTTP status.
     pub status: u16,
     /// The headers.
     pub headers: HeaderMap,
-    /// The whole body.
+    /// The complete body.
     pub body: Vec<u8>,
 }
 
 impl Reply {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When it is not JSON; status and body are in the message.
+    /// The body is not valid JSON. The message includes the status and the body.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("no JSON in {} {}", self.status, self.text()))
+            .with_context(|| format!("response is not valid JSON: {} {}", self.status, self.text()))
     }
 
-    /// The body as text, with what is not UTF-8 replaced.
+    /// Returns the body as text, replacing invalid UTF-8.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -74,14 +73,14 @@ impl Reply {
         self.json().is_ok_and(|problem| problem["code"] == code)
     }
 
-    /// A header's value, or `""`.
+    /// Returns the value of a header, or `""` if it is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 }
 
-/// Talks to one node.
+/// An HTTP client for a single node.
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: legacy::Client<HttpConnector, Full<Bytes>>,
@@ -91,7 +90,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the node that listens on `address`.
+    /// Creates a client for the node that listens on `address`.
     ///
     /// # Errors
     /// `address` is not valid in a URL.
@@ -99,14 +98,14 @@ impl Client {
         Self::with_timeout(address, REQUEST_TIMEOUT)
     }
 
-    /// The same for a node with another request timeout: `timeout` is how long its answers may take.
+    /// Creates a client with a custom response timeout, for a node with a non-default request timeout.
     ///
     /// # Errors
-    /// As [`Client::new`].
+    /// See [`Client::new`].
     pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        // The pool repeats a request only if an idle connection closed before any of it was written.
+        // The pool retries a request only if an idle connection closed before any bytes were written.
         let pool = legacy::Client::builder(TokioExecutor::new()).build(connector);
         let authority = address.to_string().parse().with_context(|| format!("use {address} in a URL"))?;
         Ok(Self { pool, authority, timeout, token: None })
@@ -136,15 +135,15 @@ impl Client {
     /// Sends a request without a body.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn send(&self, method: Method, url: String) -> Result<Reply> {
         self.request(method, &url, &[], "").await
     }
 
-    /// `{method} /{path}` with `path`, headers and body as they stand.
+    /// Sends `{method} /{path}`. The path, headers and body are sent verbatim.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn request(
         &self,
         method: Method,
@@ -154,9 +153,9 @@ impl Client {
     ) -> Result<Reply> {
         let body = body.into();
         let exchange = async {
-            let (head, body) = self.open(method.clone(), path, headers, body).await?.into_parts();
+            let (parts, body) = self.open(method.clone(), path, headers, body).await?.into_parts();
             let body = body.collect().await?.to_bytes().into();
-            Ok(Reply { status: head.status.as_u16(), headers: head.headers, body })
+            Ok(Reply { status: parts.status.as_u16(), headers: parts.headers, body })
         };
         let reply = timeout(self.timeout, exchange)
             .await
@@ -164,7 +163,7 @@ impl Client {
         reply.flatten().with_context(|| format!("{method} {path} on {}", self.authority))
     }
 
-    fn head(&self, method: Method, path: &str) -> http::request::Builder {
+    fn request_builder(&self, method: Method, path: &str) -> http::request::Builder {
         let url = format!("http://{}/{}", self.authority, path.strip_prefix('/').unwrap_or(path));
         let mut request = Request::builder().method(method).uri(url);
         if let Some(token) = &self.token {
@@ -184,7 +183,7 @@ impl Client {
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Response<Incoming>> {
-        let request = self.head(method, path);
+        let request = self.request_builder(method, path);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         Ok(self.pool.request(request.body(Full::new(body))?).await?)
     }
@@ -198,35 +197,35 @@ impl Client {
     pub async fn abandon(&self, method: Method, path: &str, until: impl Future<Output = ()>) -> Result<()> {
         let socket = tokio::net::TcpStream::connect(self.authority.as_str()).await?;
         let (mut sender, connection) = h2::client::handshake(socket).await?;
-        let _stream = sender.send_request(self.head(method, path).body(())?, true)?;
+        let _stream = sender.send_request(self.request_builder(method, path).body(())?, true)?;
         tokio::select! {
             closed = connection => Ok(closed?),
             () = until => Ok(()),
         }
     }
 
-    /// `GET /{path}` with `path` as it stands, query and all.
+    /// Sends `GET /{path}`. The path is sent verbatim and may include a query string.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn get(&self, path: &str) -> Result<Reply> {
         self.request(Method::GET, path, &[], "").await
     }
 
-    /// `GET /{path}` that must answer 200 with JSON.
+    /// Sends `GET /{path}` and parses the response as JSON.
     ///
     /// # Errors
-    /// On any other answer.
+    /// The response is not a 200 with a JSON body.
     pub async fn get_json(&self, path: &str) -> Result<Value> {
         let reply = self.get(path).await?;
         ensure!(reply.status == 200, "GET {path}: {} {}", reply.status, reply.text());
         reply.json()
     }
 
-    /// Watches the keys that begin with `prefix`, behind `last_id`; from now on when that is empty.
+    /// Watches the keys with `prefix`, resuming after `last_id`. If `last_id` is empty, only new events are delivered.
     ///
     /// # Errors
-    /// When the node cannot be reached or does not answer 200.
+    /// The node is unreachable, or the status is not 200.
     pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<Events> {
         let path = format!("v1/watch?prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC));
         let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
@@ -242,86 +241,86 @@ impl Client {
         Events::new(response.await?.with_context(|| format!("GET {path}"))?)
     }
 
-    /// `PUT /age` with `body` as it stands, JSON or not.
+    /// Sends `PUT /age` with `body` verbatim, even if it is not valid JSON.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn put_age_body(&self, body: Vec<u8>) -> Result<Reply> {
         self.request(Method::PUT, "age", &[JSON], body).await
     }
 
-    /// Appends an age to a name.
+    /// Appends an age to the age list of `name`.
     pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
         outcome(self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes()).await)
     }
 
-    /// Appends an age to a name, however often it is sent with this idempotency key.
+    /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied only once.
     pub async fn put_age_once(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
         let body = json!({ "name": name, "age": age }).to_string();
         outcome(self.request(Method::PUT, "age", &[JSON, (IDEMPOTENCY_KEY, idempotency_key)], body).await)
     }
 
-    /// A name's ages in the order of their insertion, linearizable.
+    /// Returns the age list of `name` in insertion order, using a linearizable read.
     ///
     /// # Errors
-    /// When the answer is not 200 with a list of `[name, age]` pairs of this very name.
+    /// The response is not a 200 with a list of `[name, age]` pairs for this name.
     pub async fn ages(&self, name: &str) -> Result<Vec<u8>> {
         let reply = self.send(Method::GET, self.url(&["age", name])).await?;
         ensure!(reply.status == 200, "GET /age/{name}: {} {}", reply.status, reply.text());
-        let pairs: Vec<(String, u8)> = serde_json::from_slice(&reply.body).context("a list of pairs")?;
-        ensure!(pairs.iter().all(|(of, _)| of == name), "ages of another name in {pairs:?}");
+        let pairs: Vec<(String, u8)> = serde_json::from_slice(&reply.body).context("parse the list of pairs")?;
+        ensure!(pairs.iter().all(|(pair_name, _)| pair_name == name), "response contains ages for a different name: {pairs:?}");
         Ok(pairs.into_iter().map(|(_, age)| age).collect())
     }
 
-    /// Puts a value under a key. The key's slashes stay slashes.
+    /// Sets the value of a key. Slashes in the key are not percent-encoded.
     pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
         outcome(self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned()).await)
     }
 
-    /// Puts a value under a key, however often it is sent with this idempotency key.
+    /// Sets the value of a key. Retries with the same idempotency key are applied only once.
     pub async fn put_key_once(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
         let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
         outcome(self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned()).await)
     }
 
-    /// Deletes a key, and says what became of that.
+    /// Deletes a key and returns the outcome.
     pub async fn remove_key(&self, key: &str) -> Outcome {
         outcome(self.send(Method::DELETE, self.key_url(key)).await)
     }
 
-    /// Puts a value under a key, and gives the whole answer.
+    /// Sets the value of a key and returns the full response.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn put_key_reply(&self, key: &str, value: &str) -> Result<Reply> {
         self.request(Method::PUT, &self.key_url(key), &[], value.to_owned()).await
     }
 
-    /// Deletes a key, and gives the status of the answer.
+    /// Deletes a key and returns the response status.
     ///
     /// # Errors
-    /// When no complete answer came.
+    /// No complete response was received.
     pub async fn delete_key(&self, key: &str) -> Result<u16> {
         Ok(self.send(Method::DELETE, self.key_url(key)).await?.status)
     }
 
-    /// A key's value, linearizable; `None` when there is none.
+    /// Returns the value of a key using a linearizable read, or `None` if the key does not exist.
     ///
     /// # Errors
-    /// When the answer is neither 200 nor 404.
+    /// The status is neither 200 nor 404.
     pub async fn key(&self, key: &str) -> Result<Option<String>> {
-        self.key_at(self.key_url(key)).await
+        self.get_value(self.key_url(key)).await
     }
 
-    /// A key's value as this node itself holds it (`consistency=local`); `None` when there is none.
+    /// Returns the value of a key from this node's local state (`consistency=local`), or `None` if the key does not exist.
     ///
     /// # Errors
-    /// When the answer is neither 200 nor 404.
+    /// The status is neither 200 nor 404.
     pub async fn key_local(&self, key: &str) -> Result<Option<String>> {
-        self.key_at(self.key_url(key) + "?consistency=local").await
+        self.get_value(self.key_url(key) + "?consistency=local").await
     }
 
-    async fn key_at(&self, url: String) -> Result<Option<String>> {
+    async fn get_value(&self, url: String) -> Result<Option<String>> {
         let reply = self.get(&url).await?;
         match reply.status {
             200 => Ok(Some(reply.text())),
@@ -330,31 +329,31 @@ impl Client {
         }
     }
 
-    /// What the node says of its own state: the log index that it has applied, and the state's hash there.
+    /// Returns the node's applied index and its state hash at that index.
     ///
     /// # Errors
-    /// When it does not answer, or does not know the membership yet.
+    /// The node does not respond, or does not know the membership yet.
     pub async fn state(&self) -> Result<(u64, String)> {
         let status = self.get_json("v1/cluster").await?;
         let name = status["node"].as_str().context("node")?;
         let members = status["members"].as_array().context("members")?;
-        let own = members.iter().find(|member| member["name"] == name).context("not among the members")?;
-        let index = own["applied_index"].as_u64().context("applied_index")?;
-        Ok((index, own["state_hash"].as_str().context("state_hash")?.to_owned()))
+        let local_member = members.iter().find(|member| member["name"] == name).context("the node is not in the member list")?;
+        let index = local_member["applied_index"].as_u64().context("applied_index")?;
+        Ok((index, local_member["state_hash"].as_str().context("state_hash")?.to_owned()))
     }
 
-    /// The value of a metric that counts in whole numbers, summed over its label sets.
+    /// Returns the value of an integer metric, summed over its label sets.
     ///
     /// # Errors
-    /// When `/metrics` does not answer 200 or has no such metric.
+    /// `/metrics` does not return 200, or does not contain the metric.
     pub async fn metric(&self, name: &str) -> Result<u64> {
         metric_sum(&self.metrics().await?, name).with_context(|| format!("no metric {name}"))
     }
 
-    /// All metrics, in Prometheus' text format.
+    /// Returns all metrics in the Prometheus text format.
     ///
     /// # Errors
-    /// When `/metrics` does not answer 200.
+    /// `/metrics` does not return 200.
     pub async fn metrics(&self) -> Result<String> {
         let reply = self.get("metrics").await?;
         ensure!(reply.status == 200, "GET /metrics: {}", reply.status);
@@ -367,9 +366,9 @@ impl Client {
     }
 }
 
-/// What an answer says about a write. Whatever is not clearly the one or the other is unknown.
-fn outcome(answer: Result<Reply>) -> Outcome {
-    match answer {
+/// Classifies the response to a write. Any ambiguous result is `Unknown`.
+fn outcome(response: Result<Reply>) -> Outcome {
+    match response {
         Ok(reply) if (200..300).contains(&reply.status) => Outcome::Acknowledged,
         Ok(reply) => match reply.json() {
             Ok(problem) if problem["outcome"] == "not_applied" => Outcome::NotApplied,
@@ -380,8 +379,7 @@ fn outcome(answer: Result<Reply>) -> Outcome {
     }
 }
 
-/// The sum of a metric over its label sets in what [`Client::metrics`] gives, or nothing when there is
-/// none that reads as a `T`.
+/// Sums a metric over its label sets in the output of [`Client::metrics`]. Returns `None` if no sample parses as a `T`.
 #[must_use]
 pub fn metric_sum<T: FromStr + Add<Output = T>>(text: &str, name: &str) -> Option<T> {
     let values = text.lines().filter_map(|line| {
@@ -408,7 +406,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_without_a_response_is_unknown_unless_the_connection_was_refused() {
+    async fn write_without_response_is_unknown_unless_connection_refused() {
         let refused = Client::new(SocketAddr::from(([127, 0, 0, 1], 1))).unwrap();
         assert_eq!(refused.put_key("k", "v").await, Outcome::NotApplied);
 

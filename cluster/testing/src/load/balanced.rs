@@ -1,5 +1,4 @@
-//! Clients that go through whatever node is ready, as behind a load balancer, on connections that are kept. Nothing is
-//! sent twice, so that each request that fails shows.
+//! Clients that send requests to any ready node over keep-alive connections, as a load balancer would. Requests are never retried, so every failure is visible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,64 +10,63 @@ use hearth_cli::load::Requester;
 use hearth_cli::load::http1::{self, Connection};
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, READY_BOUND};
+use crate::cluster::{Cluster, READY_TIMEOUT};
 use crate::load::Load;
 use crate::wait;
 
-/// How often it is looked which nodes are ready.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// For how long a node counts as ready after it was asked. Shorter than it still takes requests when it stops: this process
-/// may stand still, and look too late.
-const READY_FOR: Duration = Duration::from_secs(1);
-/// How long [`Balanced::wait_answered`] may take.
-const ANSWERED_BOUND: Duration = Duration::from_secs(60);
+/// Interval between readiness probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for which a node counts as ready after a probe is sent. Shorter than the time for which a stopping node still accepts requests, because this process may stall and probe too late.
+const READINESS_TTL: Duration = Duration::from_secs(1);
+/// Timeout for [`BalancedLoad::wait_for_successes`].
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Clients that go on until they are stopped, or until a request fails.
-pub struct Balanced {
-    shared: Arc<Shared>,
+/// Load-balanced clients that run until they are stopped or a request fails.
+pub struct BalancedLoad {
+    shared: Arc<SharedState>,
     clients: Load<BalancedClient>,
-    /// Ends with this.
-    _looking: JoinSet<()>,
+    /// Readiness probe tasks, aborted on drop.
+    _probes: JoinSet<()>,
 }
 
-struct Shared {
-    began: Instant,
-    nodes: Vec<Node>,
-    answered: AtomicU64,
-    closed: AtomicU64,
+struct SharedState {
+    started: Instant,
+    nodes: Vec<Backend>,
+    successes: AtomicU64,
+    closed_connections: AtomicU64,
 }
 
-/// A node as clients know it.
-struct Node {
+/// The load balancer's view of a node.
+struct Backend {
     http: SocketAddr,
-    /// Until when it counts as ready, in milliseconds since the beginning.
+    /// Time until which the node counts as ready, in milliseconds since the load started.
     ready_until_ms: AtomicU64,
-    /// How often it was seen not ready: a connection from before that may lead nowhere.
+    /// Number of failed readiness probes. A connection opened before a failed probe may be dead.
     outages: AtomicU64,
 }
 
-impl Shared {
-    fn ms_at(&self, moment: Instant) -> u64 {
-        u64::try_from(moment.saturating_duration_since(self.began).as_millis()).unwrap_or(u64::MAX)
+impl SharedState {
+    fn elapsed_ms_at(&self, moment: Instant) -> u64 {
+        u64::try_from(moment.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-impl Balanced {
-    /// Starts `clients` for the nodes of `cluster`.
+impl BalancedLoad {
+    /// Starts `clients` clients that send requests to the nodes of `cluster`.
     #[must_use]
     pub fn start(cluster: &Cluster, clients: usize) -> Self {
-        let nodes = cluster.nodes().iter().map(|node| Node {
+        let nodes = cluster.nodes().iter().map(|node| Backend {
             http: node.http,
             ready_until_ms: AtomicU64::default(),
             outages: AtomicU64::default(),
         });
-        let shared = Arc::new(Shared {
-            began: Instant::now(),
+        let shared = Arc::new(SharedState {
+            started: Instant::now(),
             nodes: nodes.collect(),
-            answered: AtomicU64::default(),
-            closed: AtomicU64::default(),
+            successes: AtomicU64::default(),
+            closed_connections: AtomicU64::default(),
         });
-        let looking = (0..shared.nodes.len()).map(|i| look(Arc::clone(&shared), i)).collect();
+        let probes = (0..shared.nodes.len()).map(|i| probe_readiness(Arc::clone(&shared), i)).collect();
         let clients = (0..clients).map(|id| BalancedClient {
             id,
             sent: 0,
@@ -76,68 +74,68 @@ impl Balanced {
             shared: Arc::clone(&shared),
             last_result: Ok(()),
         });
-        Self { clients: Load::start_without_timeout(clients.collect()), shared, _looking: looking }
+        Self { clients: Load::start_without_timeout(clients.collect()), shared, _probes: probes }
     }
 
-    /// Requests that were answered with success.
+    /// Returns the number of successful requests.
     #[must_use]
-    pub fn answered(&self) -> u64 {
-        self.shared.answered.load(Ordering::Relaxed)
+    pub fn successes(&self) -> u64 {
+        self.shared.successes.load(Ordering::Relaxed)
     }
 
-    /// Connections that a node closed with the last answer on them, and said so.
+    /// Returns the number of connections that a node closed gracefully, by announcing it in the last response.
     #[must_use]
-    pub fn closed(&self) -> u64 {
-        self.shared.closed.load(Ordering::Relaxed)
+    pub fn closed_connections(&self) -> u64 {
+        self.shared.closed_connections.load(Ordering::Relaxed)
     }
 
-    /// Waits for `more` answers.
+    /// Waits for `more` additional successful requests.
     ///
     /// # Errors
-    /// When they do not come within a minute, as when all clients have failed.
-    pub async fn wait_answered(&self, more: u64) -> Result<()> {
-        let target = self.answered() + more;
-        wait::until(ANSWERED_BOUND, "answered requests", async || {
-            let answered = self.answered();
-            if answered >= target { Ok(()) } else { Err(format!("{answered} of {target}")) }
+    /// They do not complete within a minute, for example because all clients have failed.
+    pub async fn wait_for_successes(&self, more: u64) -> Result<()> {
+        let target = self.successes() + more;
+        wait::until(RESPONSES_TIMEOUT, "successful requests", async || {
+            let successes = self.successes();
+            if successes >= target { Ok(()) } else { Err(format!("{successes} of {target}")) }
         })
         .await
     }
 
-    /// Stops the clients, and gives how many requests were answered.
+    /// Stops the clients and returns the number of successful requests.
     ///
     /// # Errors
-    /// The first request that failed.
+    /// Returns the error of the first failed request.
     pub async fn stop(mut self) -> Result<u64> {
         self.clients.stop().await?.into_iter().try_for_each(|client| client.last_result)?;
-        Ok(self.answered())
+        Ok(self.successes())
     }
 }
 
-/// Keeps what is known of one node as `/readyz` says.
-async fn look(shared: Arc<Shared>, i: usize) {
+/// Polls `/readyz` on node `i` and updates its readiness.
+async fn probe_readiness(shared: Arc<SharedState>, i: usize) {
     let node = &shared.nodes[i];
     loop {
-        // From the question on: the answer may have taken long.
-        let until_ms = shared.ms_at(Instant::now() + READY_FOR);
-        let ask = async { Connection::open(node.http).await?.ask(&http1::get("/readyz")).await };
-        if ask.await.is_ok_and(|answer| answer.status == 200) {
+        // Measure from the time of the request, because the response may be delayed.
+        let until_ms = shared.elapsed_ms_at(Instant::now() + READINESS_TTL);
+        let probe = async { Connection::open(node.http).await?.send(&http1::get("/readyz")).await };
+        if probe.await.is_ok_and(|response| response.status == 200) {
             node.ready_until_ms.store(until_ms, Ordering::Relaxed);
         } else {
             node.ready_until_ms.store(0, Ordering::Relaxed);
             node.outages.fetch_add(1, Ordering::Relaxed);
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
-/// Writes, reads and computes through the ready nodes in turn. Stops at its first failure.
+/// A client that sends write, read and CPU requests to the ready nodes in round-robin order. It stops at its first failure.
 struct BalancedClient {
     id: usize,
     sent: usize,
     /// Per node: its outage count when the connection was last used, and the connection.
     connections: Vec<Option<(u64, Connection)>>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     last_result: Result<()>,
 }
 
@@ -157,15 +155,15 @@ impl BalancedClient {
     async fn send(&mut self) -> Result<()> {
         let (client, number, shared) = (self.id, self.sent, &self.shared);
         let (nodes, connections) = (&shared.nodes, &mut self.connections);
-        let began = Instant::now();
+        let started = Instant::now();
         let i = loop {
-            let now_ms = shared.ms_at(Instant::now());
+            let now_ms = shared.elapsed_ms_at(Instant::now());
             let mut order = (0..nodes.len()).map(|step| (client + number + step) % nodes.len());
             if let Some(ready) = order.find(|i| now_ms < nodes[*i].ready_until_ms.load(Ordering::Relaxed)) {
                 break ready;
             }
-            ensure!(began.elapsed() < READY_BOUND, "no node was ready for {READY_BOUND:?}");
-            tokio::time::sleep(LOOK_INTERVAL / 10).await;
+            ensure!(started.elapsed() < READY_TIMEOUT, "no node was ready for {READY_TIMEOUT:?}");
+            tokio::time::sleep(PROBE_INTERVAL / 10).await;
         };
         let path = format!("/v1/kv/balanced/{client}");
         let request = match number % 3 {
@@ -174,24 +172,24 @@ impl BalancedClient {
             _ => http1::get("/cpu"),
         };
         let outages = nodes[i].outages.load(Ordering::Relaxed);
-        // As a load balancer does with a server that was down.
-        let kept = connections[i].take().filter(|(before, _)| *before == outages);
-        let was_kept = kept.is_some();
-        let asked = async {
-            let mut connection = match kept {
+        // Like a load balancer, discard the connection if the server has been down.
+        let reusable = connections[i].take().filter(|(before, _)| *before == outages);
+        let is_reused = reusable.is_some();
+        let exchange = async {
+            let mut connection = match reusable {
                 Some((_, connection)) => connection,
                 None => Connection::open(nodes[i].http).await?,
             };
-            let answer = connection.ask(&request).await?;
-            let is_success = (200..300).contains(&answer.status);
-            ensure!(is_success, "status {}: {}", answer.status, String::from_utf8_lossy(connection.body()));
-            Ok((connection, answer.closes))
+            let response = connection.send(&request).await?;
+            let is_success = (200..300).contains(&response.status);
+            ensure!(is_success, "status {}: {}", response.status, String::from_utf8_lossy(connection.body()));
+            Ok((connection, response.closes))
         };
-        let what = || format!("client {client}, request {number} to node {i}, kept connection: {was_kept}");
-        let (connection, closes) = asked.await.with_context(what)?;
-        shared.answered.fetch_add(1, Ordering::Relaxed);
+        let describe_request = || format!("client {client}, request {number} to node {i}, reused connection: {is_reused}");
+        let (connection, closes) = exchange.await.with_context(describe_request)?;
+        shared.successes.fetch_add(1, Ordering::Relaxed);
         if closes {
-            shared.closed.fetch_add(1, Ordering::Relaxed);
+            shared.closed_connections.fetch_add(1, Ordering::Relaxed);
         } else {
             connections[i] = Some((outages, connection));
         }

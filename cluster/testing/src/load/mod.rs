@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::{Keys, Pace, Plan, Recorder, Requester, Seen, drive};
+use hearth_cli::load::{KeyDistribution, Pace, Plan, Recorder, Requester, Samples, drive};
 use tokio::task::JoinSet;
 
 use crate::seed;
@@ -41,13 +41,13 @@ impl<R: Requester + Send + 'static> Load<R> {
     }
 
     fn spawn(clients: Vec<R>, keys: u32, timeout: Duration) -> Self {
-        let (begin, keys) = (Instant::now(), Keys::Uniform(keys));
-        let plan = Arc::new(Plan { shares: vec![1], keys, timeout, begin, end: begin + UNLIMITED });
+        let (begin, keys) = (Instant::now(), KeyDistribution::Uniform(keys));
+        let plan = Arc::new(Plan { weights: vec![1], keys, timeout, begin, end: begin + UNLIMITED });
         let (stop, recorder) = (Arc::default(), Arc::new(Recorder::new(1)));
         let tasks = clients.into_iter().zip(0..).map(|(mut client, number)| {
             let (plan, stop, recorder) = (Arc::clone(&plan), Arc::clone(&stop), Arc::clone(&recorder));
             async move {
-                let stoppable = Stoppable { client: &mut client, stop };
+                let stoppable = StoppableClient { client: &mut client, stop };
                 drive(stoppable, plan, Pace::Closed, seed::random(number), recorder).await;
                 client
             }
@@ -97,18 +97,18 @@ impl<R: Requester + Send + 'static> Load<R> {
         let mut window = self.take();
         self.stop().await?;
         let mut in_flight = self.recorder.take();
-        in_flight.late = vec![in_flight.answers()];
+        in_flight.late = vec![in_flight.successes()];
         window.results.add(&in_flight);
         Ok(window)
     }
 }
 
-struct Stoppable<'a, R> {
+struct StoppableClient<'a, R> {
     client: &'a mut R,
     stop: Arc<AtomicBool>,
 }
 
-impl<R: Requester + Send> Requester for Stoppable<'_, R> {
+impl<R: Requester + Send> Requester for StoppableClient<'_, R> {
     const FAILURE_PAUSE: Duration = R::FAILURE_PAUSE;
 
     async fn ready(&mut self, due: Instant) -> Option<Instant> {
@@ -126,12 +126,12 @@ pub struct Window {
     /// Total length of the intervals.
     pub elapsed: Duration,
     /// Latencies of successful requests, and failures by reason.
-    pub results: Seen,
+    pub results: Samples,
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { elapsed: Duration::ZERO, results: Seen::new(1) }
+        Self { elapsed: Duration::ZERO, results: Samples::new(1) }
     }
 }
 
@@ -145,7 +145,7 @@ impl Window {
     /// Successful requests per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
-        self.results.answers() as f64 / self.elapsed.as_secs_f64()
+        self.results.successes() as f64 / self.elapsed.as_secs_f64()
     }
 
     /// Latency at `quantile` (0 to 1) in milliseconds, to three significant digits. NaN if no request succeeded.
@@ -158,7 +158,7 @@ impl Window {
     /// Divides `cpu_time` by the number of successful requests, and returns microseconds.
     #[must_use]
     pub fn per_success_us(&self, cpu_time: Duration) -> f64 {
-        cpu_time.as_secs_f64() * 1e6 / self.results.answers() as f64
+        cpu_time.as_secs_f64() * 1e6 / self.results.successes() as f64
     }
 
     /// Returns the window if no request failed.
@@ -181,7 +181,7 @@ mod tests {
         let mut window = Window::default();
         assert!(window.quantile_ms(0.5).is_nan());
         for latencies_ms in [51..=100, 1..=50] {
-            latencies_ms.for_each(|latency_ms| recorder.answered(0, ms(latency_ms), false));
+            latencies_ms.for_each(|latency_ms| recorder.record_success(0, ms(latency_ms), false));
             window.add(&Window { elapsed: ms(500), results: recorder.take() });
         }
         assert_eq!(window.rate(), 100.0);
@@ -189,9 +189,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_in_flight_at_the_end_counts_for_latency_only() {
-        struct Gated(Arc<tokio::sync::Barrier>);
-        impl Requester for Gated {
+    async fn in_flight_request_at_finish_counts_for_latency_only() {
+        struct GatedClient(Arc<tokio::sync::Barrier>);
+        impl Requester for GatedClient {
             async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
                 self.0.wait().await;
                 self.0.wait().await;
@@ -199,9 +199,9 @@ mod tests {
             }
         }
         let gate = Arc::new(tokio::sync::Barrier::new(2));
-        let load = Load::start_without_timeout(vec![Gated(Arc::clone(&gate))]);
+        let load = Load::start_without_timeout(vec![GatedClient(Arc::clone(&gate))]);
         gate.wait().await;
         let results = tokio::join!(load.finish(), gate.wait()).0.unwrap().results;
-        assert_eq!((results.answers(), results.all_latencies().len()), (0, 1));
+        assert_eq!((results.successes(), results.all_latencies().len()), (0, 1));
     }
 }

@@ -15,7 +15,7 @@ use crate::http::{Client, Reply};
 
 /// Maximum episodes per client. A session can hold at most 1,000 locks.
 const EPISODES_MAX: usize = 1000;
-/// Delay before a failed request is repeated.
+/// Delay before a failed request is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A guarantee that holds however clients behave.
@@ -48,12 +48,12 @@ pub(super) struct Report {
 }
 
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) is_stopping: AtomicBool,
     report: Mutex<Report>,
 }
 
-impl Shared {
+impl SharedState {
     pub(super) fn report(&self) -> MutexGuard<'_, Report> {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -65,11 +65,11 @@ pub(super) struct Actor {
     nodes: Vec<Client>,
     random: StdRng,
     episodes: usize,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 impl Actor {
-    pub(super) fn new(name: String, nodes: Vec<Client>, random: StdRng, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(name: String, nodes: Vec<Client>, random: StdRng, shared: Arc<SharedState>) -> Self {
         Self { name, nodes, random, episodes: 0, shared }
     }
 
@@ -94,8 +94,7 @@ impl Actor {
         &self.nodes[offset % self.nodes.len()]
     }
 
-    /// Tries the nodes in turn until one gives a definite response, which must have an `expected` status.
-    /// The request may be applied more than once, even after this returns.
+    /// Tries the nodes in turn until one returns a definite response, which must have an `expected` status. The request may be applied more than once, even after this returns.
     pub(super) async fn retry(
         &self,
         method: Method,

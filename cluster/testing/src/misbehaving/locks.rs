@@ -1,7 +1,6 @@
 //! Lock waits whose cancellation races with the grant.
 //!
-//! In each episode one session holds a new lock and releases it while another session waits. The waiter
-//! never releases a lock, and its session outlives the run, so every grant must still stand at the end.
+//! In each episode one session holds a new lock and releases it while another session waits. The waiter never releases a lock, and its session outlives the run, so every granted lock must still be held at the end.
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Method;
@@ -37,7 +36,7 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         let path = format!("v1/locks/{name}");
         let hold = format!("{path}?session={holder}");
         let wait = format!("{path}?session={waiter}&wait={}ms", actor.delay().as_millis());
-        let (patience, held_for) = (actor.delay() / 2, actor.delay());
+        let (misbehave_after, held_for) = (actor.delay() / 2, actor.delay());
         actor.retry(Method::PUT, &hold, "", &[200]).await?;
 
         let first = actor.home().send(Method::PUT, wait.clone());
@@ -45,12 +44,12 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
             match behavior {
                 Behavior::Wait => vec![first.await],
                 Behavior::Abandon => {
-                    let sent = actor.home().abandon(Method::PUT, &wait, sleep(patience)).await;
+                    let sent = actor.home().abandon(Method::PUT, &wait, sleep(misbehave_after)).await;
                     vec![sent.and(Err(anyhow!("abandoned")))]
                 }
                 Behavior::Duplicate => {
                     let second = async {
-                        sleep(patience).await;
+                        sleep(misbehave_after).await;
                         actor.node(1).send(Method::PUT, wait).await
                     };
                     let (first, second) = tokio::join!(first, second);

@@ -22,26 +22,26 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 pub use self::actor::Invariant;
-use self::actor::{Actor, Shared};
+use self::actor::{Actor, SharedState};
 use self::locks::Behavior;
 pub use self::streams::{HEARTBEAT_FLAG, LONG_PARTITION};
 use crate::{Cluster, wait};
 
 /// Maximum wait for the clients to make progress on a healthy cluster.
-const BOUND: Duration = Duration::from_secs(180);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Running clients. They are aborted when this is dropped.
-pub struct Misbehaving {
-    shared: Arc<Shared>,
+pub struct MisbehavingClients {
+    shared: Arc<SharedState>,
     tasks: JoinSet<Result<()>>,
 }
 
-impl Misbehaving {
+impl MisbehavingClients {
     /// Starts clients on every node. The names of their keys, locks and tokens begin with `prefix`.
     ///
     /// The cluster needs authentication, [`HEARTBEAT_FLAG`] and the default election timeouts.
     pub fn start(cluster: &Cluster, prefix: &str, random: &mut StdRng) -> Self {
-        let (shared, mut tasks) = (Arc::new(Shared::default()), JoinSet::new());
+        let (shared, mut tasks) = (Arc::new(SharedState::default()), JoinSet::new());
         let mut nodes: Vec<_> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
         let mut number = 0;
         for _ in 0..nodes.len() {
@@ -70,7 +70,7 @@ impl Misbehaving {
     /// The clients make no progress.
     pub async fn wait_for_checks(&self) -> Result<()> {
         let before = self.shared.report().checks.clone();
-        wait::until(BOUND, "a check of every invariant", async || {
+        wait::until(PROGRESS_TIMEOUT, "a check of every invariant", async || {
             let report = self.shared.report();
             let missing =
                 Invariant::ALL.iter().find(|invariant| report.checks.get(invariant) == before.get(invariant));
@@ -86,7 +86,7 @@ impl Misbehaving {
     pub async fn finish(mut self) -> Result<BTreeMap<Invariant, usize>> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         while let Some(result) =
-            timeout(BOUND, self.tasks.join_next()).await.context("stop the misbehaving clients")?
+            timeout(PROGRESS_TIMEOUT, self.tasks.join_next()).await.context("stop the misbehaving clients")?
         {
             result??;
         }

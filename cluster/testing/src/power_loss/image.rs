@@ -1,7 +1,6 @@
-//! The whole disk: files and directories as the processes see them, and what of them is durable.
+//! The disk image: files and directories, both as visible to processes and as durable on disk.
 //!
-//! Each directory has two lists of names. A change of names waits in `unsynced` until something makes it durable;
-//! [`Names`] says what does.
+//! Each directory has a current and a durable set of entries. A directory change stays in `unsynced` until it becomes durable under the rules of [`Names`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -13,18 +12,18 @@ use std::time::SystemTime;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::contents::{Contents, Kept, PAGE_BYTES, SECTOR_BYTES};
-use super::rules::{Loss, Names};
+use super::contents::{Contents, DataSurvival, PAGE_BYTES, SECTOR_BYTES};
+use super::rules::{Loss, DirectorySemantics};
 
-/// The number of an inode.
-pub(super) type Number = u64;
-/// The directory that is mounted.
-pub(super) const ROOT: Number = 1;
+/// An inode number.
+pub(super) type InodeNumber = u64;
+/// The root directory of the mount.
+pub(super) const ROOT: InodeNumber = 1;
 
-/// Why something cannot be done.
+/// A file system error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refused {
-    Missing,
+pub(super) enum FsError {
+    NotFound,
     Exists,
     NotDirectory,
     IsDirectory,
@@ -32,88 +31,88 @@ pub(super) enum Refused {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+pub(super) enum InodeKind {
     File(Contents),
-    Directory { now: BTreeMap<OsString, Number>, durable: BTreeMap<OsString, Number> },
+    Directory { current: BTreeMap<OsString, InodeNumber>, durable: BTreeMap<OsString, InodeNumber> },
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Inode {
     pub(super) permissions: u16,
     pub(super) modified: SystemTime,
-    pub(super) kind: Kind,
-    /// Open handles: it lives on without a name.
-    open: u32,
-    /// The commit of ext4's journal that its last change of length or blocks waits for.
+    pub(super) kind: InodeKind,
+    /// Number of open handles. An unlinked inode stays alive while it is open.
+    open_handles: u32,
+    /// The ext4 journal transaction that contains the inode's last size or block allocation change.
     resized_in: u64,
-    /// The same of any change, also of times and names.
+    /// The ext4 journal transaction that contains the inode's last change of any kind, including timestamps and names.
     changed_in: u64,
 }
 
-/// What an fsync asks for.
+/// The scope of a file sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sync {
-    /// fdatasync: the bytes, and what is needed to find them.
+pub(super) enum SyncMode {
+    /// fdatasync: the data, and the metadata needed to read it.
     Data,
-    /// fsync: times as well.
+    /// fsync: also timestamps.
     All,
 }
 
-/// Names that change together: a rename takes one and gives another. In each: directory, name, and what it names.
-type Change = Vec<(Number, OsString, Option<Number>)>;
+/// An atomic set of directory entry updates, each a `(directory, name, inode)` tuple. A rename removes one entry and adds another.
+type DirectoryChange = Vec<(InodeNumber, OsString, Option<InodeNumber>)>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Image {
-    names: Names,
-    inodes: BTreeMap<Number, Inode>,
-    next: Number,
-    /// Oldest first.
-    unsynced: VecDeque<Change>,
-    /// The commit of the journal that will take what changes now.
+    semantics: DirectorySemantics,
+    inodes: BTreeMap<InodeNumber, Inode>,
+    next_inode: InodeNumber,
+    /// Directory changes that are not durable yet, oldest first.
+    unsynced: VecDeque<DirectoryChange>,
+    /// The running journal transaction, which records new changes.
     commit: u64,
-    /// Whether a name was taken from an inode since the last look for those that nobody needs.
-    removed: bool,
+    /// Whether an inode has been unlinked since the last garbage collection.
+    needs_gc: bool,
 }
 
 impl Image {
-    /// An empty disk.
-    pub(super) fn new(names: Names) -> Self {
+    /// Creates an empty disk.
+    pub(super) fn new(semantics: DirectorySemantics) -> Self {
         let mut image = Self {
-            names,
+            semantics,
             inodes: BTreeMap::new(),
-            next: ROOT,
+            next_inode: ROOT,
             unsynced: VecDeque::new(),
             commit: 0,
-            removed: false,
+            needs_gc: false,
         };
-        image.add(0o755, directory());
+        image.add(0o755, empty_directory());
         image
     }
 
-    pub(super) fn inode(&self, number: Number) -> Result<&Inode, Refused> {
-        self.inodes.get(&number).ok_or(Refused::Missing)
+    pub(super) fn inode(&self, number: InodeNumber) -> Result<&Inode, FsError> {
+        self.inodes.get(&number).ok_or(FsError::NotFound)
     }
 
-    pub(super) fn inode_mut(&mut self, number: Number) -> Result<&mut Inode, Refused> {
-        self.inodes.get_mut(&number).ok_or(Refused::Missing)
+    pub(super) fn inode_mut(&mut self, number: InodeNumber) -> Result<&mut Inode, FsError> {
+        self.inodes.get_mut(&number).ok_or(FsError::NotFound)
     }
 
-    pub(super) fn file(&self, number: Number) -> Result<&Contents, Refused> {
+    pub(super) fn file(&self, number: InodeNumber) -> Result<&Contents, FsError> {
         match &self.inode(number)?.kind {
-            Kind::File(contents) => Ok(contents),
-            Kind::Directory { .. } => Err(Refused::IsDirectory),
+            InodeKind::File(contents) => Ok(contents),
+            InodeKind::Directory { .. } => Err(FsError::IsDirectory),
         }
     }
 
-    /// Changes a file. `change` answers whether its length or its blocks change.
+    /// Modifies a file. `change` returns whether it changed the file's size or block allocation.
     pub(super) fn change_file(
         &mut self,
-        number: Number,
+        number: InodeNumber,
         change: impl FnOnce(&mut Contents) -> bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), FsError> {
         let commit = self.commit;
         let inode = self.inode_mut(number)?;
-        let Kind::File(contents) = &mut inode.kind else { return Err(Refused::IsDirectory) };
+        let InodeKind::File(contents) = &mut inode.kind else { return Err(FsError::IsDirectory) };
         if change(contents) {
             inode.resized_in = commit;
         }
@@ -122,50 +121,50 @@ impl Image {
         Ok(())
     }
 
-    /// The names in a directory.
-    pub(super) fn entries(&self, directory: Number) -> Result<&BTreeMap<OsString, Number>, Refused> {
+    /// Returns the entries of a directory.
+    pub(super) fn entries(&self, directory: InodeNumber) -> Result<&BTreeMap<OsString, InodeNumber>, FsError> {
         match &self.inode(directory)?.kind {
-            Kind::Directory { now, .. } => Ok(now),
-            Kind::File(_) => Err(Refused::NotDirectory),
+            InodeKind::Directory { current: now, .. } => Ok(now),
+            InodeKind::File(_) => Err(FsError::NotDirectory),
         }
     }
 
-    pub(super) fn lookup(&self, directory: Number, name: &OsStr) -> Result<Number, Refused> {
-        self.entries(directory)?.get(name).copied().ok_or(Refused::Missing)
+    pub(super) fn lookup(&self, directory: InodeNumber, name: &OsStr) -> Result<InodeNumber, FsError> {
+        self.entries(directory)?.get(name).copied().ok_or(FsError::NotFound)
     }
 
     pub(super) fn create_file(
         &mut self,
-        directory: Number,
+        directory: InodeNumber,
         name: &OsStr,
         mode: u16,
-    ) -> Result<Number, Refused> {
-        self.create(directory, name, mode, Kind::File(Contents::default()))
+    ) -> Result<InodeNumber, FsError> {
+        self.create(directory, name, mode, InodeKind::File(Contents::default()))
     }
 
     pub(super) fn create_directory(
         &mut self,
-        parent: Number,
+        parent: InodeNumber,
         name: &OsStr,
         mode: u16,
-    ) -> Result<Number, Refused> {
-        self.create(parent, name, mode, directory())
+    ) -> Result<InodeNumber, FsError> {
+        self.create(parent, name, mode, empty_directory())
     }
 
-    pub(super) fn remove(&mut self, directory: Number, name: &OsStr) -> Result<(), Refused> {
+    pub(super) fn remove(&mut self, directory: InodeNumber, name: &OsStr) -> Result<(), FsError> {
         let number = self.lookup(directory, name)?;
         if matches!(self.entries(number), Ok(entries) if !entries.is_empty()) {
-            return Err(Refused::NotEmpty);
+            return Err(FsError::NotEmpty);
         }
-        self.change_names(vec![(directory, name.to_owned(), None)]);
+        self.apply_directory_change(vec![(directory, name.to_owned(), None)]);
         Ok(())
     }
 
-    /// Replaces what has the new name.
-    pub(super) fn rename(&mut self, from: (Number, &OsStr), to: (Number, &OsStr)) -> Result<(), Refused> {
+    /// Renames an entry, replacing any existing entry at the destination.
+    pub(super) fn rename(&mut self, from: (InodeNumber, &OsStr), to: (InodeNumber, &OsStr)) -> Result<(), FsError> {
         let number = self.lookup(from.0, from.1)?;
         let replaced = match self.lookup(to.0, to.1) {
-            Err(Refused::Missing) => None,
+            Err(FsError::NotFound) => None,
             found => Some(found?),
         };
         if replaced == Some(number) {
@@ -173,108 +172,108 @@ impl Image {
         }
         if let Some(replaced) = replaced {
             if matches!(self.entries(replaced), Ok(entries) if !entries.is_empty()) {
-                return Err(Refused::NotEmpty);
+                return Err(FsError::NotEmpty);
             }
-            // `auto_da_alloc`: what replaces a file is written out before the rename can be durable.
-            if self.names == Names::Ext4
-                && let Kind::File(contents) = &mut self.inode_mut(number)?.kind
+            // `auto_da_alloc`: a file that replaces another is flushed before the rename can become durable.
+            if self.semantics == DirectorySemantics::Ext4
+                && let InodeKind::File(contents) = &mut self.inode_mut(number)?.kind
             {
                 contents.sync();
             }
         }
-        self.change_names(vec![(from.0, from.1.to_owned(), None), (to.0, to.1.to_owned(), Some(number))]);
+        self.apply_directory_change(vec![(from.0, from.1.to_owned(), None), (to.0, to.1.to_owned(), Some(number))]);
         Ok(())
     }
 
-    pub(super) fn open(&mut self, number: Number) -> Result<(), Refused> {
-        self.inode_mut(number)?.open += 1;
+    pub(super) fn open(&mut self, number: InodeNumber) -> Result<(), FsError> {
+        self.inode_mut(number)?.open_handles += 1;
         Ok(())
     }
 
-    pub(super) fn close(&mut self, number: Number) {
+    pub(super) fn close(&mut self, number: InodeNumber) {
         if let Some(inode) = self.inodes.get_mut(&number) {
-            inode.open = inode.open.saturating_sub(1);
+            inode.open_handles = inode.open_handles.saturating_sub(1);
         }
     }
 
-    pub(super) fn sync_file(&mut self, number: Number, sync: Sync) -> Result<(), Refused> {
+    pub(super) fn sync_file(&mut self, number: InodeNumber, sync: SyncMode) -> Result<(), FsError> {
         let commit = self.commit;
         let inode = self.inode_mut(number)?;
-        if let Kind::File(contents) = &mut inode.kind {
+        if let InodeKind::File(contents) = &mut inode.kind {
             contents.sync();
         }
-        let waits_for = match sync {
-            Sync::Data => inode.resized_in,
-            Sync::All => inode.changed_in,
+        let transaction = match sync {
+            SyncMode::Data => inode.resized_in,
+            SyncMode::All => inode.changed_in,
         };
-        // One that is over is on the disk.
-        if self.names == Names::Ext4 && waits_for == commit {
+        // Earlier transactions are already durable.
+        if self.semantics == DirectorySemantics::Ext4 && transaction == commit {
             self.commit_journal();
         }
         Ok(())
     }
 
-    /// An fsync that fails.
-    pub(super) fn fail_sync(&mut self, number: Number) -> Result<(), Refused> {
-        if let Kind::File(contents) = &mut self.inode_mut(number)?.kind {
+    /// Simulates a failed fsync.
+    pub(super) fn fail_sync(&mut self, number: InodeNumber) -> Result<(), FsError> {
+        if let InodeKind::File(contents) = &mut self.inode_mut(number)?.kind {
             contents.fail_sync();
         }
         Ok(())
     }
 
-    /// Whether an inode has this name, in whatever directory.
-    pub(super) fn is_named(&self, number: Number, name: &OsStr) -> bool {
+    /// Returns whether any directory links to the inode under `name`.
+    pub(super) fn is_named(&self, number: InodeNumber, name: &OsStr) -> bool {
         self.inodes.keys().any(|directory| self.lookup(*directory, name) == Ok(number))
     }
 
-    /// An fsync of a directory.
-    pub(super) fn sync_directory(&mut self, number: Number) -> Result<(), Refused> {
+    /// Simulates an fsync of a directory.
+    pub(super) fn sync_directory(&mut self, number: InodeNumber) -> Result<(), FsError> {
         self.entries(number)?;
-        match self.names {
-            Names::Ext4 => self.commit_journal(),
-            Names::Strict => {
+        match self.semantics {
+            DirectorySemantics::Ext4 => self.commit_journal(),
+            DirectorySemantics::Strict => {
                 let (synced, others) = std::mem::take(&mut self.unsynced)
                     .into_iter()
                     .partition(|change| change.iter().any(|(directory, ..)| *directory == number));
                 self.unsynced = others;
-                self.settle(synced);
+                self.persist(synced);
             }
         }
         Ok(())
     }
 
-    /// Both images become what is on the disk after the power was lost.
+    /// Simulates a power loss. Afterwards both images hold the state that survived on disk.
     pub(super) fn lose_power(&mut self, loss: Loss, random: &mut StdRng) {
         let probability = random.random_range(0.1..0.9);
-        let parts = |bytes| Kept::Parts { bytes, probability };
+        let parts = |bytes| DataSurvival::Parts { bytes, probability };
         let (data, names_kept) = match loss {
-            Loss::All => (Kept::Nothing, 0.0),
+            Loss::All => (DataSurvival::Nothing, 0.0),
             Loss::Pages => (parts(PAGE_BYTES), 1.0),
             Loss::Sectors => (parts(SECTOR_BYTES), 1.0),
-            Loss::Names => (Kept::Everything, probability),
+            Loss::Names => (DataSurvival::Everything, probability),
         };
         let mut unsynced = std::mem::take(&mut self.unsynced);
-        match self.names {
+        match self.semantics {
             // The journal is written in order.
-            Names::Ext4 if loss == Loss::Names => {
+            DirectorySemantics::Ext4 if loss == Loss::Names => {
                 unsynced.truncate(random.random_range(0..=unsynced.len()));
             }
             _ => unsynced.retain(|_| random.random_bool(names_kept)),
         }
-        self.settle(unsynced);
+        self.persist(unsynced);
         for inode in self.inodes.values_mut() {
-            inode.open = 0;
+            inode.open_handles = 0;
             match &mut inode.kind {
-                Kind::File(contents) => contents.lose_power(data, random),
-                Kind::Directory { now, durable } => now.clone_from(durable),
+                InodeKind::File(contents) => contents.lose_power(data, random),
+                InodeKind::Directory { current: now, durable } => now.clone_from(durable),
             }
         }
         self.commit += 1;
-        self.forget_unreachable();
+        self.drop_unreachable_inodes();
     }
 
-    /// Writes the files that are there now into a real directory.
-    pub(super) fn save(&self, directory: Number, path: &Path) -> io::Result<()> {
+    /// Copies the current files to a real directory.
+    pub(super) fn save(&self, directory: InodeNumber, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path)?;
         let entries = self.entries(directory).into_iter().flatten();
         for (name, number) in entries {
@@ -288,14 +287,14 @@ impl Image {
         Ok(())
     }
 
-    fn add(&mut self, permissions: u16, kind: Kind) -> Number {
-        let number = self.next;
-        self.next += 1;
+    fn add(&mut self, permissions: u16, kind: InodeKind) -> InodeNumber {
+        let number = self.next_inode;
+        self.next_inode += 1;
         let inode = Inode {
             permissions,
             modified: SystemTime::now(),
             kind,
-            open: 0,
+            open_handles: 0,
             resized_in: self.commit,
             changed_in: self.commit,
         };
@@ -303,88 +302,88 @@ impl Image {
         number
     }
 
-    fn create(&mut self, parent: Number, name: &OsStr, mode: u16, kind: Kind) -> Result<Number, Refused> {
+    fn create(&mut self, parent: InodeNumber, name: &OsStr, mode: u16, kind: InodeKind) -> Result<InodeNumber, FsError> {
         match self.lookup(parent, name) {
-            Err(Refused::Missing) => {}
-            Ok(_) => return Err(Refused::Exists),
-            Err(refused) => return Err(refused),
+            Err(FsError::NotFound) => {}
+            Ok(_) => return Err(FsError::Exists),
+            Err(error) => return Err(error),
         }
         let number = self.add(mode, kind);
-        self.change_names(vec![(parent, name.to_owned(), Some(number))]);
+        self.apply_directory_change(vec![(parent, name.to_owned(), Some(number))]);
         Ok(number)
     }
 
-    fn change_names(&mut self, change: Change) {
+    fn apply_directory_change(&mut self, change: DirectoryChange) {
         for (directory, name, number) in &change {
             if let Some(named) = number.and_then(|number| self.inodes.get_mut(&number)) {
                 named.changed_in = self.commit;
             }
-            if let Some(Inode { kind: Kind::Directory { now, .. }, modified, .. }) =
+            if let Some(Inode { kind: InodeKind::Directory { current: now, .. }, modified, .. }) =
                 self.inodes.get_mut(directory)
             {
                 let before = assign(now, name, *number);
-                self.removed |= before.is_some();
+                self.needs_gc |= before.is_some();
                 *modified = SystemTime::now();
             }
         }
         self.unsynced.push_back(change);
     }
 
-    /// A commit of ext4's journal: it holds all that was changed before, of whatever file.
+    /// Commits the ext4 journal, which makes all earlier directory changes durable, regardless of the file being synced.
     fn commit_journal(&mut self) {
         self.commit += 1;
         let unsynced = std::mem::take(&mut self.unsynced);
-        self.settle(unsynced);
+        self.persist(unsynced);
     }
 
-    /// Makes changes durable, in their order.
-    fn settle(&mut self, changes: VecDeque<Change>) {
+    /// Makes `changes` durable, in order.
+    fn persist(&mut self, changes: VecDeque<DirectoryChange>) {
         for (directory, name, number) in changes.into_iter().flatten() {
-            if let Some(Inode { kind: Kind::Directory { durable, .. }, .. }) = self.inodes.get_mut(&directory)
+            if let Some(Inode { kind: InodeKind::Directory { durable, .. }, .. }) = self.inodes.get_mut(&directory)
             {
                 assign(durable, &name, number);
             }
         }
-        if std::mem::take(&mut self.removed) {
-            self.forget_unused();
+        if std::mem::take(&mut self.needs_gc) {
+            self.drop_unused_inodes();
         }
     }
 
-    /// Drops the inodes that are neither open nor named in any image.
-    fn forget_unused(&mut self) {
+    /// Drops inodes that are neither open nor linked in either image.
+    fn drop_unused_inodes(&mut self) {
         let mut used = BTreeSet::from([ROOT]);
         used.extend(self.unsynced.iter().flatten().filter_map(|(.., number)| *number));
         for inode in self.inodes.values() {
-            if let Kind::Directory { now, durable } = &inode.kind {
+            if let InodeKind::Directory { current: now, durable } = &inode.kind {
                 used.extend(now.values().chain(durable.values()));
             }
         }
         self.inodes.retain(|number, inode| {
-            let keep = inode.open > 0 || used.contains(number);
-            // Looked at again when it is closed and something else was removed.
-            self.removed |= keep && !used.contains(number);
+            let keep = inode.open_handles > 0 || used.contains(number);
+            // An inode that is unlinked but still open must be checked again by a later collection.
+            self.needs_gc |= keep && !used.contains(number);
             keep
         });
     }
 
-    /// Drops what no path leads to.
-    fn forget_unreachable(&mut self) {
-        let mut found = BTreeSet::new();
+    /// Drops inodes that are unreachable from the root.
+    fn drop_unreachable_inodes(&mut self) {
+        let mut reachable = BTreeSet::new();
         let mut next = vec![ROOT];
         while let Some(number) = next.pop() {
-            if found.insert(number) {
+            if reachable.insert(number) {
                 next.extend(self.entries(number).into_iter().flat_map(BTreeMap::values));
             }
         }
-        self.inodes.retain(|number, _| found.contains(number));
+        self.inodes.retain(|number, _| reachable.contains(number));
     }
 }
 
-fn directory() -> Kind {
-    Kind::Directory { now: BTreeMap::new(), durable: BTreeMap::new() }
+fn empty_directory() -> InodeKind {
+    InodeKind::Directory { current: BTreeMap::new(), durable: BTreeMap::new() }
 }
 
-fn assign(names: &mut BTreeMap<OsString, Number>, name: &OsStr, number: Option<Number>) -> Option<Number> {
+fn assign(names: &mut BTreeMap<OsString, InodeNumber>, name: &OsStr, number: Option<InodeNumber>) -> Option<InodeNumber> {
     match number {
         Some(number) => names.insert(name.to_owned(), number),
         None => names.remove(name),

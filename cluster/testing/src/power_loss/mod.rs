@@ -1,21 +1,15 @@
-//! A disk that loses its power on command, and then has only what was synced, and more or less of the rest.
+//! A simulated disk for power loss tests. Synced data always survives a power loss, and unsynced data may or may not.
 //!
-//! **Idea.** A file system in memory, mounted over `/dev/fuse`, keeps two images of everything: what the
-//! processes on it see, and what is durable. Only fsync, fdatasync and writes with `O_SYNC` or `O_DSYNC` copy from
-//! the one to the other. `sync_file_range`, the kernel's own writing of mapped pages, closing a file and time do not:
-//! none of them promises anything. [`Disk::cut`] stops the time on it, its processes are killed, and
-//! [`Disk::restore`] mounts what a [`Loss`] leaves.
+//! **Design.** An in-memory file system, mounted through `/dev/fuse`, keeps two images: the state visible to processes and the durable state. Only fsync, fdatasync and writes with `O_SYNC` or `O_DSYNC` make data durable. `sync_file_range`, kernel writeback of mapped pages, closing a file and the passage of time do not, because none of them guarantees durability. A test calls [`Disk::cut_power`] to freeze the disk, kills the processes that use it, and calls [`Disk::restore`] to remount the data that survives a given [`Loss`].
 //!
-//! | file | |
+//! | Module | Purpose |
 //! |---|---|
-//! | `contents` | the bytes of a file in both images |
-//! | `rules` | what a power loss leaves, and what makes names durable |
-//! | `image` | inodes and names in both images, as the rules have it |
-//! | `requests` | what the kernel asks, answered from the image |
+//! | `contents` | File data in both images |
+//! | `rules` | Power loss modes and directory durability semantics |
+//! | `image` | Inodes and directory entries in both images |
+//! | `requests` | FUSE request handlers |
 //!
-//! **Known shortcomings.** Linux only; needs root and `/dev/fuse`. A page that was written several times since it was
-//! synced is lost or kept with its last bytes, never with those between. The disk is never full. There are no hard
-//! links, symbolic links or extended attributes.
+//! **Known limitations.** Linux only, and requires root and `/dev/fuse`. A page written several times since its last sync is either lost or keeps its latest contents, never an intermediate version. The disk never fills up. Hard links, symbolic links and extended attributes are not supported.
 
 mod contents;
 mod image;
@@ -31,97 +25,95 @@ use fuser::{BackgroundSession, Config, MountOption};
 use rand::rngs::StdRng;
 
 use self::image::{Image, ROOT};
-use self::requests::{Power, Shared};
-use self::rules::{Loss, Names};
+use self::requests::{Power, SharedDisk};
+use self::rules::{Loss, DirectorySemantics};
 
-/// Such a disk, mounted while this lives.
+/// A disk that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     path: PathBuf,
-    shared: Shared,
+    shared: SharedDisk,
     session: Option<BackgroundSession>,
-    /// What the last power loss left. Shares its pages with the image that is in use.
-    left: Option<Image>,
+    /// The image as of the last power loss. Shares pages with the live image.
+    crash_image: Option<Image>,
 }
 
 impl Disk {
-    /// Mounts an empty one at `path`, which is created.
+    /// Creates the directory `path` and mounts an empty disk there.
     ///
     /// # Errors
-    /// When it cannot be mounted; says what that needs.
-    pub fn mount(path: &Path, names: Names) -> Result<Self> {
+    /// The mount fails. The error lists the prerequisites.
+    pub fn mount(path: &Path, semantics: DirectorySemantics) -> Result<Self> {
         std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
-        let shared = Shared::new(Image::new(names));
-        let mut disk = Self { path: path.to_owned(), shared, session: None, left: None };
+        let shared = SharedDisk::new(Image::new(semantics));
+        let mut disk = Self { path: path.to_owned(), shared, session: None, crash_image: None };
         disk.attach()?;
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Cuts the power: nothing that is asked from now on is answered or has any effect. Who uses the disk is to be
-    /// killed next, without waiting for its end.
-    pub fn cut(&self) {
+    /// Cuts the power. Subsequent requests block and have no effect. The caller should then kill the processes that use the disk, without waiting for them to exit.
+    pub fn cut_power(&self) {
         self.shared.set_power(Power::Failing);
     }
 
-    /// Lets the killed processes go, which wait for answers: each gets an error.
+    /// Fails all blocked requests so that the killed processes can exit.
     pub fn release(&self) {
         self.shared.set_power(Power::Off);
     }
 
-    /// Brings the power back when nobody uses the disk any more, with what `loss` leaves.
+    /// Restores power and remounts the data that survives `loss`. No process may still be using the disk.
     ///
     /// # Errors
-    /// When the disk is still in use, or cannot be mounted again.
+    /// The disk is still in use, or cannot be remounted.
     pub fn restore(&mut self, loss: Loss, random: &mut StdRng) -> Result<()> {
         self.release();
         self.detach()?;
-        let left = self.shared.change(|image| {
+        let crash_image = self.shared.update_image(|image| {
             image.lose_power(loss, random);
             image.clone()
         });
-        self.left = Some(left);
+        self.crash_image = Some(crash_image);
         self.attach()
     }
 
-    /// Has the next fsync of a file of this name fail with EIO. As Linux does it, what was to be synced is readable
-    /// on, counts as clean, and is never written.
+    /// Makes the next fsync of a file named `name` fail with EIO. As on Linux, the unsynced data remains readable but is marked clean and is never written.
     pub fn fail_next_sync(&self, name: &str) {
         self.shared.fail_next_sync(name);
     }
 
-    /// No fsync is to fail any more. Answers whether that which was to has failed.
-    pub fn fail_no_sync(&self) -> bool {
-        self.shared.fail_no_sync()
+    /// Cancels a pending [`Disk::fail_next_sync`]. Returns whether the failure had already been triggered.
+    pub fn clear_sync_failure(&self) -> bool {
+        self.shared.clear_sync_failure()
     }
 
-    /// From now on every fsync takes `delay` longer, and everything else on this disk waits for it.
+    /// Adds `delay` to every subsequent fsync. All other requests to the disk wait during the delay.
     pub fn set_sync_delay(&self, delay: Duration) {
         self.shared.set_sync_delay(delay);
     }
 
-    /// How many requests waited so far, because of a delay or because the disk did not answer.
+    /// Returns the number of requests that have been held up by a sync delay or a power cut.
     #[must_use]
-    pub fn delayed(&self) -> u64 {
-        self.shared.delayed()
+    pub fn delayed_requests(&self) -> u64 {
+        self.shared.delayed_requests()
     }
 
-    /// Has the disk answer again after [`Disk::cut`], as if it had only been busy.
+    /// Resumes serving requests after [`Disk::cut_power`], as if the disk had only stalled.
     pub fn resume(&self) {
         self.shared.set_power(Power::On);
     }
 
-    /// Writes what the last power loss left into a real directory, for a look at it.
+    /// Copies the state that survived the last power loss to a real directory for inspection.
     ///
     /// # Errors
-    /// What the file system there says.
+    /// Writing to `directory` fails.
     pub fn save(&self, directory: &Path) -> io::Result<()> {
-        self.left.as_ref().map_or(Ok(()), |image| image.save(ROOT, directory))
+        self.crash_image.as_ref().map_or(Ok(()), |image| image.save(ROOT, directory))
     }
 
     fn attach(&mut self) -> Result<()> {
@@ -130,20 +122,20 @@ impl Disk {
         config.mount_options = vec![MountOption::FSName("hearth-power-loss".to_owned())];
         let session = fuser::spawn_mount(self.shared.clone(), &self.path, &config);
         self.session = Some(session.with_context(|| {
-            format!("{}: a disk that can lose power could not be mounted; that needs root and /dev/fuse (the kernel's module fuse)", self.path.display())
+            format!("{}: cannot mount the simulated power-loss disk. Run as root and make sure that /dev/fuse exists (load the fuse kernel module)", self.path.display())
         })?);
         Ok(())
     }
 
     fn detach(&mut self) -> Result<()> {
-        let ended = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
-        ended.with_context(|| format!("unmount {}", self.path.display()))
+        let result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
+        result.with_context(|| format!("unmount {}", self.path.display()))
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Nobody is to wait for an answer.
+        // Unblock any pending requests.
         self.release();
         if let Err(error) = self.detach() {
             eprintln!("{error:#}");

@@ -1,4 +1,4 @@
-//! The kernel's requests, answered from the image.
+//! FUSE request handlers, backed by the disk image.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -11,15 +11,15 @@ use fuser::{
     ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 
-use super::image::{Image, Inode, Kind, Number, Refused, Sync};
+use super::image::{Image, Inode, InodeKind, InodeNumber, FsError, SyncMode};
 
-/// How long the kernel may keep what it was told: nobody else changes anything.
-const KEEP: Duration = Duration::from_secs(3600);
-/// The unit in which room is counted.
+/// TTL of the kernel's entry and attribute caches. It can be long because all changes go through the kernel.
+const CACHE_TTL: Duration = Duration::from_secs(3600);
+/// The block size for space accounting.
 const BLOCK_BYTES: u32 = 4096;
-/// The room that `statfs` tells of.
+/// The capacity reported by `statfs`.
 const DISK_BYTES: u64 = 64 << 30;
-/// A longer file is refused: one that is sparse takes memory for its list of pages.
+/// Maximum file size. Even a sparse file needs memory for its page table.
 const FILE_BYTES_MAX: u64 = 16 << 30;
 
 // fallocate(2) modes in the FUSE protocol. The libc crate defines them only for Linux.
@@ -27,13 +27,13 @@ const FALLOC_FL_KEEP_SIZE: i32 = 0x01;
 const FALLOC_FL_PUNCH_HOLE: i32 = 0x02;
 const FALLOC_FL_ZERO_RANGE: i32 = 0x10;
 
-/// Whether requests are answered.
+/// The power state, which determines whether requests are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Power {
     On,
-    /// They wait: a process must not see an error, which a power loss does not give, as long as it lives.
+    /// Requests block. A real power loss produces no I/O errors, so a live process must not see any.
     Failing,
-    /// They fail.
+    /// Requests fail.
     Off,
 }
 
@@ -41,21 +41,21 @@ pub(super) enum Power {
 struct State {
     image: Image,
     power: Power,
-    /// Name of a file whose next fsync is to fail.
-    failing: Option<String>,
-    /// How long every fsync takes.
+    /// Name of the file whose next fsync should fail.
+    fail_sync_of: Option<String>,
+    /// Delay added to every fsync.
     sync_delay: Duration,
-    /// Requests that waited, for that or for power.
-    delayed: u64,
+    /// Number of requests that waited for a sync delay or for power.
+    delayed_requests: u64,
 }
 
-/// The image, shared by the thread that answers the kernel and by who cuts the power.
+/// The disk state, shared between the FUSE thread and the test that controls the power.
 #[derive(Clone, Debug)]
-pub(super) struct Shared(Arc<(Mutex<State>, Condvar)>);
+pub(super) struct SharedDisk(Arc<(Mutex<State>, Condvar)>);
 
-impl Shared {
+impl SharedDisk {
     pub(super) fn new(image: Image) -> Self {
-        let state = State { image, power: Power::On, failing: None, sync_delay: Duration::ZERO, delayed: 0 };
+        let state = State { image, power: Power::On, fail_sync_of: None, sync_delay: Duration::ZERO, delayed_requests: 0 };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 
@@ -64,67 +64,67 @@ impl Shared {
         self.0.1.notify_all();
     }
 
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Image) -> T) -> T {
+    pub(super) fn update_image<T>(&self, change: impl FnOnce(&mut Image) -> T) -> T {
         change(&mut self.lock().image)
     }
 
     pub(super) fn fail_next_sync(&self, name: &str) {
-        self.lock().failing = Some(name.to_owned());
+        self.lock().fail_sync_of = Some(name.to_owned());
     }
 
-    pub(super) fn fail_no_sync(&self) -> bool {
-        self.lock().failing.take().is_none()
+    pub(super) fn clear_sync_failure(&self) -> bool {
+        self.lock().fail_sync_of.take().is_none()
     }
 
     pub(super) fn set_sync_delay(&self, delay: Duration) {
         self.lock().sync_delay = delay;
     }
 
-    pub(super) fn delayed(&self) -> u64 {
-        self.lock().delayed
+    pub(super) fn delayed_requests(&self) -> u64 {
+        self.lock().delayed_requests
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state, for a request. Waits while the power fails.
-    fn powered(&self) -> Result<MutexGuard<'_, State>, Errno> {
+    /// Locks the state to serve a request. Blocks while the power is failing.
+    fn lock_powered(&self) -> Result<MutexGuard<'_, State>, Errno> {
         let mut state = self.lock();
-        state.delayed += u64::from(state.power == Power::Failing);
+        state.delayed_requests += u64::from(state.power == Power::Failing);
         let state = self.0.1.wait_while(state, |state| state.power == Power::Failing);
         let state = state.unwrap_or_else(PoisonError::into_inner);
         if state.power == Power::On { Ok(state) } else { Err(Errno::EIO) }
     }
 
-    fn with<T>(&self, ask: impl FnOnce(&mut Image) -> Result<T, Refused>) -> Result<T, Errno> {
-        Ok(ask(&mut self.powered()?.image)?)
+    fn with_image<T>(&self, operation: impl FnOnce(&mut Image) -> Result<T, FsError>) -> Result<T, Errno> {
+        Ok(operation(&mut self.lock_powered()?.image)?)
     }
 
-    fn entry(&self, ask: impl FnOnce(&mut Image) -> Result<Number, Refused>) -> Result<FileAttr, Errno> {
-        self.with(|image| {
-            let number = ask(image)?;
+    fn entry(&self, operation: impl FnOnce(&mut Image) -> Result<InodeNumber, FsError>) -> Result<FileAttr, Errno> {
+        self.with_image(|image| {
+            let number = operation(image)?;
             Ok(attributes(number, image.inode(number)?))
         })
     }
 }
 
-impl From<Refused> for Errno {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Missing => Errno::ENOENT,
-            Refused::Exists => Errno::EEXIST,
-            Refused::NotDirectory => Errno::ENOTDIR,
-            Refused::IsDirectory => Errno::EISDIR,
-            Refused::NotEmpty => Errno::ENOTEMPTY,
+impl From<FsError> for Errno {
+    fn from(error: FsError) -> Self {
+        match error {
+            FsError::NotFound => Errno::ENOENT,
+            FsError::Exists => Errno::EEXIST,
+            FsError::NotDirectory => Errno::ENOTDIR,
+            FsError::IsDirectory => Errno::EISDIR,
+            FsError::NotEmpty => Errno::ENOTEMPTY,
         }
     }
 }
 
-fn attributes(number: Number, inode: &Inode) -> FileAttr {
+fn attributes(number: InodeNumber, inode: &Inode) -> FileAttr {
     let (kind, size, allocated, nlink) = match &inode.kind {
-        Kind::File(contents) => (FileType::RegularFile, contents.len(), contents.allocated_bytes(), 1),
-        Kind::Directory { .. } => (FileType::Directory, BLOCK_BYTES.into(), BLOCK_BYTES.into(), 2),
+        InodeKind::File(contents) => (FileType::RegularFile, contents.len(), contents.allocated_bytes(), 1),
+        InodeKind::Directory { .. } => (FileType::Directory, BLOCK_BYTES.into(), BLOCK_BYTES.into(), 2),
     };
     FileAttr {
         ino: INodeNo(number),
@@ -149,28 +149,28 @@ fn permissions(mode: u32, umask: u32) -> u16 {
     u16::try_from(mode & !umask & 0o7777).unwrap_or(0)
 }
 
-fn empty(result: Result<(), Errno>, reply: ReplyEmpty) {
+fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     }
 }
 
-fn entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
+fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
     match result {
-        Ok(attributes) => reply.entry(&KEEP, &attributes, Generation(0)),
+        Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
         Err(error) => reply.error(error),
     }
 }
 
-impl Filesystem for Shared {
+impl Filesystem for SharedDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(self.entry(|image| image.lookup(parent.0, name)), reply);
+        reply_entry(self.entry(|image| image.lookup(parent.0, name)), reply);
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.entry(|_| Ok(number.0)) {
-            Ok(attributes) => reply.attr(&KEEP, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -210,7 +210,7 @@ impl Filesystem for Shared {
             Ok(number.0)
         });
         match changed {
-            Ok(attributes) => reply.attr(&KEEP, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -225,7 +225,7 @@ impl Filesystem for Shared {
         _: Owner,
         reply: ReplyEntry,
     ) {
-        entry(self.entry(|image| image.create_directory(parent.0, name, permissions(mode, umask))), reply);
+        reply_entry(self.entry(|image| image.create_directory(parent.0, name, permissions(mode, umask))), reply);
     }
 
     fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, _: Owner, reply: ReplyEntry) {
@@ -233,11 +233,11 @@ impl Filesystem for Shared {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.with(|image| image.remove(parent.0, name)), reply);
+        reply_empty(self.with_image(|image| image.remove(parent.0, name)), reply);
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.with(|image| image.remove(parent.0, name)), reply);
+        reply_empty(self.with_image(|image| image.remove(parent.0, name)), reply);
     }
 
     fn rename(
@@ -254,7 +254,7 @@ impl Filesystem for Shared {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        empty(self.with(|image| image.rename((parent.0, name), (new_parent.0, new_name))), reply);
+        reply_empty(self.with_image(|image| image.rename((parent.0, name), (new_parent.0, new_name))), reply);
     }
 
     fn create(
@@ -276,14 +276,14 @@ impl Filesystem for Shared {
         });
         match created {
             Ok(attributes) => {
-                reply.created(&KEEP, &attributes, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+                reply.created(&CACHE_TTL, &attributes, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
             }
             Err(error) => reply.error(error),
         }
     }
 
     fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        match self.with(|image| image.open(number.0)) {
+        match self.with_image(|image| image.open(number.0)) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
         }
@@ -299,8 +299,8 @@ impl Filesystem for Shared {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        empty(
-            self.with(|image| {
+        reply_empty(
+            self.with_image(|image| {
                 image.close(number.0);
                 Ok(())
             }),
@@ -309,7 +309,7 @@ impl Filesystem for Shared {
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // Closing makes nothing durable.
+        // Closing a file does not make it durable.
         reply.ok();
     }
 
@@ -324,7 +324,7 @@ impl Filesystem for Shared {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.with(|image| Ok(image.file(number.0)?.read(offset, size as usize))) {
+        match self.with_image(|image| Ok(image.file(number.0)?.read(offset, size as usize))) {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(error),
         }
@@ -345,10 +345,10 @@ impl Filesystem for Shared {
         if offset.saturating_add(data.len() as u64) > FILE_BYTES_MAX {
             return reply.error(Errno::EFBIG);
         }
-        let written = self.with(|image| {
+        let written = self.with_image(|image| {
             image.change_file(number.0, |contents| {
                 let allocated = contents.write(offset, data);
-                // `O_SYNC` has this bit too.
+                // `O_SYNC` includes this bit.
                 if flags.0 & libc::O_DSYNC != 0 {
                     contents.sync_written(offset, data.len());
                 }
@@ -381,7 +381,7 @@ impl Filesystem for Shared {
             FALLOC_FL_PUNCH_HOLE | FALLOC_FL_ZERO_RANGE => true,
             _ => return reply.error(Errno::EOPNOTSUPP),
         };
-        let allocated = self.with(|image| {
+        let allocated = self.with_image(|image| {
             image.change_file(number.0, |contents| {
                 if clears {
                     contents.clear(offset, length);
@@ -392,39 +392,38 @@ impl Filesystem for Shared {
                 true
             })
         });
-        empty(allocated, reply);
+        reply_empty(allocated, reply);
     }
 
     fn fsync(&self, _: &Request, number: INodeNo, _: FileHandle, data_only: bool, reply: ReplyEmpty) {
         let delay = {
             let mut state = self.lock();
-            state.delayed += u64::from(!state.sync_delay.is_zero());
+            state.delayed_requests += u64::from(!state.sync_delay.is_zero());
             state.sync_delay
         };
-        // Whoever asks for anything else meanwhile waits as well, as behind a queue that is full.
+        // All other requests also wait during the delay, as if the device queue were full.
         std::thread::sleep(delay);
-        let synced = self.powered().and_then(|mut state| {
-            let State { image, failing, .. } = &mut *state;
+        let synced = self.lock_powered().and_then(|mut state| {
+            let State { image, fail_sync_of: failing, .. } = &mut *state;
             if failing.as_deref().is_some_and(|name| image.is_named(number.0, name.as_ref())) {
                 *failing = None;
                 image.fail_sync(number.0)?;
                 return Err(Errno::EIO);
             }
-            Ok(image.sync_file(number.0, if data_only { Sync::Data } else { Sync::All })?)
+            Ok(image.sync_file(number.0, if data_only { SyncMode::Data } else { SyncMode::All })?)
         });
-        empty(synced, reply);
+        reply_empty(synced, reply);
     }
 
     fn readdir(&self, _: &Request, number: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listed = self.with(|image| {
-            // The kernel goes on behind the offset that the last entry had: its inode's number, so that what is
-            // removed meanwhile makes nothing else be left out.
+        let listed = self.with_image(|image| {
+            // The kernel resumes after the offset of the last entry. Using inode numbers as offsets ensures that concurrent removals do not cause other entries to be skipped.
             let mut entries: Vec<_> = image.entries(number.0)?.iter().collect();
             entries.sort_unstable_by_key(|(_, number)| **number);
             for (name, number) in entries.into_iter().filter(|(_, number)| **number > offset) {
                 let kind = match image.inode(*number)?.kind {
-                    Kind::File(_) => FileType::RegularFile,
-                    Kind::Directory { .. } => FileType::Directory,
+                    InodeKind::File(_) => FileType::RegularFile,
+                    InodeKind::Directory { .. } => FileType::Directory,
                 };
                 if reply.add(INodeNo(*number), *number, kind, name) {
                     break;
@@ -439,7 +438,7 @@ impl Filesystem for Shared {
     }
 
     fn fsyncdir(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        empty(self.with(|image| image.sync_directory(number.0)), reply);
+        reply_empty(self.with_image(|image| image.sync_directory(number.0)), reply);
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {

@@ -1,25 +1,25 @@
-//! What a power loss leaves, and what makes names durable.
+//! Power loss modes and directory durability semantics.
 
 use std::fmt;
 
 use clap::ValueEnum;
 
-/// What a power loss leaves of what was not synced.
+/// The unsynced state that a power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
 pub enum Loss {
-    /// Nothing: neither data nor names.
+    /// All unsynced data and directory changes are lost.
     All,
-    /// Any pages of 4 KiB, with each file's old or new length. All names.
+    /// Random unsynced 4 KiB pages are lost, and each file has its old or new length. Directory changes survive.
     Pages,
-    /// Any sectors of 512 bytes, with each file's old or new length. All names.
+    /// Random unsynced 512-byte sectors are lost, and each file has its old or new length. Directory changes survive.
     Sectors,
-    /// All data. Any names, as far as the rules allow: files that were created, renamed and removed.
+    /// Random unsynced creates, renames and removals are lost, as far as the directory semantics allow. All data survives.
     Names,
 }
 
-/// What makes the names in a directory durable.
+/// The rules that determine when directory changes become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
-pub enum Names {
+pub enum DirectorySemantics {
     /// Default ext4 behaviour. Directory changes are journalled in order, and any fsync that commits the journal
     /// makes all earlier ones durable. A file that replaces another by rename is flushed first.
     Ext4,
@@ -39,11 +39,11 @@ impl fmt::Display for Loss {
     }
 }
 
-impl fmt::Display for Names {
+impl fmt::Display for DirectorySemantics {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.pad(match self {
-            Names::Ext4 => "ext4",
-            Names::Strict => "strict",
+            DirectorySemantics::Ext4 => "ext4",
+            DirectorySemantics::Strict => "strict",
         })
     }
 }

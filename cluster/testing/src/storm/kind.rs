@@ -1,4 +1,4 @@
-//! What can happen to a node.
+//! The kinds of faults that the nemesis injects.
 
 use std::fmt;
 
@@ -7,105 +7,105 @@ use rand::rngs::StdRng;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
-    /// The process is killed, and starts again later.
+pub enum FaultKind {
+    /// The process is killed and restarted later.
     Kill,
-    /// The process stands still.
+    /// The process is suspended.
     Pause,
-    /// The machine loses its power: the disk has what was synced, and more or less of the rest.
+    /// The machine loses power. Synced data survives, and unsynced data may be lost.
     PowerLoss,
-    /// All machines lose it at once.
-    PowerLossOfAll,
-    /// No peer reaches the node, and it reaches none.
-    Cut,
-    /// What the node sends to its peers does not arrive; it hears them.
-    OneWay,
-    /// The node gets heartbeats and votes, but no entries.
-    Starved,
-    /// All that the node and its peers send each other takes long.
-    SlowLine,
-    /// Connections of the node are reset, again and again.
-    Resets,
-    /// Every fsync takes long.
+    /// All machines lose power at the same time.
+    ClusterPowerLoss,
+    /// The node is partitioned from all its peers.
+    Partition,
+    /// The node's outbound peer traffic is blocked, but it still receives traffic.
+    OneWayPartition,
+    /// The node receives heartbeats and votes, but no log entries.
+    BlockedReplication,
+    /// All traffic between the node and its peers is delayed.
+    SlowLink,
+    /// The node's peer connections are reset repeatedly.
+    ConnectionResets,
+    /// Every fsync is delayed.
     SlowSync,
-    /// The disk answers nothing for a while.
+    /// The disk stops responding for a while.
     HungDisk,
-    /// An fsync fails; what it was for is readable, and never written.
+    /// An fsync fails. The affected data stays readable but is never written to disk.
     FailedSync,
-    /// The node starts again with a wall clock that is wrong by up to a day.
-    WrongClock,
-    /// A bit of its data has changed when the node starts again.
-    Rot,
-    /// The node has lost its data.
+    /// The node restarts with its wall clock skewed by up to a day.
+    ClockSkew,
+    /// The node restarts with one bit flipped in its data.
+    BitRot,
+    /// The node loses all its data.
     Wipe,
-    /// The leader hands over.
-    Handover,
+    /// The leader transfers leadership.
+    LeadershipTransfer,
 }
 
-impl Kind {
-    /// All of them.
+impl FaultKind {
+    /// All fault kinds.
     pub const ALL: [Self; 16] = [
         Self::Kill,
         Self::Pause,
         Self::PowerLoss,
-        Self::PowerLossOfAll,
-        Self::Cut,
-        Self::OneWay,
-        Self::Starved,
-        Self::SlowLine,
-        Self::Resets,
+        Self::ClusterPowerLoss,
+        Self::Partition,
+        Self::OneWayPartition,
+        Self::BlockedReplication,
+        Self::SlowLink,
+        Self::ConnectionResets,
         Self::SlowSync,
         Self::HungDisk,
         Self::FailedSync,
-        Self::WrongClock,
-        Self::Rot,
+        Self::ClockSkew,
+        Self::BitRot,
         Self::Wipe,
-        Self::Handover,
+        Self::LeadershipTransfer,
     ];
 
-    pub(super) fn any(random: &mut StdRng) -> Self {
+    pub(super) fn sample(random: &mut StdRng) -> Self {
         Self::ALL[random.random_range(0..Self::ALL.len())]
     }
 
-    /// Whether the process or its disk stops for it: a node has one such fault at a time, and any number of others.
-    pub(super) fn is_of_process(self) -> bool {
+    /// Returns whether the fault stops the process or its disk. A node can have only one such fault at a time, in addition to any number of other faults.
+    pub(super) fn is_exclusive(self) -> bool {
         !matches!(
             self,
-            Self::Cut
-                | Self::OneWay
-                | Self::Starved
-                | Self::SlowLine
-                | Self::Resets
+            Self::Partition
+                | Self::OneWayPartition
+                | Self::BlockedReplication
+                | Self::SlowLink
+                | Self::ConnectionResets
                 | Self::SlowSync
-                | Self::Handover
+                | Self::LeadershipTransfer
         )
     }
 
-    /// Whether the node loses what it had: then the others must be the only ones that are needed.
+    /// Returns whether the node loses data. The cluster must then be able to recover from the other nodes alone.
     pub(super) fn loses_data(self) -> bool {
-        matches!(self, Self::Rot | Self::Wipe)
+        matches!(self, Self::BitRot | Self::Wipe)
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Kill => "killed",
             Self::Pause => "paused",
             Self::PowerLoss => "power loss",
-            Self::PowerLossOfAll => "power loss of all",
-            Self::Cut => "cut off",
-            Self::OneWay => "cut off one way",
-            Self::Starved => "no entries arrive",
-            Self::SlowLine => "slow line",
-            Self::Resets => "connections reset",
+            Self::ClusterPowerLoss => "cluster power loss",
+            Self::Partition => "partition",
+            Self::OneWayPartition => "one-way partition",
+            Self::BlockedReplication => "blocked replication",
+            Self::SlowLink => "slow link",
+            Self::ConnectionResets => "connections reset",
             Self::SlowSync => "slow fsync",
             Self::HungDisk => "hung disk",
             Self::FailedSync => "failed fsync",
-            Self::WrongClock => "wrong wall clock",
-            Self::Rot => "changed bit on disk",
+            Self::ClockSkew => "clock skew",
+            Self::BitRot => "bit rot",
             Self::Wipe => "lost disk",
-            Self::Handover => "leader hands over",
+            Self::LeadershipTransfer => "leadership transfer",
         })
     }
 }

@@ -1,14 +1,10 @@
-//! Faults of all kinds at once, and the proof that the cluster keeps its promises meanwhile.
+//! A chaos test that injects overlapping faults of all kinds and verifies the cluster's consistency guarantees.
 //!
-//! Each [`Storm::round`] has the clients and the judge of `hearth check` on the same cluster, while [`Kind`]s of faults begin
-//! and end on its nodes at random, several at a time. Then all of them end. Every node has to be ready again by itself, or as
-//! an operator would bring it back, the nodes' states have to be equal, and every answer has to be right. Some contend for a
-//! lock and for a semaphore as well, which never too many may hold. The clients in [`crate::misbehaving`] run alongside them.
+//! Each [`Nemesis::run_round`] runs the clients and the checker of `hearth check` against the same cluster, while faults of random [`FaultKind`]s start and end on random nodes, several at a time. All faults are then healed. Every node must become ready again, either on its own or after the steps that an operator would take. All nodes must have the same state, and every response must be correct. Additional clients contend for a lock and a semaphore, which must never have too many holders. The clients in [`crate::misbehaving`] run alongside them.
 //!
-//! A fault that nothing noticed proves nothing: each says whether it bit, and [`Storm::never_bit`] which kinds never did.
+//! A fault that has no effect proves nothing. The nemesis records whether each fault took effect, and [`Nemesis::ineffective_kinds`] lists the kinds that never did.
 //!
-//! Known shortcomings: needs root and `/dev/fuse`, as [`crate::power_loss`] does. What a seed decides is which faults come
-//! and when, not how the processes are scheduled.
+//! Known limitations: requires root and `/dev/fuse`, like [`crate::power_loss`]. The seed determines the faults and their timing, but not process scheduling.
 
 mod kind;
 
@@ -21,131 +17,130 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use hearth_cli::check::clients;
-use hearth_cli::check::record::{FORGOTTEN, Record};
+use hearth_cli::check::record::{HISTORY_LOST, Record};
 use hearth_cli::client::Client;
 use hearth_cli::kv::Consistency;
-use hearth_cli::membership::Change;
+use hearth_cli::membership::MembershipChange;
 use hearth_cli::options::{Options as ClientOptions, Token};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
-pub use self::kind::Kind;
-use crate::cluster::READY_BOUND;
+pub use self::kind::FaultKind;
+use crate::cluster::READY_TIMEOUT;
 use crate::cluster::options::Links;
-use crate::contention::{contend, judge};
+use crate::contention::{contend, check_holds};
 use crate::membership::{change, wait_members};
-use crate::misbehaving::{self, Invariant, Misbehaving};
+use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
-use crate::power_loss::rules::{Loss, Names};
+use crate::power_loss::rules::{Loss, DirectorySemantics};
 use crate::process::log_tail;
 use crate::{Cluster, Options, wait};
 
-/// Clients for each node.
 const CLIENTS_PER_NODE: u32 = 4;
-/// Contenders for the lock, and as many for the semaphore, unless told otherwise.
+/// Default number of contenders for the lock, and also for the semaphore.
 pub const CONTENDERS: usize = 4;
-/// Who may hold the semaphore at once.
+/// Maximum number of concurrent semaphore holders.
 const PERMITS: u32 = 2;
-/// How long contenders may wait for their last turn when nothing disturbs them any more.
-const LAST_TURN_BOUND: Duration = Duration::from_secs(60);
-/// From the beginning of a fault to that of the next one.
-const PAUSE_MS: std::ops::Range<u64> = 200..3000;
-/// How long a fault lasts. Longer than followers are loyal to a silent leader.
-const LASTING_MS: std::ops::Range<u64> = 100..5000;
-const _: () = assert!(LASTING_MS.end <= misbehaving::LONG_PARTITION.as_secs() * 1000);
-/// How long a line may delay each 64 KiB, and a disk each fsync.
+/// Maximum time for the contenders to finish after all faults are healed.
+const CONTENDERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// Range of the interval between the starts of consecutive faults.
+const FAULT_INTERVAL_MS: std::ops::Range<u64> = 200..3000;
+/// Range of fault durations. A fault can outlast the leader stickiness period.
+const FAULT_DURATION_MS: std::ops::Range<u64> = 100..5000;
+const _: () = assert!(FAULT_DURATION_MS.end <= misbehaving::LONG_PARTITION.as_secs() * 1000);
+/// Range of the delay per 64 KiB on a slow link, and per fsync on a slow disk.
 const DELAY_MS: std::ops::Range<u64> = 5..300;
-/// A wall clock is wrong by up to so many seconds.
-const CLOCK_SECONDS: i64 = 86_400;
-/// Without a majority no leader can hand over.
-const HANDOVER_BOUND: Duration = Duration::from_secs(2);
-/// Checkpoints often, and as much log as a stream may have to be resumed from: only who joins gets a snapshot.
+/// Maximum wall clock skew.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 86_400;
+/// Timeout for a leadership transfer, which cannot complete without a quorum.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Server flags for frequent checkpoints, and for retaining enough log to resume any stream. Only joining nodes need a snapshot.
 const FLAGS: [&str; 4] = [
     misbehaving::HEARTBEAT_FLAG,
     "--storage-checkpoint-entries=2000",
     "--storage-checkpoint-interval=3s",
     "--raft-log-keep-entries=100000",
 ];
-const REJOIN: &str = "--rejoin";
+const REJOIN_FLAG: &str = "--rejoin";
 
-/// A cluster that is not left in peace.
-pub struct Storm {
+/// A cluster under continuous random fault injection.
+pub struct Nemesis {
     cluster: Cluster,
     client: Client,
     random: StdRng,
-    now: Vec<Fault>,
-    seen: BTreeMap<Kind, Times>,
+    active_faults: Vec<Fault>,
+    fault_counts: BTreeMap<FaultKind, FaultCounts>,
     operations: usize,
     rounds: usize,
     contenders: usize,
 }
 
-/// One that has begun.
+/// An active fault.
 #[derive(Debug)]
 struct Fault {
-    kind: Kind,
+    kind: FaultKind,
     node: usize,
     until: Instant,
-    /// What was noticed before it.
-    before: u64,
+    /// Value of the effect counter when the fault started.
+    effects_at_start: u64,
 }
 
-/// How often there was a fault, and how often something noticed it.
+/// Injection statistics for one kind of fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Times {
-    /// How often it came.
-    pub came: usize,
-    /// How often it bit.
-    pub bit: usize,
+pub struct FaultCounts {
+    /// Number of times the fault was injected.
+    pub injected: usize,
+    /// Number of times the fault took effect.
+    pub effective: usize,
 }
 
-/// What a round came to.
+/// The results of one round.
 #[derive(Debug)]
-pub struct Round {
-    /// How often the lock and the semaphore were held.
-    pub held: usize,
+pub struct RoundReport {
+    /// Number of times the lock or the semaphore was acquired.
+    pub acquisitions: usize,
     /// Number of times the misbehaving clients checked each invariant.
     pub checks: BTreeMap<Invariant, usize>,
-    /// Operations whose answers were judged.
+    /// Number of operations checked.
     pub operations: usize,
-    /// Those of them that were done for certain.
-    pub answered: usize,
-    /// The log index at which all nodes had the same state, and its hash.
+    /// Number of checked operations that definitely took effect.
+    pub succeeded: usize,
+    /// The log index at which all nodes had the same state, and the hash of that state.
     pub state: (u64, String),
 }
 
-impl fmt::Display for Round {
+impl fmt::Display for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { held, checks, operations, answered, state } = self;
+        let Self { acquisitions: held, checks, operations, succeeded: answered, state } = self;
         if *operations == 0 {
             return write!(
                 f,
-                "nothing judged: every stream broke; all states equal at log index {}",
+                "no operations checked because every stream broke; all states equal at log index {}",
                 state.0
             );
         }
         write!(
             f,
-            "{answered} answers of {operations} are right; locks were held {held} times, never by too many; checked {checks:?}; all states equal at log index {}",
+            "{answered} of {operations} operations succeeded, with no violations; {held} lock acquisitions, none over the holder limit; checked {checks:?}; all states equal at log index {}",
             state.0
         )
     }
 }
 
-impl Storm {
-    /// A cluster of `nodes` that are ready, with as many `contenders` for each lock. `random` decides all that happens to them.
+impl Nemesis {
+    /// Starts a cluster of `nodes` nodes and waits until it is ready. Each lock gets `contenders` contenders. `random` determines all faults.
     ///
     /// # Errors
-    /// When it does not start, or its disks cannot be mounted.
+    /// The cluster fails to start, or its disks cannot be mounted.
     pub async fn start(nodes: usize, contenders: usize, random: StdRng) -> Result<Self> {
         let flags = FLAGS.map(str::to_owned).to_vec();
         let options = Options {
             nodes,
             flags,
-            power_loss: Some(Names::Ext4),
-            links: Links::Cuttable,
+            power_loss: Some(DirectorySemantics::Ext4),
+            links: Links::Simulated,
             authentication: true,
             ..Options::default()
         };
@@ -156,350 +151,349 @@ impl Storm {
             cluster,
             client,
             random,
-            now: Vec::new(),
-            seen: BTreeMap::new(),
+            active_faults: Vec::new(),
+            fault_counts: BTreeMap::new(),
             operations: 0,
             rounds: 0,
             contenders,
         })
     }
 
-    /// Faults and clients for so long, and everything judged.
+    /// Runs clients and injects faults for `duration`, then checks the results.
     ///
     /// # Errors
-    /// When a node does not come back, the states differ, or an answer was wrong; says which.
-    pub async fn round(&mut self, lasting: Duration) -> Result<Round> {
+    /// A node does not recover, the states differ, or a response was incorrect.
+    pub async fn run_round(&mut self, duration: Duration) -> Result<RoundReport> {
         let endpoints = self.cluster.endpoints();
         let options = clients::Options {
             clients: CLIENTS_PER_NODE * u32::try_from(endpoints.len())?,
-            duration: lasting,
+            duration: duration,
             consistency: Consistency::Linearizable,
             compute: false,
             seed: self.random.random(),
             prefix: format!("storm/{}/", self.rounds),
         };
         self.rounds += 1;
-        let (client, began) = (self.client.clone(), Instant::now());
+        let (client, started) = (self.client.clone(), Instant::now());
         let done = Arc::new(AtomicBool::new(false));
-        let contending = self.contend(&done);
+        let contending = self.spawn_contenders(&done);
         let misbehaving =
-            Misbehaving::start(&self.cluster, &format!("misbehaving-{}", self.rounds), &mut self.random);
-        let mut raged = Ok(());
-        let raging = async {
-            raged = self.rage(began + lasting).await;
+            MisbehavingClients::start(&self.cluster, &format!("misbehaving-{}", self.rounds), &mut self.random);
+        let mut injection_result = Ok(());
+        let injection = async {
+            injection_result = self.inject_faults(started + duration).await;
             done.store(true, Ordering::Relaxed);
         };
-        let recorded = Record::make(&client, &endpoints, &options, began, Arc::default(), raging).await;
-        // It says why nobody answers.
-        self.cluster.explain(raged)?;
+        let recorded = Record::collect(&client, &endpoints, &options, started, Arc::default(), injection).await;
+        // Check this first, because it explains any missing responses.
+        self.cluster.explain(injection_result)?;
         let checks = self.cluster.explain(misbehaving.finish().await)?;
-        let held = timeout(LAST_TURN_BOUND, contending).await.context("a contender waits for a lock")??;
-        let held = self.cluster.explain(held)?;
+        let acquisitions = timeout(CONTENDERS_TIMEOUT, contending).await.context("a contender is still waiting for a lock")??;
+        let acquisitions = self.cluster.explain(acquisitions)?;
         let record = match recorded {
             Ok((record, ())) => record,
-            // All lost their power while a stream was broken.
-            Err(error) if error.to_string().contains(FORGOTTEN) => {
+            // All nodes lost power while a stream was disconnected.
+            Err(error) if error.to_string().contains(HISTORY_LOST) => {
                 let state = self.cluster.wait_equal().await?;
-                return Ok(Round { held, checks, operations: 0, answered: 0, state });
+                return Ok(RoundReport { acquisitions, checks, operations: 0, succeeded: 0, state });
             }
-            Err(error) => return self.cluster.explain(Err(error).context("what was seen")),
+            Err(error) => return self.cluster.explain(Err(error).context("record the history")),
         };
         let violations = record.violations();
         if let Some(first) = violations.first() {
-            let shown: Vec<_> = first.operations.iter().map(|i| &record.operations[*i]).collect();
+            let offending: Vec<_> = first.operations.iter().map(|i| &record.operations[*i]).collect();
             bail!(
-                "{} answers are wrong; {}\n{}",
+                "{} consistency violations; the first: {}\n{}",
                 violations.len(),
-                first.what,
-                hearth_cli::check::timeline::text(&shown)
+                first.description,
+                hearth_cli::check::timeline::text(&offending)
             );
         }
         let state = self.cluster.wait_equal().await?;
-        let answered = record.operations.iter().filter(|operation| operation.at().is_some()).count();
-        ensure!(answered > 0, "nobody was answered anything: nothing was proven");
+        let succeeded = record.operations.iter().filter(|operation| operation.revision().is_some()).count();
+        ensure!(succeeded > 0, "no operation succeeded, so the round is inconclusive");
         self.operations += record.operations.len();
-        Ok(Round { held, checks, operations: record.operations.len(), answered, state })
+        Ok(RoundReport { acquisitions, checks, operations: record.operations.len(), succeeded, state })
     }
 
-    /// Contenders for a lock and a semaphore until `done`. Gives how often they were held.
-    fn contend(&self, done: &Arc<AtomicBool>) -> JoinHandle<Result<usize>> {
+    /// Spawns contenders for a lock and a semaphore, which run until `done` is set. The task returns the number of acquisitions.
+    fn spawn_contenders(&self, done: &Arc<AtomicBool>) -> JoinHandle<Result<usize>> {
         let (client, contenders, done) = (self.client.clone(), self.contenders, Arc::clone(done));
         let name = |kind: &str| format!("storm/{}/{kind}", self.rounds);
         let (lock, semaphore) = (name("lock"), name("semaphore"));
         tokio::spawn(async move {
-            let (one, some) = tokio::try_join!(
+            let (lock_holds, semaphore_holds) = tokio::try_join!(
                 contend(&client, &lock, 1, contenders, Arc::clone(&done)),
                 contend(&client, &semaphore, PERMITS, contenders, Arc::clone(&done)),
             )?;
-            Ok(judge(&one, 1)?.0 + judge(&some, PERMITS)?.0)
+            Ok(check_holds(&lock_holds, 1)?.0 + check_holds(&semaphore_holds, PERMITS)?.0)
         })
     }
 
-    /// How often each kind came and bit so far.
+    /// Returns how often each kind of fault has been injected and has taken effect.
     #[must_use]
-    pub fn seen(&self) -> &BTreeMap<Kind, Times> {
-        &self.seen
+    pub fn fault_counts(&self) -> &BTreeMap<FaultKind, FaultCounts> {
+        &self.fault_counts
     }
 
-    /// Operations of all rounds.
+    /// Returns the number of operations across all rounds.
     #[must_use]
     pub fn operations(&self) -> usize {
         self.operations
     }
 
-    /// The kinds that nothing ever noticed: of them nothing is proven.
+    /// Returns the fault kinds that never took effect and therefore remain untested.
     #[must_use]
-    pub fn never_bit(&self) -> Vec<Kind> {
-        let has_bitten = |kind: &Kind| self.seen.get(kind).is_some_and(|times| times.bit > 0);
-        Kind::ALL.into_iter().filter(|kind| !has_bitten(kind)).collect()
+    pub fn ineffective_kinds(&self) -> Vec<FaultKind> {
+        let took_effect = |kind: &FaultKind| self.fault_counts.get(kind).is_some_and(|counts| counts.effective > 0);
+        FaultKind::ALL.into_iter().filter(|kind| !took_effect(kind)).collect()
     }
 
-    /// Keeps data and logs, and gives their directory.
+    /// Preserves the data and logs, and returns their directory.
     pub fn keep(&mut self) -> &Path {
         self.cluster.keep()
     }
 
-    /// Lets faults begin and end until then, and has every node ready in the end.
-    async fn rage(&mut self, until: Instant) -> Result<()> {
-        let mut next = Instant::now() + self.draw(PAUSE_MS);
+    /// Starts and ends faults until `until`, then waits until every node is ready.
+    async fn inject_faults(&mut self, until: Instant) -> Result<()> {
+        let mut next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
         while next < until {
-            let ending = self.now.iter().map(|fault| fault.until).min();
-            match ending.filter(|ending| *ending < next) {
-                Some(ending) => {
-                    sleep_until(ending.into()).await;
-                    self.end_due(ending).await?;
+            let earliest_end = self.active_faults.iter().map(|fault| fault.until).min();
+            match earliest_end.filter(|earliest_end| *earliest_end < next) {
+                Some(earliest_end) => {
+                    sleep_until(earliest_end.into()).await;
+                    self.end_due_faults(earliest_end).await?;
                 }
                 None => {
                     sleep_until(next.into()).await;
-                    self.begin().await?;
-                    next = Instant::now() + self.draw(PAUSE_MS);
+                    self.start_random_fault().await?;
+                    next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
                 }
             }
         }
-        // Those too that began late, because another one took long to end.
-        self.end_due(Instant::now() + misbehaving::LONG_PARTITION).await?;
+        // Also end faults that started late because another fault was slow to end.
+        self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION).await?;
         self.recover().await
     }
 
-    fn draw(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
+    fn sample_duration(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.random.random_range(range_ms))
     }
 
-    /// Begins any fault that can be, on any node.
-    async fn begin(&mut self) -> Result<()> {
+    /// Starts a random fault on a random node, unless it conflicts with an active fault.
+    async fn start_random_fault(&mut self) -> Result<()> {
         let (kind, node) =
-            (Kind::any(&mut self.random), self.random.random_range(0..self.cluster.nodes().len()));
-        let is_long = kind == Kind::Cut && self.random.random_ratio(1, 3);
+            (FaultKind::sample(&mut self.random), self.random.random_range(0..self.cluster.nodes().len()));
+        let is_long = kind == FaultKind::Partition && self.random.random_ratio(1, 3);
         let until =
-            Instant::now() + if is_long { misbehaving::LONG_PARTITION } else { self.draw(LASTING_MS) };
-        let is_of_process = |fault: &Fault| fault.kind.is_of_process();
-        let is_in_the_way = |fault: &Fault| {
+            Instant::now() + if is_long { misbehaving::LONG_PARTITION } else { self.sample_duration(FAULT_DURATION_MS) };
+        let is_exclusive = |fault: &Fault| fault.kind.is_exclusive();
+        let conflicts = |fault: &Fault| {
             let is_same =
-                fault.node == node && (fault.kind == kind || kind.is_of_process() && is_of_process(fault));
+                fault.node == node && (fault.kind == kind || kind.is_exclusive() && is_exclusive(fault));
             is_same
-                || kind == Kind::PowerLossOfAll && is_of_process(fault)
-                || kind.is_of_process() && fault.kind == Kind::PowerLossOfAll
+                || kind == FaultKind::ClusterPowerLoss && is_exclusive(fault)
+                || kind.is_exclusive() && fault.kind == FaultKind::ClusterPowerLoss
                 || kind.loses_data() && fault.kind.loses_data()
         };
-        if self.now.iter().any(is_in_the_way) {
+        if self.active_faults.iter().any(conflicts) {
             return Ok(());
         }
-        let before = self.noticed(kind, node);
-        let fault = Fault { kind, node, until, before };
-        self.strike(&fault).await.with_context(|| format!("{kind}, node {}", node + 1))?;
-        self.now.push(fault);
+        let effects_at_start = self.effect_count(kind, node);
+        let fault = Fault { kind, node, until, effects_at_start };
+        self.apply_fault(&fault).await.with_context(|| format!("{kind}, node {}", node + 1))?;
+        self.active_faults.push(fault);
         self.apply_to_network();
         Ok(())
     }
 
-    /// What does not depend on the faults of other nodes.
-    async fn strike(&mut self, fault: &Fault) -> Result<()> {
+    /// Applies the part of `fault` that is independent of faults on other nodes.
+    async fn apply_fault(&mut self, fault: &Fault) -> Result<()> {
         let node = fault.node;
         match fault.kind {
-            Kind::Kill => self.cluster.kill(node)?,
-            Kind::Pause => self.cluster.pause(node)?,
-            Kind::PowerLoss | Kind::PowerLossOfAll => {
+            FaultKind::Kill => self.cluster.kill(node)?,
+            FaultKind::Pause => self.cluster.pause(node)?,
+            FaultKind::PowerLoss | FaultKind::ClusterPowerLoss => {
                 let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Names];
                 let loss = losses[self.random.random_range(0..losses.len())];
                 let all: Vec<usize> = (0..self.cluster.nodes().len()).collect();
-                let nodes = if fault.kind == Kind::PowerLoss { &all[node..=node] } else { &all[..] };
+                let nodes = if fault.kind == FaultKind::PowerLoss { &all[node..=node] } else { &all[..] };
                 self.cluster.lose_power(nodes, loss, &mut self.random)?;
             }
-            Kind::SlowSync => {
-                let delay = self.draw(DELAY_MS);
+            FaultKind::SlowSync => {
+                let delay = self.sample_duration(DELAY_MS);
                 self.disk(node)?.set_sync_delay(delay);
             }
-            Kind::HungDisk => self.disk(node)?.cut(),
-            Kind::FailedSync => {
-                // Always a file of the log: nothing else is synced all the time.
-                let newest = files(&self.cluster.node(node).data_dir.join("log"))?.into_iter().max();
+            FaultKind::HungDisk => self.disk(node)?.cut_power(),
+            FaultKind::FailedSync => {
+                // Always target a log segment, since no other file is synced continuously.
+                let newest = list_files(&self.cluster.node(node).data_dir.join("log"))?.into_iter().max();
                 let name = newest.and_then(|path| path.file_name()?.to_str().map(str::to_owned));
-                self.disk(node)?.fail_next_sync(&name.context("no file of the log")?);
+                self.disk(node)?.fail_next_sync(&name.context("no log segment found")?);
             }
-            Kind::WrongClock => {
+            FaultKind::ClockSkew => {
                 self.cluster.kill(node)?;
-                let seconds = self.random.random_range(-CLOCK_SECONDS..CLOCK_SECONDS);
+                let seconds = self.random.random_range(-MAX_CLOCK_SKEW_SECONDS..MAX_CLOCK_SKEW_SECONDS);
                 self.cluster.set_wall_clock_ahead(node, seconds)?;
                 self.cluster.spawn(node)?;
             }
-            Kind::Rot => {
+            FaultKind::BitRot => {
                 self.cluster.kill(node)?;
-                self.change_bit(node)?;
+                self.flip_random_bit(node)?;
                 self.cluster.spawn(node)?;
             }
-            Kind::Wipe => {
+            FaultKind::Wipe => {
                 self.cluster.kill(node)?;
                 self.cluster.wipe(node)?;
-                self.cluster.add_flag(node, REJOIN);
+                self.cluster.add_flag(node, REJOIN_FLAG);
                 self.cluster.spawn(node)?;
             }
-            Kind::Handover => {
+            FaultKind::LeadershipTransfer => {
                 let running = self.cluster.running();
-                let handed = timeout(HANDOVER_BOUND, change(&running, &Change::Transfer(None), None)).await;
-                self.note(Kind::Handover, matches!(handed, Ok(Ok(_))));
+                let transfer_result = timeout(TRANSFER_TIMEOUT, change(&running, &MembershipChange::Transfer(None), None)).await;
+                self.record_fault(FaultKind::LeadershipTransfer, matches!(transfer_result, Ok(Ok(_))));
             }
-            Kind::Cut | Kind::OneWay | Kind::Starved | Kind::SlowLine | Kind::Resets => {}
+            FaultKind::Partition | FaultKind::OneWayPartition | FaultKind::BlockedReplication | FaultKind::SlowLink | FaultKind::ConnectionResets => {}
         }
         Ok(())
     }
 
-    /// Ends all faults that are to end until then.
-    async fn end_due(&mut self, until: Instant) -> Result<()> {
-        while let Some(due) = self.now.iter().position(|fault| fault.until <= until) {
-            let fault = self.now.remove(due);
-            self.end_and_note(fault).await?;
+    /// Ends all faults that are due to end by `until`.
+    async fn end_due_faults(&mut self, until: Instant) -> Result<()> {
+        while let Some(due) = self.active_faults.iter().position(|fault| fault.until <= until) {
+            let fault = self.active_faults.remove(due);
+            self.end_and_record(fault).await?;
         }
         self.apply_to_network();
         Ok(())
     }
 
-    async fn end_and_note(&mut self, fault: Fault) -> Result<()> {
+    async fn end_and_record(&mut self, fault: Fault) -> Result<()> {
         let kind = fault.kind;
-        let has_bitten =
-            self.end(&fault).await.with_context(|| format!("end of: {kind}, node {}", fault.node + 1))?;
-        // That was known as it began.
-        if kind != Kind::Handover {
-            self.note(kind, has_bitten);
+        let took_effect =
+            self.end_fault(&fault).await.with_context(|| format!("end fault ({kind}) on node {}", fault.node + 1))?;
+        // A leadership transfer is recorded when it starts.
+        if kind != FaultKind::LeadershipTransfer {
+            self.record_fault(kind, took_effect);
         }
         Ok(())
     }
 
-    /// Ends one, and answers whether anything noticed it.
-    async fn end(&mut self, fault: &Fault) -> Result<bool> {
+    /// Ends `fault` and returns whether it took effect.
+    async fn end_fault(&mut self, fault: &Fault) -> Result<bool> {
         let node = fault.node;
         match fault.kind {
-            Kind::Kill | Kind::PowerLoss => self.cluster.spawn(node)?,
-            Kind::PowerLossOfAll => {
+            FaultKind::Kill | FaultKind::PowerLoss => self.cluster.spawn(node)?,
+            FaultKind::ClusterPowerLoss => {
                 (0..self.cluster.nodes().len()).try_for_each(|i| self.cluster.spawn(i))?
             }
-            Kind::Pause => self.cluster.resume(node)?,
-            Kind::SlowSync => self.disk(node)?.set_sync_delay(Duration::ZERO),
-            Kind::HungDisk => self.disk(node)?.resume(),
-            Kind::FailedSync => {
-                let has_failed = self.disk(node)?.fail_no_sync();
+            FaultKind::Pause => self.cluster.resume(node)?,
+            FaultKind::SlowSync => self.disk(node)?.set_sync_delay(Duration::ZERO),
+            FaultKind::HungDisk => self.disk(node)?.resume(),
+            FaultKind::FailedSync => {
+                let has_failed = self.disk(node)?.clear_sync_failure();
                 if has_failed {
-                    // It cannot know what it has on disk, and says so.
-                    self.wait_ended(node).await?;
+                    // The node can no longer trust its on-disk state, so it reports the error and exits.
+                    self.wait_exited(node).await?;
                     self.cluster.spawn(node)?;
                 }
                 return Ok(has_failed);
             }
-            Kind::Rot | Kind::Wipe => return self.bring_back(node).await,
+            FaultKind::BitRot | FaultKind::Wipe => return self.recover_node(node).await,
             _ => {}
         }
         Ok(match fault.kind {
-            Kind::Kill | Kind::Pause | Kind::PowerLoss | Kind::PowerLossOfAll | Kind::WrongClock => true,
-            _ => self.noticed(fault.kind, node) > fault.before,
+            FaultKind::Kill | FaultKind::Pause | FaultKind::PowerLoss | FaultKind::ClusterPowerLoss | FaultKind::ClockSkew => true,
+            _ => self.effect_count(fault.kind, node) > fault.effects_at_start,
         })
     }
 
-    /// As an operator does it: a node that says that its data cannot be used is started with `--rejoin`, until it is ready.
-    /// Answers whether that was needed.
-    async fn bring_back(&mut self, node: usize) -> Result<bool> {
-        // That needs the others, and a disk: whatever else there is ends.
-        while let Some(fault) = self.now.pop() {
-            Box::pin(self.end_and_note(fault)).await?;
+    /// Recovers a node as an operator would: if it reports that its data is unusable, restarts it with `--rejoin`. Waits until it is ready, and returns whether a rejoin was needed.
+    async fn recover_node(&mut self, node: usize) -> Result<bool> {
+        // A rejoin needs the other nodes and a working disk, so end all other faults.
+        while let Some(fault) = self.active_faults.pop() {
+            Box::pin(self.end_and_record(fault)).await?;
         }
         self.apply_to_network();
-        let mut was_refused = self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN);
-        let began = Instant::now();
-        while began.elapsed() < READY_BOUND {
-            if let Some(status) = self.cluster.ended(node) {
-                let said = log_tail(&self.cluster.node(node).log);
-                ensure!(said.contains("rejoin"), "ended with {status}, and does not say what to do: {said}");
+        let mut needs_rejoin = self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN_FLAG);
+        let started = Instant::now();
+        while started.elapsed() < READY_TIMEOUT {
+            if let Some(status) = self.cluster.exit_status(node) {
+                let output = log_tail(&self.cluster.node(node).log);
+                ensure!(output.contains("rejoin"), "the node exited with {status} without suggesting a rejoin: {output}");
                 self.cluster.kill(node)?;
-                if !was_refused {
-                    self.cluster.add_flag(node, REJOIN);
+                if !needs_rejoin {
+                    self.cluster.add_flag(node, REJOIN_FLAG);
                 }
-                was_refused = true;
+                needs_rejoin = true;
                 self.cluster.spawn(node)?;
             }
             if self.cluster.node(node).client.get("readyz").await.is_ok_and(|reply| reply.status == 200) {
-                self.cluster.remove_flag(node, REJOIN);
-                // As long as it only listens, the votes of the others are needed.
+                self.cluster.remove_flag(node, REJOIN_FLAG);
+                // Until the node is a voter again, quorum depends on the other nodes.
                 let names: Vec<&str> = self.cluster.nodes().iter().map(|node| node.name.as_str()).collect();
-                wait_members(&self.cluster, &names, &[], READY_BOUND).await?;
-                return Ok(was_refused);
+                wait_members(&self.cluster, &names, &[], READY_TIMEOUT).await?;
+                return Ok(needs_rejoin);
             }
             sleep(Duration::from_millis(50)).await;
         }
-        bail!("not ready after {READY_BOUND:?}: {}", log_tail(&self.cluster.node(node).log))
+        bail!("not ready after {READY_TIMEOUT:?}: {}", log_tail(&self.cluster.node(node).log))
     }
 
-    async fn wait_ended(&mut self, node: usize) -> Result<()> {
+    async fn wait_exited(&mut self, node: usize) -> Result<()> {
         let cluster = &mut self.cluster;
-        let ended = wait::until(READY_BOUND, "the node ends", async || {
-            cluster.ended(node).ok_or_else(|| "it runs".to_owned())
+        let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
+            cluster.exit_status(node).ok_or_else(|| "still running".to_owned())
         });
-        ended.await?;
+        exit.await?;
         self.cluster.kill(node)
     }
 
-    /// Waits until all nodes are ready: nothing keeps them from it any more.
+    /// Waits until all nodes are ready. All faults must have ended.
     async fn recover(&mut self) -> Result<()> {
         self.cluster.restart_all().await
     }
 
-    /// Everything between nodes is as all faults together say.
+    /// Configures the network to match the active faults.
     fn apply_to_network(&self) {
-        let of = |kind| {
-            let such = self.now.iter().filter(move |fault| fault.kind == kind);
-            such.map(|fault| self.cluster.node(fault.node).name.clone())
+        let nodes_with = |kind| {
+            let matching = self.active_faults.iter().filter(move |fault| fault.kind == kind);
+            matching.map(|fault| self.cluster.node(fault.node).name.clone())
         };
         let Some(network) = self.cluster.network() else { return };
-        network.partition(of(Kind::Cut));
-        network.mute(of(Kind::OneWay));
-        network.starve(of(Kind::Starved));
-        network.slow_down(of(Kind::SlowLine).map(|name| (name, Duration::from_millis(DELAY_MS.end / 4))));
-        // Once more with each change of anything.
-        of(Kind::Resets).for_each(|name| network.reset(&name));
+        network.partition(nodes_with(FaultKind::Partition));
+        network.block_outbound(nodes_with(FaultKind::OneWayPartition));
+        network.block_replication(nodes_with(FaultKind::BlockedReplication));
+        network.slow_down(nodes_with(FaultKind::SlowLink).map(|name| (name, Duration::from_millis(DELAY_MS.end / 4))));
+        // Reset the connections again whenever the set of faults changes.
+        nodes_with(FaultKind::ConnectionResets).for_each(|name| network.reset(&name));
     }
 
-    /// What counts the effects of such a fault.
-    fn noticed(&self, kind: Kind, node: usize) -> u64 {
+    /// Returns the current value of the counter that tracks the effects of this kind of fault.
+    fn effect_count(&self, kind: FaultKind, node: usize) -> u64 {
         match kind {
-            Kind::SlowSync | Kind::HungDisk => self.disk(node).map_or(0, Disk::delayed),
-            _ => self.cluster.network().map_or(0, crate::network::Network::hindered),
+            FaultKind::SlowSync | FaultKind::HungDisk => self.disk(node).map_or(0, Disk::delayed_requests),
+            _ => self.cluster.network().map_or(0, crate::network::Network::disruptions),
         }
     }
 
-    fn note(&mut self, kind: Kind, has_bitten: bool) {
-        let times = self.seen.entry(kind).or_default();
-        times.came += 1;
-        times.bit += usize::from(has_bitten);
+    fn record_fault(&mut self, kind: FaultKind, took_effect: bool) {
+        let counts = self.fault_counts.entry(kind).or_default();
+        counts.injected += 1;
+        counts.effective += usize::from(took_effect);
     }
 
     fn disk(&self, node: usize) -> Result<&Disk> {
-        self.cluster.node(node).disk.as_ref().context("the disk has power for ever")
+        self.cluster.node(node).disk.as_ref().context("the node has no simulated disk")
     }
 
-    /// Changes one bit of one file of a node that does not run.
-    fn change_bit(&mut self, node: usize) -> Result<()> {
-        let files = files(&self.cluster.node(node).data_dir)?;
-        ensure!(!files.is_empty(), "there is nothing to damage");
+    /// Flips one bit in a random file of a stopped node.
+    fn flip_random_bit(&mut self, node: usize) -> Result<()> {
+        let files = list_files(&self.cluster.node(node).data_dir)?;
+        ensure!(!files.is_empty(), "the data directory has no files to corrupt");
         let path = &files[self.random.random_range(0..files.len())];
         let mut bytes = std::fs::read(path)?;
-        // What was never written is not looked at.
+        // Skip trailing zeros, since the node does not check space that was never written.
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         if written > 0 {
             bytes[self.random.random_range(0..written)] ^= 1 << self.random.random_range(0..8);
@@ -509,14 +503,14 @@ impl Storm {
     }
 }
 
-/// All files below a directory.
-fn files(directory: &Path) -> Result<Vec<PathBuf>> {
+/// Lists the files under `directory` recursively.
+fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let (mut files, mut directories) = (Vec::new(), vec![directory.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
             let entry = entry?;
-            let found = if entry.file_type()?.is_dir() { &mut directories } else { &mut files };
-            found.push(entry.path());
+            let list = if entry.file_type()?.is_dir() { &mut directories } else { &mut files };
+            list.push(entry.path());
         }
     }
     files.sort_unstable();

@@ -14,7 +14,7 @@ use rustix::process::{
 
 pub(crate) use super::memory::flip_memory;
 
-/// Unit of processor time in `/proc`: Linux shows it to programs as 1/100 s on every architecture.
+/// Clock ticks per second in `/proc`. Linux reports 100 to user space on every architecture.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns 127.x.y.z, where x.y.z is the process ID (22 bits) with the highest bit set to avoid 127.0.0.1.
@@ -90,14 +90,14 @@ fn status_bytes(pid: Pid, field: &str) -> Result<u64> {
     let path = format!("/proc/{}/status", pid.as_raw_pid());
     let status = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
-    Ok(proc_number(line.with_context(|| format!("status without {field}"))?, 0)? * 1024)
+    Ok(proc_number(line.with_context(|| format!("no {field} in the process status"))?, 0)? * 1024)
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
 pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
     let path = format!("/proc/{process}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    let ticks = ticks(&stat).with_context(|| format!("no processor time in {path}"))?;
+    let ticks = ticks(&stat).with_context(|| format!("no CPU time in {path}"))?;
     Ok(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
@@ -123,10 +123,10 @@ fn machine_ticks(stat: &str) -> Option<u64> {
     [0, 1, 2, 7].iter().try_fold(0_u64, |sum, index| sum.checked_add(*fields.get(*index)?))
 }
 
-/// User and system time in a line of `/proc/PID/stat`.
+/// Parses the sum of user and system time from `/proc/PID/stat`.
 fn ticks(stat: &str) -> Result<u64> {
-    // The second field is the program's name in parentheses, which may hold spaces and parentheses.
-    let (_, fields) = stat.rsplit_once(')').context("no name")?;
+    // The second field is the command name in parentheses, which may itself contain spaces and parentheses.
+    let (_, fields) = stat.rsplit_once(')').context("no command name")?;
     Ok(proc_number(fields, 11)? + proc_number(fields, 12)?)
 }
 
@@ -143,7 +143,7 @@ pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
     Ok(file_system(&mounts, path).unwrap_or_else(|| "an unknown file system".to_owned()))
 }
 
-/// Type and device of the file system that holds `path`, from `/proc/self/mountinfo`.
+/// Finds the type and device of the file system that contains `path` in the text of `/proc/self/mountinfo`.
 fn file_system(mounts: &str, path: &Path) -> Option<String> {
     let mounts = mounts.lines().filter_map(|line| {
         let (mount, kind) = line.split_once(" - ")?;
@@ -151,7 +151,7 @@ fn file_system(mounts: &str, path: &Path) -> Option<String> {
         let mut kind = kind.split(' ');
         Some((point, kind.next()?, kind.next()?))
     });
-    // The last of the longest: a mount hides what was mounted there before.
+    // Take the longest match, and the last among equals, because a mount hides earlier mounts at the same point.
     let holding = mounts.filter(|(point, ..)| path.starts_with(point)).max_by_key(|(point, ..)| point.len());
     holding.map(|(_, kind, device)| format!("{kind} ({device})"))
 }
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machine_ticks_are_those_of_programs() {
+    fn machine_ticks_exclude_idle_and_interrupt_time() {
         let stat = "cpu  100 20 3 9999 88 7 6 4000 50 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n";
         assert_eq!(machine_ticks(stat), Some(4123));
         assert_eq!(machine_ticks("cpu  1 2 3\n"), None);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_stand_behind_the_name() {
+    fn parses_ticks_after_command_name() {
         let line = "4711 (a (b) c) S 1 4711 4711 0 -1 4194560 9 0 0 0 230 41 5 6 20 0 7 0 88 99";
         assert_eq!(ticks(line).unwrap(), 271);
         assert!(ticks("4711 (a) S 1 2 3").is_err());
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_mount_holds_a_path() {
+    fn selects_longest_matching_mount_point() {
         let mounts = "\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
 23 22 0:5 / /tmp rw - tmpfs tmpfs rw

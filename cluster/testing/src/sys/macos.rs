@@ -15,7 +15,7 @@ pub(crate) fn loopback() -> Ipv4Addr {
     Ipv4Addr::LOCALHOST
 }
 
-/// Spawns a child, and a detached shell that kills the child within a second of the end of this process.
+/// Spawns a child, and a detached shell that kills the child within a second after this process exits.
 pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
     let mut child = command.spawn()?;
     let (parent, id) = (std::process::id(), child.id());

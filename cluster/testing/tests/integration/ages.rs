@@ -1,17 +1,17 @@
-//! `/age` takes any name as plain data, on every node, and says what is wrong with a bad body.
+//! `/age` treats any name as plain data on every node, and reports why an invalid body was rejected.
 
 use anyhow::{Result, ensure};
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Options};
 use serde_json::json;
 
 #[tokio::test]
 async fn names_are_plain_data_on_every_node() {
-    let flags = STEADY.map(str::to_owned).to_vec();
+    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let longest = "n".repeat(256);
-    let longest_of_four_byte_letters = "🦀".repeat(64);
+    let longest_multibyte = "🦀".repeat(64);
     let names = [
         "Ada",
         "Robert'); DROP TABLE ages;--",
@@ -24,7 +24,7 @@ async fn names_are_plain_data_on_every_node() {
         "🦀 çé漢字",
         "\u{0}null",
         &longest,
-        &longest_of_four_byte_letters,
+        &longest_multibyte,
     ];
     for (i, name) in names.into_iter().enumerate() {
         let (writer, reader) = (&cluster.node(i % 3).client, &cluster.node((i + 1) % 3).client);
@@ -32,9 +32,9 @@ async fn names_are_plain_data_on_every_node() {
             let body = json!({ "name": name, "age": age }).to_string();
             let reply = writer.put_age_body(body.into_bytes()).await.unwrap();
             assert_eq!(reply.status, 200, "{name:?}: {}", reply.text());
-            let answer = reply.json().unwrap();
-            assert_eq!(answer["name"], name);
-            assert!(answer["revision"].as_u64().is_some(), "{answer}");
+            let response = reply.json().unwrap();
+            assert_eq!(response["name"], name);
+            assert!(response["revision"].as_u64().is_some(), "{response}");
         }
         assert_eq!(reader.ages(name).await.unwrap(), [36, 37, 0, 150], "{name:?}");
     }
@@ -43,8 +43,8 @@ async fn names_are_plain_data_on_every_node() {
     }
 }
 
-/// The answer to a bad body: 400 with a problem whose detail has `word`.
-async fn refused(client: &Client, body: &str, word: &str) -> Result<()> {
+/// Checks that `body` is rejected with a 400 problem response whose detail contains `word`.
+async fn expect_bad_request(client: &Client, body: &str, word: &str) -> Result<()> {
     let reply = client.put_age_body(body.as_bytes().to_vec()).await?;
     ensure!(reply.status == 400, "{body}: {} {}", reply.status, reply.text());
     ensure!(
@@ -61,7 +61,7 @@ async fn refused(client: &Client, body: &str, word: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn bad_bodies_and_names_are_refused_by_name_of_the_field() {
+async fn rejects_invalid_bodies_and_names_the_field() {
     let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     let client = &cluster.node(0).client;
     let too_long = json!({ "name": "n".repeat(257), "age": 1 }).to_string();
@@ -87,9 +87,9 @@ async fn bad_bodies_and_names_are_refused_by_name_of_the_field() {
         ("", ""),
         (&too_long, "name"),
     ] {
-        refused(client, body, word).await.unwrap();
+        expect_bad_request(client, body, word).await.unwrap();
     }
-    refused(client, "{\"name\": \"\u{fffd}", "").await.unwrap();
+    expect_bad_request(client, "{\"name\": \"\u{fffd}", "").await.unwrap();
     let invalid_utf8 = client.put_age_body(b"{\"name\": \"\xff\xfe\", \"age\": 36}".to_vec()).await.unwrap();
     assert_eq!(invalid_utf8.status, 400, "{}", invalid_utf8.text());
     assert!(client.ages("Eve").await.unwrap().is_empty());

@@ -1,6 +1,6 @@
 //! The audit log of a real node.
 
-use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::wait;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
         "admin DELETE /v1/tokens/{token}: /v1/tokens/app: success",
         "(anonymous) PUT /v1/kv/{*key}: : denied",
     ];
-    let log = wait::until(READY_BOUND, "the audit lines", async || {
+    let log = wait::until(READY_TIMEOUT, "the audit lines", async || {
         let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
         let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let found: Vec<String> = lines

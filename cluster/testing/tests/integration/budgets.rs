@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -93,7 +93,7 @@ async fn unread_lists_do_not_block_writes() {
 /// A follower receives a copy of the values for each response, whereas the leader shares them with its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_transaction_responses_count_against_the_buffer_budget() {
-    let flags = [&STEADY[..], &["--http-buffer-bytes-max=16MiB"]].concat();
+    let flags = [&STABLE_LEADER_FLAGS[..], &["--http-buffer-bytes-max=16MiB"]].concat();
     let ThreeNodes { cluster: _cluster, leader, follower, .. } = ThreeNodes::start(&flags).await;
     leader.put_megabytes("large/", 1).await;
     let body = json!({ "then": vec![json!({ "op": "get", "key": "large/0" }); 4] });

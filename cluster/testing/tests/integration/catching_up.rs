@@ -1,4 +1,4 @@
-//! The log that a node will need which is behind is kept for it, within its bound.
+//! The leader retains the log entries that a lagging node will need, up to a limit.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,27 +12,27 @@ use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-const BOUND: Duration = Duration::from_secs(60);
-/// A node that answers nothing for longer counts as away (5 s), and nothing is kept for it: a pause has to end
-/// before, or says nothing.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log is retained for it, so a longer pause makes the test inconclusive.
 const PAUSED_MAX: Duration = Duration::from_secs(4);
 const ATTEMPTS: usize = 10;
-/// Held by each test: the clusters of the others would take the time that a pause has.
-static ALONE: Mutex<()> = Mutex::const_new(());
-/// Entries from one checkpoint to the next, and kept behind it in any case.
+/// Serializes these tests, because concurrent clusters would use up the time available for a pause.
+static SERIAL: Mutex<()> = Mutex::const_new(());
+/// Number of entries between checkpoints.
 const CHECKPOINT_ENTRIES: u64 = 50;
+/// Number of entries that are always retained before a checkpoint.
 const KEEP_ENTRIES: u64 = 20;
-/// Enough that it can be stopped while it receives them.
+/// Enough keys that a follower can be paused while it receives the snapshot.
 const KEYS: usize = 320;
 const VALUE_BYTES: usize = 60_000;
 
-/// What became of the leader's log while a follower stood still that was receiving a snapshot.
-struct Paused {
-    /// The leader's last entry when it was stopped: the snapshot has less, and the node needs the rest.
+/// Observations from pausing a follower while it receives a snapshot.
+struct PauseObservation {
+    /// The leader's last log index when the follower was paused. The snapshot ends earlier, so the follower needs the entries in between.
     last: u64,
-    /// Up to where the leader purged its log meanwhile.
+    /// The index up to which the leader purged its log during the pause.
     purged: u64,
-    /// How many snapshots the node needed until it had caught up.
+    /// Number of snapshots that the follower installed before it caught up.
     installs: u64,
 }
 
@@ -50,7 +50,7 @@ async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) 
         let client = client.clone();
         let value = "v".repeat(value_bytes);
         tokio::spawn(
-            async move { put_until_acknowledged(&client, &format!("k{number}"), &value, BOUND).await },
+            async move { put_until_acknowledged(&client, &format!("k{number}"), &value, WAIT_TIMEOUT).await },
         )
     });
     for put in puts.collect::<Vec<_>>() {
@@ -60,54 +60,55 @@ async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) 
 }
 
 async fn wait_purged(client: &Client, index: u64) -> Result<()> {
-    wait::until(BOUND, "the log is purged", async || {
+    wait::until(WAIT_TIMEOUT, "the log is purged", async || {
         put(client, 0..8, 10).await.map_err(|error| format!("{error:#}"))?;
         match client.metric("hearth_raft_purged_index").await {
             Ok(purged) if purged > index => Ok(()),
-            other => Err(format!("{other:?}, wanted more than {index}")),
+            other => Err(format!("{other:?}, expected more than {index}")),
         }
     })
     .await
 }
 
-/// The directories of a state. What is received gets new ones, whose names were never there before.
+/// Returns the base directories of a state directory. A received snapshot always creates new directories with unused names.
 fn bases(dir: &Path) -> BTreeSet<OsString> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.path().is_dir()).map(|entry| entry.file_name()).collect()
 }
 
-/// A follower that needs a snapshot, from when on it receives that.
-struct Receiver {
+/// A follower that has started to receive a snapshot.
+struct SnapshotReceiver {
     leader: usize,
     node: usize,
     other: usize,
-    /// Its state, and the parts of that which it had before.
+    /// The follower's state directory.
     state_dir: PathBuf,
+    /// The base directories that existed before the transfer.
     before: BTreeSet<OsString>,
-    /// The leader's.
+    /// The leader's term.
     term: u64,
 }
 
-impl Receiver {
-    async fn begin(cluster: &mut Cluster) -> Result<Self> {
+impl SnapshotReceiver {
+    async fn start_transfer(cluster: &mut Cluster) -> Result<Self> {
         let leader = cluster.leader().await?;
         let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let of_leader = cluster.node(leader).client.clone();
+        let leader_client = cluster.node(leader).client.clone();
         cluster.wait_converged().await?;
         cluster.kill(node)?;
-        let missed = of_leader.metric("hearth_raft_last_log_index").await?;
+        let missed = leader_client.metric("hearth_raft_last_log_index").await?;
         for first in (0..KEYS).step_by(8) {
-            put(&of_leader, first..first + 8, VALUE_BYTES).await?;
+            put(&leader_client, first..first + 8, VALUE_BYTES).await?;
         }
-        wait_purged(&of_leader, missed).await?;
+        wait_purged(&leader_client, missed).await?;
 
         let state_dir = cluster.node(node).data_dir.join("state");
         let before = bases(&state_dir);
-        let term = of_leader.metric("hearth_raft_term").await?;
+        let term = leader_client.metric("hearth_raft_term").await?;
         let receiver = Self { leader, node, other, state_dir, before, term };
         cluster.spawn(node)?;
-        let begun = Instant::now();
-        while !receiver.is_receiving() && begun.elapsed() < BOUND {
+        let started = Instant::now();
+        while !receiver.is_receiving() && started.elapsed() < WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(receiver)
@@ -118,53 +119,52 @@ impl Receiver {
     }
 }
 
-/// Stops a follower while it receives a snapshot, writes until both others could have purged their
-/// logs past what the snapshot has, and lets it go on until it has caught up. `None` when the pause took too long, the
-/// leader had not heard of it before, or another one was elected: that one begins a snapshot of its own.
-async fn pause_a_receiver(cluster: &mut Cluster) -> Result<Option<Paused>> {
-    let receiver = Receiver::begin(cluster).await?;
-    let Receiver { leader, node, other, term, .. } = receiver;
+/// Pauses a follower while it receives a snapshot, and writes until both other nodes could have purged their logs past the snapshot. Then resumes the follower and waits until it catches up.
+///
+/// Returns `None` if the attempt is inconclusive: the pause took too long, the leader had not heard from the follower beforehand, or a new leader was elected and started its own snapshot.
+async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObservation>> {
+    let receiver = SnapshotReceiver::start_transfer(cluster).await?;
+    let SnapshotReceiver { leader, node, other, term, .. } = receiver;
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
-    let (of_leader, of_other) = (&clients[leader], &clients[other]);
+    let (leader_client, other_client) = (&clients[leader], &clients[other]);
     cluster.pause(node)?;
     let paused = Instant::now();
-    let last = of_leader.metric("hearth_raft_last_log_index").await?;
-    // Both nodes look twice a second: from the leader's checkpoint on that would allow it, the other one's purges
-    // tell that the leader has looked too.
+    let last = leader_client.metric("hearth_raft_last_log_index").await?;
+    // Both nodes check twice a second whether they can purge. Once the leader's checkpoint allows a purge, further purges on the other node show that the leader has also had time to check.
     let mut purges = Vec::new();
     while purges.len() < 3 && paused.elapsed() < PAUSED_MAX {
-        put(of_leader, 0..8, 10).await?;
-        let purged = of_other.metric("hearth_raft_purged_index").await?;
-        if of_leader.metric("hearth_raft_snapshot_index").await? > last + KEEP_ENTRIES
+        put(leader_client, 0..8, 10).await?;
+        let purged = other_client.metric("hearth_raft_purged_index").await?;
+        if leader_client.metric("hearth_raft_snapshot_index").await? > last + KEEP_ENTRIES
             && purged > purges.last().map_or(last, |before| *before)
         {
             purges.push(purged);
         }
     }
-    let purged = of_leader.metric("hearth_raft_purged_index").await?;
-    let says_something = paused.elapsed() < PAUSED_MAX
+    let purged = leader_client.metric("hearth_raft_purged_index").await?;
+    let is_conclusive = paused.elapsed() < PAUSED_MAX
         && purges.len() == 3
         && receiver.is_receiving()
-        && last_contact(of_leader, &cluster.node(node).name).await? < Duration::from_secs(5);
+        && last_contact(leader_client, &cluster.node(node).name).await? < Duration::from_secs(5);
     cluster.resume(node)?;
     cluster.wait_ready().await?;
     cluster.wait_converged().await?;
     let installs = clients[node].metric("hearth_raft_snapshot_installs_total").await?;
-    let is_same_term = of_leader.metric("hearth_raft_term").await? == term;
-    Ok((says_something && is_same_term).then_some(Paused { last, purged, installs }))
+    let is_same_term = leader_client.metric("hearth_raft_term").await? == term;
+    Ok((is_conclusive && is_same_term).then_some(PauseObservation { last, purged, installs }))
 }
 
-/// How long ago the leader heard of a member.
+/// Returns the time since the leader last heard from a member.
 async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
     let status = leader.get_json("v1/cluster").await?;
     let members = status["members"].as_array().context("members")?;
-    let member = members.iter().find(|member| member["name"] == name).context("not among the members")?;
+    let member = members.iter().find(|member| member["name"] == name).context("the node is not in the member list")?;
     Ok(member["last_contact_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis))
 }
 
-async fn paused(cluster: &mut Cluster) -> Result<Paused> {
+async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
     for _ in 0..ATTEMPTS {
-        if let Some(paused) = pause_a_receiver(cluster).await? {
+        if let Some(paused) = try_pause_receiver(cluster).await? {
             return Ok(paused);
         }
     }
@@ -172,35 +172,35 @@ async fn paused(cluster: &mut Cluster) -> Result<Paused> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_receives_a_snapshot_finds_the_log_behind_it() {
-    let _alone = ALONE.lock().await;
+async fn retains_log_for_snapshot_receiver() {
+    let _serial = SERIAL.lock().await;
     let mut cluster = start("1GiB").await.unwrap();
-    let Paused { last, purged, installs } = paused(&mut cluster).await.unwrap();
+    let PauseObservation { last, purged, installs } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged <= last,
-        "purged up to {purged}, and the snapshot that is being sent has less than {last}"
+        "purged up to {purged}, but the snapshot in flight ends before {last}"
     );
-    assert_eq!(installs, 1, "it needed another");
-    // And not for ever: it is purged once everybody has it.
+    assert_eq!(installs, 1, "the follower needed a second snapshot");
+    // The log is purged once every node has the entries.
     let leader = cluster.leader().await.unwrap();
     wait_purged(&cluster.node(leader).client, last).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_more_log_is_kept_for_it_than_is_allowed() {
-    let _alone = ALONE.lock().await;
+async fn retained_log_respects_catch_up_limit() {
+    let _serial = SERIAL.lock().await;
     let mut cluster = start("64KiB").await.unwrap();
-    let Paused { last, purged, .. } = paused(&mut cluster).await.unwrap();
+    let PauseObservation { last, purged, .. } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged > last,
-        "purged up to {purged}: the log grows for a node that will need what follows {last}"
+        "purged only up to {purged}: the log exceeds the limit for a node that needs the entries after {last}"
     );
 }
 
-/// While writes never pause, a follower's log is always ahead of what it knows to be committed.
+/// Under continuous writes, a follower's log is always ahead of its known commit index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_back_while_writes_never_pause_becomes_ready() {
-    let _alone = ALONE.lock().await;
+async fn restarted_follower_becomes_ready_under_continuous_writes() {
+    let _serial = SERIAL.lock().await;
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
@@ -215,25 +215,25 @@ async fn who_comes_back_while_writes_never_pause_becomes_ready() {
     }
     for _ in 0..3 {
         cluster.kill(follower).unwrap();
-        // Waits until it is ready.
+        // `restart` waits until the node is ready.
         cluster.restart(follower).await.unwrap();
     }
     load.shutdown().await;
 }
 
-/// Under full load it gets as little of a processor. A snapshot that is begun anew each time never ends.
+/// Under full load a receiver can be starved of CPU for seconds. If each stall restarted the transfer, it would never finish.
 #[tokio::test]
-async fn a_snapshot_outlasts_a_receiver_that_reads_nothing_for_seconds() {
-    /// Longer than peers otherwise wait for each other, and shorter than one that says nothing is taken for dead.
-    const STANDING_STILL: Duration = Duration::from_secs(7);
-    let _alone = ALONE.lock().await;
+async fn snapshot_transfer_survives_stalled_receiver() {
+    /// Longer than the usual peer timeout, but shorter than the time after which a silent peer is considered dead.
+    const STALL_DURATION: Duration = Duration::from_secs(7);
+    let _serial = SERIAL.lock().await;
     let mut cluster = start("64MiB").await.unwrap();
-    let receiver = Receiver::begin(&mut cluster).await.unwrap();
+    let receiver = SnapshotReceiver::start_transfer(&mut cluster).await.unwrap();
     cluster.pause(receiver.node).unwrap();
     assert!(receiver.is_receiving());
-    tokio::time::sleep(STANDING_STILL).await;
+    tokio::time::sleep(STALL_DURATION).await;
     cluster.resume(receiver.node).unwrap();
     cluster.wait_ready().await.unwrap();
     let log = std::fs::read_to_string(&cluster.node(receiver.leader).log).unwrap();
-    assert!(!log.contains("a snapshot was not sent"), "{log}");
+    assert!(!log.contains("failed to send a snapshot"), "{log}");
 }

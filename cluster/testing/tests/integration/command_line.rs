@@ -1,4 +1,4 @@
-//! `hearth` against real nodes: every command, and while nodes are killed or hang.
+//! Runs every `hearth` command against real nodes, including while nodes are killed or hung.
 
 use std::time::{Duration, Instant};
 
@@ -11,17 +11,17 @@ use hearth_cli::endpoint::Endpoint;
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
 
-const BOUND: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A command line that begins with some of the nodes.
+/// Runs `hearth` commands in-process against a fixed set of endpoints.
 struct Hearth {
     endpoints: String,
 }
 
-/// What a command printed on stdout and stderr.
-struct Printed {
+/// The captured stdout and stderr of a command.
+struct CapturedOutput {
     stdout: String,
-    notes: String,
+    stderr: String,
 }
 
 impl Hearth {
@@ -30,34 +30,34 @@ impl Hearth {
         Self { endpoints: endpoints.join(",") }
     }
 
-    /// Runs `hearth ARGS`, with `ARGS` split at blanks.
-    async fn run(&self, args: &str) -> (Printed, Result<(), Failure>) {
+    /// Runs `hearth ARGS`, splitting `ARGS` at spaces.
+    async fn run(&self, args: &str) -> (CapturedOutput, Result<(), Failure>) {
         let args = ["hearth", "--endpoints", &self.endpoints].into_iter().chain(args.split(' '));
         let cli = Cli::try_parse_from(args).unwrap();
-        let (mut stdout, mut notes) = (Vec::new(), Vec::new());
-        let mut output = Output::to_writers(cli.output, &mut stdout, &mut notes);
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
         let result = commands::run(cli, &mut output).await;
         drop(output);
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        (Printed { stdout: text(stdout), notes: text(notes) }, result)
+        (CapturedOutput { stdout: text(stdout), stderr: text(stderr) }, result)
     }
 
-    /// What a command prints that must succeed.
+    /// Runs a command that must succeed, and returns its stdout.
     async fn ok(&self, args: &str) -> Result<String> {
         let (printed, result) = self.run(args).await;
         result.with_context(|| format!("hearth {args}"))?;
-        ensure!(printed.notes.is_empty(), "hearth {args}: {}", printed.notes);
+        ensure!(printed.stderr.is_empty(), "hearth {args}: {}", printed.stderr);
         Ok(printed.stdout)
     }
 
-    /// The same as JSON.
+    /// Runs a command that must succeed with `-o json`, and parses its output.
     async fn json(&self, args: &str) -> Result<Value> {
         let text = self.ok(&format!("{args} -o json")).await?;
         serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}"))
     }
 
-    /// The message of a command that must fail, after it printed nothing.
-    async fn refused(&self, args: &str) -> Result<String> {
+    /// Runs a command that must fail without writing to stdout, and returns its error message.
+    async fn expect_failure(&self, args: &str) -> Result<String> {
         match self.run(args).await {
             (printed, Err(failure)) if printed.stdout.is_empty() => Ok(failure.to_string()),
             (printed, result) => bail!("hearth {args}: {result:?} after {:?}", printed.stdout),
@@ -66,7 +66,7 @@ impl Hearth {
 }
 
 #[tokio::test]
-async fn keys_and_their_conditions() {
+async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let [first, second, third] = &cluster.endpoints()[..] else { panic!() };
     let [a, b, c] = [first, second, third].map(|endpoint| Hearth::new(std::slice::from_ref(endpoint)));
@@ -74,39 +74,39 @@ async fn keys_and_their_conditions() {
     let created = a.json("kv put k one --if-absent").await.unwrap();
     assert_eq!(created["created"], true);
     assert_eq!(b.ok("kv get k").await.unwrap(), "one");
-    let refused = b.refused("kv put k two --if-absent").await.unwrap();
-    assert_eq!(refused, format!("there is already a key \"k\" (revision {})", created["revision"]));
-    let wrong = c.refused(&format!("kv put k two --if-match {}", 999_999)).await.unwrap();
-    assert!(wrong.contains("precondition_failed"), "{wrong}");
-    let right = format!("kv put k two --if-match {}", created["revision"]);
-    assert!(c.ok(&right).await.unwrap().starts_with("updated, revision "));
-    assert!(a.refused("kv delete none --if-match *").await.unwrap().contains("precondition_failed"));
+    let already_exists = b.expect_failure("kv put k two --if-absent").await.unwrap();
+    assert_eq!(already_exists, format!("key \"k\" already exists (revision {})", created["revision"]));
+    let mismatch = c.expect_failure(&format!("kv put k two --if-match {}", 999_999)).await.unwrap();
+    assert!(mismatch.contains("precondition_failed"), "{mismatch}");
+    let matching_put = format!("kv put k two --if-match {}", created["revision"]);
+    assert!(c.ok(&matching_put).await.unwrap().starts_with("updated, revision "));
+    assert!(a.expect_failure("kv delete none --if-match *").await.unwrap().contains("precondition_failed"));
 
     a.ok("kv put t x --ttl 1h --content-type x/y").await.unwrap();
     let found = b.json("kv get t").await.unwrap();
     assert_eq!((&found["content_type"], &found["value"]), (&"x/y".into(), &"x".into()));
-    let left_ms = found["expires_in_ms"].as_u64().unwrap();
-    // A millisecond more than asked for: clocks are cut to milliseconds, and no key ends early for it.
-    assert!((3_500_000..=3_600_001).contains(&left_ms), "{found}");
+    let remaining_ms = found["expires_in_ms"].as_u64().unwrap();
+    // Allow one extra millisecond: clocks are truncated to milliseconds, and a key must never expire early because of that.
+    assert!((3_500_000..=3_600_001).contains(&remaining_ms), "{found}");
     for freshness in ["--consistency local", "--max-staleness 10s", "--consistency linearizable"] {
         assert_eq!(a.ok(&format!("kv get t {freshness}")).await.unwrap(), "x");
     }
 
-    // The same write under the same key, through any node, is the same write.
+    // A retry with the same idempotency key returns the same result through any node.
     let first = a.ok("kv put once v --idempotency-key p-1").await.unwrap();
     for hearth in [&a, &b, &c] {
         assert_eq!(hearth.ok("kv put once v --idempotency-key p-1").await.unwrap(), first);
     }
-    let reused = b.refused("kv put once w --idempotency-key p-1").await.unwrap();
+    let reused = b.expect_failure("kv put once w --idempotency-key p-1").await.unwrap();
     assert!(reused.contains("idempotency_key_reused"), "{reused}");
 
     assert_eq!(a.ok("kv delete k").await.unwrap(), "deleted\n");
-    assert_eq!(b.refused("kv delete k").await.unwrap(), "there is no key \"k\"");
-    assert_eq!(c.refused("kv get k").await.unwrap(), "there is no key \"k\"");
+    assert_eq!(b.expect_failure("kv delete k").await.unwrap(), "key \"k\" not found");
+    assert_eq!(c.expect_failure("kv get k").await.unwrap(), "key \"k\" not found");
 }
 
 #[tokio::test]
-async fn lists_transactions_ages_and_numbers() {
+async fn list_txn_age_and_compute_commands_work() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     for n in 0..5 {
@@ -124,12 +124,12 @@ async fn lists_transactions_ages_and_numbers() {
     let (page, result) = hearth.run("kv list list/ --limit 2").await;
     result.unwrap();
     assert_eq!(page.stdout.lines().count(), 3, "{}", page.stdout);
-    assert_eq!(page.notes, "hearth: there are more keys: --after \"list/1\", or --all\n");
+    assert_eq!(page.stderr, "hearth: more keys are available: continue with --after \"list/1\", or use --all\n");
     assert_eq!(hearth.ok("kv delete --prefix list/ --yes").await.unwrap(), "deleted 5 keys\n");
     assert_eq!(hearth.ok("kv list list/ -o json").await.unwrap(), "");
 
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("txn.json");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("txn.json");
     let txn = r#"{"if":[{"key":"lock","exists":false}],
         "then":[{"op":"put","key":"lock","text":"me","ttl":"1h"},{"op":"add","key":"taken"}],
         "else":[{"op":"get","key":"lock"}]}"#;
@@ -138,11 +138,11 @@ async fn lists_transactions_ages_and_numbers() {
     let taken = hearth.json(&command).await.unwrap();
     assert_eq!((&taken["succeeded"], &taken["results"][1]["result"]), (&true.into(), &1.into()));
     let text = hearth.ok(&command).await.unwrap();
-    assert!(text.starts_with("a condition does not hold: else, revision "), "{text}");
+    assert!(text.starts_with("conditions not met: applied `else`, revision "), "{text}");
     assert!(text.contains("get  lock  revision "), "{text}");
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"lock"}]}"#).unwrap();
-    let refused = hearth.refused(&command).await.unwrap();
-    assert!(refused.contains("then[0]: add: the value is not a decimal integer"), "{refused}");
+    let error = hearth.expect_failure(&command).await.unwrap();
+    assert!(error.contains("then[0]: add: the value is not a decimal 64-bit integer"), "{error}");
 
     for _ in 0..2 {
         let added = hearth.json("age put Ann 41 --idempotency-key a-1").await.unwrap();
@@ -164,12 +164,12 @@ async fn lists_transactions_ages_and_numbers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_get_through_while_leaders_are_killed_and_hang() {
+async fn commands_succeed_while_leaders_are_killed_or_hung() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let mut expected = String::from("NAME  AGE\n");
     for round in 0..4u8 {
         let leader = cluster.leader().await.unwrap();
-        // The node that goes is the first to be asked.
+        // Put the node that is about to fail first in the endpoint list.
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(leader);
         let hearth = Hearth::new(&endpoints);
@@ -179,34 +179,34 @@ async fn commands_get_through_while_leaders_are_killed_and_hang() {
         } else {
             cluster.kill(leader).unwrap()
         }
-        let began = Instant::now();
+        let started = Instant::now();
         hearth.ok(&format!("age put n {round} --timeout 30s")).await.unwrap();
-        println!("{}: {:?}", if hangs { "leader hangs" } else { "leader killed" }, began.elapsed());
+        println!("{}: {:?}", if hangs { "leader hangs" } else { "leader killed" }, started.elapsed());
         hearth.ok(&format!("kv put k {round} --timeout 30s")).await.unwrap();
         expected.push_str(&format!("n     {round}\n"));
         assert_eq!(hearth.ok("age get n --timeout 30s").await.unwrap(), expected);
         assert_eq!(hearth.ok("kv list k --values --timeout 30s").await.unwrap().lines().count(), 2);
         if hangs { cluster.resume(leader).unwrap() } else { cluster.restart(leader).await.unwrap() }
     }
-    // What was sent to nodes that hung has arrived there by now: it is not applied twice.
+    // By now the resumed nodes have received the requests sent while they were paused. Those must not be applied twice.
     cluster.wait_converged().await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     assert_eq!(hearth.ok("age get n").await.unwrap(), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_writes_fail_in_time_and_local_reads_go_on() {
+async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     hearth.ok("kv put k v").await.unwrap();
     cluster.wait_converged().await.unwrap();
     cluster.kill(0).unwrap();
     cluster.kill(1).unwrap();
-    let began = Instant::now();
-    let refused = hearth.refused("kv put k w --timeout 3s").await.unwrap();
+    let started = Instant::now();
+    let error = hearth.expect_failure("kv put k w --timeout 3s").await.unwrap();
     // Without the flag it would take 10 s.
-    assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
-    println!("without a quorum: {refused}");
+    assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
+    println!("without a quorum: {error}");
     assert_eq!(hearth.ok("kv get k --consistency local").await.unwrap(), "v");
     let (status, result) = hearth.run("status").await;
     assert!(result.is_err() && status.stdout.contains("QUORUM LOST"), "{}", status.stdout);
@@ -220,15 +220,15 @@ async fn without_a_quorum_writes_fail_in_time_and_local_reads_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_at_another_node() {
+async fn watch_resumes_on_another_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     let before = hearth.json("kv put before x").await.unwrap()["revision"].clone();
     let args = format!("watch w/ --after {before} --limit 3 -o json");
-    let watch = tokio::time::timeout(BOUND, hearth.run(&args));
-    let (ended, put) = tokio::join!(watch, async {
+    let watch = tokio::time::timeout(WAIT_TIMEOUT, hearth.run(&args));
+    let (watch_result, put) = tokio::join!(watch, async {
         let put = hearth.json("kv put w/1 one --ttl 1h").await.unwrap();
-        let watched = wait::until(BOUND, "one node sends the stream", async || {
+        let watched = wait::until(WAIT_TIMEOUT, "exactly one node serves the stream", async || {
             let mut streams = Vec::new();
             for node in cluster.nodes() {
                 let open = node.client.metric("hearth_watch_streams").await;
@@ -244,15 +244,15 @@ async fn a_watch_goes_on_at_another_node() {
         hearth.ok("kv delete w/1 --timeout 30s").await.unwrap();
         put
     });
-    let (printed, result) = ended.unwrap();
+    let (printed, result) = watch_result.unwrap();
     result.unwrap();
     let events: Vec<Value> = printed.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let shown: Vec<(&str, &str)> = events
+    let summary: Vec<(&str, &str)> = events
         .iter()
         .map(|event| (event["event"].as_str().unwrap(), event["key"].as_str().unwrap()))
         .collect();
-    assert_eq!(shown, [("put", "w/1"), ("put", "w/2"), ("delete", "w/1")]);
+    assert_eq!(summary, [("put", "w/1"), ("put", "w/2"), ("delete", "w/1")]);
     assert_eq!((&events[0]["revision"], &events[0]["value"]), (&put["revision"], &"one".into()));
-    println!("{}", printed.notes);
-    assert!(printed.notes.contains("resuming after") && printed.notes.contains("watching again at"));
+    println!("{}", printed.stderr);
+    assert!(printed.stderr.contains("resuming after") && printed.stderr.contains("reconnected to"));
 }

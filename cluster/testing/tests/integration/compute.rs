@@ -1,4 +1,4 @@
-//! The compute endpoints: they need no leader, no quorum and no store.
+//! The compute endpoints work without a leader, a quorum or the store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,8 +8,8 @@ use hearth_testing::http::{Outcome, Reply};
 use hearth_testing::{Cluster, Options, wait};
 use tokio::task::JoinSet;
 
-const BOUND: Duration = Duration::from_secs(20);
-/// How often a node is killed while it starts programs.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of times to kill a node while it is spawning programs.
 const KILLS: usize = 20;
 
 fn source(reply: &Reply) -> &str {
@@ -24,13 +24,13 @@ async fn compute_needs_no_quorum() {
     let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let left = (leader + 1) % 3;
+    let survivor = (leader + 1) % 3;
     cluster.kill(leader).unwrap();
     cluster.kill((leader + 2) % 3).unwrap();
-    let client = cluster.node(left).client.clone();
-    // There is no majority any more: a write is not acknowledged.
+    let client = cluster.node(survivor).client.clone();
+    // Quorum is lost, so writes are not acknowledged.
     assert_ne!(client.put_key("k", "v").await, Outcome::Acknowledged);
-    wait::until(BOUND, "a node without a majority is not ready", async || match client.get("readyz").await {
+    wait::until(WAIT_TIMEOUT, "a node without a majority is not ready", async || match client.get("readyz").await {
         Ok(reply) if reply.status == 503 && reply.text().contains("[-]leader failed") => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -50,16 +50,16 @@ async fn compute_needs_no_quorum() {
     assert_eq!(source(&status), "live");
     assert!(status.json().unwrap().as_u64().unwrap() < 100, "{}", status.text());
 
-    for wrong in ["cpu?count=0", "cpu?count=1001", "cpu?x=1", "local_program?count=2"] {
-        let reply = client.get(wrong).await.unwrap();
+    for invalid_path in ["cpu?count=0", "cpu?count=1001", "cpu?x=1", "local_program?count=2"] {
+        let reply = client.get(invalid_path).await.unwrap();
         assert_eq!(
             (reply.status, &reply.json().unwrap()["code"]),
             (400, &"invalid_parameter".into()),
-            "{wrong}"
+            "{invalid_path}"
         );
     }
-    // What is computed ahead is handed out once it is there.
-    wait::until(BOUND, "an answer from the pool", async || {
+    // Precomputed results are served once they are available.
+    wait::until(WAIT_TIMEOUT, "a response from the pool", async || {
         match client.get("cpu").await.map(|reply| reply.header("hearth-source").to_owned()) {
             Ok(source) if source == "pool" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -69,26 +69,25 @@ async fn compute_needs_no_quorum() {
     .unwrap();
 }
 
-/// A child that is just being started holds everything that the node has open, its addresses and its lock, until
-/// its own program begins. That must not keep the next process of the node from starting.
+/// Between fork and exec, a child holds all of the node's file descriptors, including its listening sockets and its lock. This must not prevent the node from restarting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_killed_while_it_starts_programs_starts_again() {
+async fn restarts_after_kill_while_spawning_programs() {
     let lock = tempfile::NamedTempFile::new().unwrap();
     let lock = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
     let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
     let mut cluster = Cluster::start(Options { nodes: 1, flags, ..Options::default() }).await.unwrap();
     for _ in 0..KILLS {
-        let answers = Arc::new(AtomicUsize::new(0));
+        let responses = Arc::new(AtomicUsize::new(0));
         let mut load = JoinSet::new();
         for _ in 0..16 {
-            let (client, answers) = (cluster.node(0).client.clone(), Arc::clone(&answers));
+            let (client, responses) = (cluster.node(0).client.clone(), Arc::clone(&responses));
             load.spawn(async move {
                 while client.get("local_program").await.is_ok() {
-                    answers.fetch_add(1, Ordering::Relaxed);
+                    responses.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
-        wait::until(BOUND, "answers", async || match answers.load(Ordering::Relaxed) {
+        wait::until(WAIT_TIMEOUT, "enough responses", async || match responses.load(Ordering::Relaxed) {
             50.. => Ok(()),
             few => Err(format!("{few} of 50")),
         })

@@ -1,7 +1,6 @@
-//! Round after round: kill -9 at a random moment under load, of the leader, a follower or all nodes.
+//! Repeatedly kills the leader, a follower or all nodes with SIGKILL, at a random moment under load.
 //!
-//! After every round all replicas are at the same log index with the same state hash; in the end every
-//! acknowledged write is present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of rounds.
+//! After each round, all replicas must have the same log index and state hash. At the end, every acknowledged write must be present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of rounds.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 
 const ROUNDS_DEFAULT: usize = 8;
-const WRITES_BOUND: Duration = Duration::from_secs(60);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn rounds() -> Result<usize> {
     match std::env::var("HEARTH_CRASH_ROUNDS") {
@@ -22,8 +21,8 @@ fn rounds() -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_at_random_moments_nothing_is_lost_and_the_replicas_stay_equal() {
-    // Small bounds, so that checkpoints, purges and snapshots happen within a round.
+async fn random_kills_cause_no_data_loss_or_divergence() {
+    // Use small limits, so that checkpoints, purges and snapshots happen within a round.
     let flags = ["--storage-checkpoint-entries=200", "--raft-log-keep-entries=100"];
     let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -32,7 +31,7 @@ async fn killed_at_random_moments_nothing_is_lost_and_the_replicas_stay_equal() 
     let mut ledgers = Vec::new();
     for round in 1..=rounds().unwrap() {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
-        writes.wait_acknowledged(&[0, 1, 2], random.random_range(1..60), WRITES_BOUND).await.unwrap();
+        writes.wait_acknowledged(&[0, 1, 2], random.random_range(1..60), WRITES_TIMEOUT).await.unwrap();
         let leader = cluster.leader().await.unwrap();
         let victim = match random.random_range(0..3) {
             0 => {
@@ -53,7 +52,7 @@ async fn killed_at_random_moments_nothing_is_lost_and_the_replicas_stay_equal() 
         let (index, hash) = cluster.wait_equal().await.unwrap();
         let acknowledged = ledger.count(Outcome::Acknowledged);
         println!(
-            "round {round}: killed {victim}, {acknowledged} acknowledged; index {index}, hash {hash} on all"
+            "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index {index}, hash {hash}"
         );
         ledger.check(&clients[random.random_range(0..3)]).await.unwrap();
         ledgers.push(ledger);

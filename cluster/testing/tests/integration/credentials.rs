@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Output;
 use std::time::Duration;
 
-use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::process::run_to_exit;
 use hearth_testing::{Cluster, Options, cli, credentials, wait};
 
@@ -16,11 +16,11 @@ const FILES: [(&str, &str); 4] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bad_file_is_rejected_and_a_renewal_does_not_undo_a_revocation() {
+async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() }).unwrap();
     let (dir, http) = (cluster.directory().join("hearth-security"), cluster.node(0).http);
     let node = format!("n1={}", http.ip());
-    credentials::make(std::slice::from_ref(&node), &dir).await.unwrap();
+    credentials::generate(std::slice::from_ref(&node), &dir).await.unwrap();
     let flags = FILES.map(|(key, file)| format!("--security-{key}={}", dir.join("n1").join(file).display()));
     flags.iter().for_each(|flag| cluster.add_flag(0, flag));
     cluster.spawn(0).unwrap();
@@ -39,7 +39,7 @@ async fn a_bad_file_is_rejected_and_a_renewal_does_not_undo_a_revocation() {
             }
             output => Err(format!("{output:?}")),
         };
-        wait::until(READY_BOUND, line, attempt).await.unwrap()
+        wait::until(READY_TIMEOUT, line, attempt).await.unwrap()
     };
     let listed = until(by_certificate, true).await;
     assert!(listed.contains("certificate") && listed.contains("configuration"), "{listed}");
@@ -65,10 +65,10 @@ async fn a_bad_file_is_rejected_and_a_renewal_does_not_undo_a_revocation() {
             let log = fs::read_to_string(&cluster.node(0).log).unwrap();
             if log.contains(expected) { Ok(()) } else { Err(log) }
         };
-        wait::until(READY_BOUND, expected, rejected).await.unwrap();
+        wait::until(READY_TIMEOUT, expected, rejected).await.unwrap();
         assert!(hearth(by_token).status.success(), "{expected}");
         let check =
-            run_to_exit(&[&flags[..], &["--check-config".to_owned()]].concat(), READY_BOUND).await.unwrap();
+            run_to_exit(&[&flags[..], &["--check-config".to_owned()]].concat(), READY_TIMEOUT).await.unwrap();
         assert!(
             !check.status.success() && String::from_utf8_lossy(&check.stderr).contains(expected),
             "{check:?}"

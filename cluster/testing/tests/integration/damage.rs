@@ -1,14 +1,14 @@
-//! A node whose disk is damaged does not start, says where and what to do, and harms nobody.
+//! A node with a corrupt disk refuses to start, reports the location and the remedy, and does not affect other nodes.
 
 use std::path::PathBuf;
 
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_refused_and_the_others_go_on() {
-    let flags = STEADY.map(str::to_owned).to_vec();
+async fn corrupt_log_prevents_start_without_affecting_other_nodes() {
+    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
     for number in 0..50 {
@@ -17,10 +17,10 @@ async fn a_damaged_log_is_refused_and_the_others_go_on() {
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
     cluster.kill(victim).unwrap();
 
-    // In the middle of what it acknowledged; behind that the file is filled with zeros.
+    // Flip a bit in the middle of the acknowledged records. The rest of the file is zero-filled.
     let log_dir = cluster.node(victim).data_dir.join("log");
     let files = std::fs::read_dir(log_dir).unwrap().map(|file| file.unwrap().path());
-    let file: PathBuf = files.filter(|path| path.extension().is_some_and(|end| end == "wal")).min().unwrap();
+    let file: PathBuf = files.filter(|path| path.extension().is_some_and(|extension| extension == "wal")).min().unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
     bytes[middle] ^= 4;
@@ -35,6 +35,6 @@ async fn a_damaged_log_is_refused_and_the_others_go_on() {
     {
         assert!(message.contains(part), "no {part:?} in {message}");
     }
-    assert_eq!(std::fs::read(&file).unwrap(), bytes, "the evidence is touched");
+    assert_eq!(std::fs::read(&file).unwrap(), bytes, "the node modified the corrupt file");
     assert_eq!(clients[(victim + 1) % 3].put_key("after", "value").await, Outcome::Acknowledged);
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::membership::wait_members;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, cli, wait};
@@ -20,14 +20,14 @@ fn hearth(cluster: &Cluster, arguments: &[&str]) -> Output {
 }
 
 /// Returns standard output and standard error of a command that must exit with `code`.
-fn expect(code: i32, output: Output) -> String {
+fn expect_exit_code(code: i32, output: Output) -> String {
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
     text
 }
 
 /// Runs `hearth ARGUMENTS --data-dir DIR` for node `i`.
-fn on_disk(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
+fn hearth_on_data_dir(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
     hearth(cluster, &[arguments, &["--data-dir", cluster.node(i).data_dir.to_str().unwrap()]].concat())
 }
 
@@ -37,7 +37,7 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
 }
 
 /// Waits for node `i` to fail, and returns its log.
-async fn failure(cluster: &mut Cluster, i: usize) -> String {
+async fn wait_for_failure(cluster: &mut Cluster, i: usize) -> String {
     assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(1));
     fs::read_to_string(&cluster.node(i).log).unwrap()
 }
@@ -47,22 +47,22 @@ async fn await_log(cluster: &Cluster, i: usize, text: &str) {
         let log = fs::read_to_string(&cluster.node(i).log).unwrap();
         if log.contains(text) { Ok(()) } else { Err(log) }
     };
-    wait::until(READY_BOUND, text, contains).await.unwrap();
+    wait::until(READY_TIMEOUT, text, contains).await.unwrap();
 }
 
 async fn put(cluster: &Cluster, key: &str) {
-    put_until_acknowledged(&cluster.node(0).client, key, "v", READY_BOUND).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, key, "v", READY_TIMEOUT).await.unwrap();
 }
 
 async fn assert_three_voters_have(cluster: &mut Cluster, key: &str) {
-    wait_members(cluster, &["n1", "n2", "n3"], &[], READY_BOUND).await.unwrap();
+    wait_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT).await.unwrap();
     for node in cluster.running() {
         assert_eq!(node.client.key(key).await.unwrap().as_deref(), Some("v"), "{}", node.name);
     }
 }
 
 /// Starts a cluster of n1 alone, adds n2 and n3, and writes the key `old`.
-async fn grown_from_one() -> Cluster {
+async fn start_cluster_grown_from_one_node() -> Cluster {
     let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     for name in ["n2", "n3"] {
         cluster.add_node(name, &[]).unwrap();
@@ -81,27 +81,27 @@ async fn rejoin_first_node(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_node_does_not_bootstrap_while_members_call_it() {
-    let mut cluster = grown_from_one().await;
+async fn first_node_does_not_bootstrap_while_members_connect_to_it() {
+    let mut cluster = start_cluster_grown_from_one_node().await;
     lose_disk(&mut cluster, 0);
-    // Without a time limit for the call, a slow machine cannot change the result.
+    // Manual bootstrap waits for peer connections without a timeout, so a slow machine cannot change the result.
     cluster.add_flag(0, "--bootstrap=manual");
     cluster.spawn(0).unwrap();
-    let log = failure(&mut cluster, 0).await;
+    let log = wait_for_failure(&mut cluster, 0).await;
     assert!(log.contains("has a member at this address") && log.contains("--rejoin"), "{log}");
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     rejoin_first_node(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_cluster_stops_when_the_members_return() {
-    assert_superseded(grown_from_one().await).await;
+async fn second_cluster_stops_when_members_return() {
+    assert_superseded(start_cluster_grown_from_one_node().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_from_a_leftover_bootstrap_backup_stops_when_the_members_return() {
-    let mut cluster = grown_from_one().await;
-    expect(0, hearth(&cluster, &["backup", "save", "b"]));
+async fn cluster_from_leftover_bootstrap_backup_stops_when_members_return() {
+    let mut cluster = start_cluster_grown_from_one_node().await;
+    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     cluster.add_flag(0, backup_flag(&cluster));
     assert_superseded(cluster).await;
 }
@@ -120,26 +120,26 @@ async fn assert_superseded(mut cluster: Cluster) {
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
     }
-    put_until_acknowledged(&cluster.node(1).client, "new", "v", READY_BOUND).await.unwrap();
+    put_until_acknowledged(&cluster.node(1).client, "new", "v", READY_TIMEOUT).await.unwrap();
     cluster.resume(0).unwrap();
-    assert!(failure(&mut cluster, 0).await.contains("bootstrapped a cluster of its own"));
+    assert!(wait_for_failure(&mut cluster, 0).await.contains("bootstrapped a cluster of its own"));
     cluster.spawn(0).unwrap();
-    let log = failure(&mut cluster, 0).await;
+    let log = wait_for_failure(&mut cluster, 0).await;
     assert!(log.lines().last().unwrap().contains("bootstrapped a cluster of its own"), "{log}");
     cluster.remove_flag(0, &backup_flag(&cluster));
     rejoin_first_node(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manual_bootstrap_happens_once() {
+async fn manual_bootstrap_happens_only_once() {
     let mut cluster =
         Cluster::prepare(Options { flags: vec!["--bootstrap=manual".into()], ..Options::default() }).unwrap();
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     await_log(&cluster, 0, "hearth cluster bootstrap").await;
-    expect(0, on_disk(&cluster, 0, &["cluster", "bootstrap"]));
+    expect_exit_code(0, hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]));
     cluster.wait_ready().await.unwrap();
     assert!(
-        expect(1, on_disk(&cluster, 0, &["cluster", "bootstrap"])).contains("already belongs to cluster")
+        expect_exit_code(1, hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"])).contains("already belongs to cluster")
     );
 
     for i in 0..3 {
@@ -147,7 +147,7 @@ async fn a_manual_bootstrap_happens_once() {
         fs::remove_file(&cluster.node(i).log).unwrap();
     }
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
-    // This reminder comes after ten seconds in which all three were empty and running.
+    // This message is logged after all three nodes have been running with empty data directories for ten seconds.
     await_log(&cluster, 1, "hearth cluster bootstrap").await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
 }
@@ -157,7 +157,7 @@ async fn rejoin_never_evicts_a_running_member() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let impostor = cluster.add_node("n1", &["--rejoin"]).unwrap();
     cluster.spawn(impostor).unwrap();
-    let log = failure(&mut cluster, impostor).await;
+    let log = wait_for_failure(&mut cluster, impostor).await;
     assert!(log.contains("member n1 is running at") && !log.contains("cluster recover"), "{log}");
     cluster.retire(impostor).unwrap();
     put(&cluster, "k").await;
@@ -171,16 +171,16 @@ async fn rejoin_works_while_replace_is_still_configured() {
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT).await.unwrap();
     lose_disk(&mut cluster, n4);
     cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT).await.unwrap();
 
     let spare = cluster.add_node("n5", &[]).unwrap();
     cluster.restart(spare).await.unwrap();
     let peer = cluster.node(spare).peer.to_string();
-    let advice = expect(1, hearth(&cluster, &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"]));
+    let advice = expect_exit_code(1, hearth(&cluster, &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"]));
     assert!(advice.contains("hearth cluster promote n5") && advice.contains("remove n2"), "{advice}");
 }
 
@@ -190,11 +190,11 @@ async fn health_and_status_report_two_clusters() {
     cluster.wait_converged().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.wait_released(2).unwrap();
-    expect(0, on_disk(&cluster, 2, &["cluster", "recover", "--yes"]));
+    expect_exit_code(0, hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]));
     cluster.restart(2).await.unwrap();
     cluster.restart_all().await.unwrap();
     for command in ["health", "status"] {
-        let report = expect(1, hearth(&cluster, &[command]));
+        let report = expect_exit_code(1, hearth(&cluster, &[command]));
         assert!(report.contains("belong to different clusters"), "{report}");
     }
 }
@@ -204,9 +204,9 @@ async fn lost_cluster_with_backup() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let backups = cluster.directory().join("backups");
     fs::create_dir(&backups).unwrap();
-    expect(0, hearth(&cluster, &["backup", "save", "backups/hearth-1.backup"]));
+    expect_exit_code(0, hearth(&cluster, &["backup", "save", "backups/hearth-1.backup"]));
     put(&cluster, "old").await;
-    expect(0, hearth(&cluster, &["backup", "save", "backups/hearth-2.backup"]));
+    expect_exit_code(0, hearth(&cluster, &["backup", "save", "backups/hearth-2.backup"]));
     (0..3).for_each(|i| lose_disk(&mut cluster, i));
     (cluster, backups)
 }
@@ -221,13 +221,13 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     cluster.wait_released(1).unwrap();
     let mut restore = cli::command(&[], &["backup", "restore", "-", "--name", "n2", "--data-dir"]).unwrap();
     restore.arg(&cluster.node(1).data_dir).stdin(File::open(backups.join("hearth-2.backup")).unwrap());
-    expect(0, restore.output().unwrap());
+    expect_exit_code(0, restore.output().unwrap());
     cluster.restart_all().await.unwrap();
     assert_three_voters_have(&mut cluster, "old").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_bootstraps_from_the_newest_backup_once() {
+async fn bootstraps_from_newest_backup_only_once() {
     let (mut cluster, backups) = lost_cluster_with_backup().await;
     (0..3).for_each(|i| cluster.add_flag(i, format!("--bootstrap-backup={}", backups.display())));
     cluster.restart_all().await.unwrap();
@@ -238,7 +238,7 @@ async fn a_cluster_bootstraps_from_the_newest_backup_once() {
     assert_three_voters_have(&mut cluster, "new").await;
     lose_disk(&mut cluster, 0);
     cluster.spawn(0).unwrap();
-    assert!(failure(&mut cluster, 0).await.contains("lost its disk"));
+    assert!(wait_for_failure(&mut cluster, 0).await.contains("lost its disk"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,18 +246,18 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
     let (mut cluster, admin) = one_node(&[]).await;
     let app = admin.token(json!({ "name": "app", "role": "write" })).await;
     let session = admin.session().await;
-    let (acquire, once) = (format!("PUT /v1/locks/job?session={session}"), [("idempotency-key", "first")]);
-    assert_eq!(admin.send(&acquire, &once, "").await.status, 200);
+    let (acquire, idempotency_header) = (format!("PUT /v1/locks/job?session={session}"), [("idempotency-key", "first")]);
+    assert_eq!(admin.send(&acquire, &idempotency_header, "").await.status, 200);
     admin.ok(&format!("PUT /v1/kv/owner?session={session}"), "x").await;
     admin.ok("PUT /v1/kv/kept", "x").await;
-    expect(0, hearth(&cluster, &["backup", "save", "b"]));
+    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     admin.ok("DELETE /v1/tokens/app", "").await;
 
     let mut newest = admin.revision().await;
     for keeps_tokens in [false, true, false] {
         lose_disk(&mut cluster, 0);
         let arguments = ["backup", "restore", "b", "--name", "n1", "--keep-tokens"];
-        let report = expect(0, on_disk(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]));
+        let report = expect_exit_code(0, hearth_on_data_dir(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]));
         assert!(
             report.contains("Kept: keys 1,") && report.contains("sessions 1, locks 1, session keys 1"),
             "{report}"
@@ -265,7 +265,7 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
         assert_eq!(report.contains("warning: tokens that were revoked"), keeps_tokens, "{report}");
         cluster.restart(0).await.unwrap();
         assert_eq!(app.send("GET /v1/kv/kept", &[], "").await.status, if keeps_tokens { 200 } else { 401 });
-        assert_error(&admin.send(&acquire, &once, "").await, 404, "session_not_found");
+        assert_error(&admin.send(&acquire, &idempotency_header, "").await, 404, "session_not_found");
         let lock = admin.ok(&format!("PUT /v1/locks/job?session={}", admin.session().await), "").await;
         let token = lock["token"].as_u64().unwrap();
         assert!(token > newest, "{token} after {newest}");
@@ -279,12 +279,12 @@ async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
     let created = hearth(&cluster, &["token", "create", "app", "--role", "write"]);
     let token = String::from_utf8(created.stdout).unwrap();
     let app = cluster.node(2).client.with_token(Some(token.trim()));
-    put_until_acknowledged(&app, "k", "v", READY_BOUND).await.unwrap();
+    put_until_acknowledged(&app, "k", "v", READY_TIMEOUT).await.unwrap();
     cluster.wait_converged().await.unwrap();
     cluster.terminate(2).await.unwrap();
-    expect(0, hearth(&cluster, &["token", "revoke", "app"]));
+    expect_exit_code(0, hearth(&cluster, &["token", "revoke", "app"]));
     cluster.kill_all().unwrap();
-    let report = expect(0, on_disk(&cluster, 2, &["cluster", "recover", "--yes"]));
+    let report = expect_exit_code(0, hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]));
     assert!(report.contains("expired keys 0, API tokens 1."), "{report}");
     cluster.restart(2).await.unwrap();
     assert_error(&app.get("v1/kv/k").await.unwrap(), 401, "unauthenticated");
@@ -301,7 +301,7 @@ fn all_files(path: &Path) -> Vec<PathBuf> {
 async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     const NOBODY: u32 = 65534;
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    expect(0, hearth(&cluster, &["backup", "save", "b"]));
+    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     cluster.kill_all().unwrap();
     cluster.wait_released(0).unwrap();
     cluster.wipe(1).unwrap();
@@ -315,7 +315,7 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
         for path in all_files(data_dir) {
             std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        expect(0, on_disk(&cluster, i, command));
+        expect_exit_code(0, hearth_on_data_dir(&cluster, i, command));
         for path in all_files(data_dir) {
             let file = path.metadata().unwrap();
             assert_eq!((file.uid(), file.gid()), (NOBODY, NOBODY), "{}", path.display());

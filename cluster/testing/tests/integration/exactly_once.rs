@@ -1,7 +1,6 @@
-//! Exactly once: clients that always try again, with their idempotency key, on whichever node answers,
-//! while leaders are killed. Each age is in its list exactly once, whatever became of the attempts.
+//! Exactly-once writes. Clients retry with an idempotency key on any available node while leaders are killed. Each age must appear in its list exactly once, regardless of the outcome of individual attempts.
 //!
-//! The typed client does the trying; `HEARTH_ONCE_AGES` sets the number of ages.
+//! The typed client performs the retries. `HEARTH_ONCE_AGES` sets the number of ages.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use hearth_cli::client::Client;
 use hearth_cli::idempotency::IdempotencyKey;
 use hearth_cli::kv::Consistency;
 use hearth_cli::options::Options as ClientOptions;
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Outcome, raw};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
@@ -21,9 +20,9 @@ use tokio::task::JoinSet;
 
 const AGES_DEFAULT: usize = 1000;
 const WRITERS: usize = 8;
-/// Ages of one list: 0 to this.
+/// Maximum age. Each list holds the ages from 0 to this value.
 const AGE_MAX: usize = 150;
-const BOUND: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn ages() -> Result<usize> {
     match std::env::var("HEARTH_ONCE_AGES") {
@@ -32,7 +31,7 @@ fn ages() -> Result<usize> {
     }
 }
 
-/// Clients of all nodes that try for long, each beginning with another node.
+/// Returns clients with long retry timeouts. Each knows all nodes and starts with a different one.
 fn clients(cluster: &Cluster) -> Result<Vec<Client>> {
     let mut endpoints = cluster.endpoints();
     let options = ClientOptions {
@@ -49,8 +48,8 @@ fn clients(cluster: &Cluster) -> Result<Vec<Client>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_age_is_there_once_while_leaders_are_killed() {
-    // Small bounds, so that answers also come from checkpoints and snapshots.
+async fn each_append_is_applied_once_while_leaders_are_killed() {
+    // Use small limits, so that cached responses are also restored from checkpoints and snapshots.
     let flags = ["--storage-checkpoint-entries=200", "--raft-log-keep-entries=50"];
     let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -64,7 +63,7 @@ async fn every_age_is_there_once_while_leaders_are_killed() {
     let mut kills = 0;
     for part in 1..=4 {
         let target = total * part / 5;
-        wait::until(BOUND, "ages appended", async || {
+        wait::until(WAIT_TIMEOUT, "ages appended", async || {
             let done = done.load(Ordering::Relaxed);
             if done >= target { Ok(()) } else { Err(format!("{done} of {target}")) }
         })
@@ -75,16 +74,15 @@ async fn every_age_is_there_once_while_leaders_are_killed() {
         kills += 1;
         cluster.restart(leader).await.unwrap();
     }
-    let (mut again, mut replayed) = (0, 0);
+    let (mut resent, mut replayed) = (0, 0);
     while let Some(writer) = writers.join_next().await {
-        let (sent_again, answered_before) = writer.unwrap().unwrap();
-        again += sent_again;
-        replayed += answered_before;
+        let (writer_resent, writer_replayed) = writer.unwrap().unwrap();
+        resent += writer_resent;
+        replayed += writer_replayed;
     }
     println!(
-        "{total} ages, {kills} leaders killed, {again} asked for twice; {replayed} answers said that it was \
-         applied before, {} of them because the client had tried again by itself",
-        replayed - again
+        "{total} ages, {kills} leaders killed, {resent} sent twice; {replayed} replayed responses, {} of them caused by the client's automatic retries",
+        replayed - resent
     );
     cluster.wait_converged().await.unwrap();
     for writer in 0..WRITERS {
@@ -93,25 +91,23 @@ async fn every_age_is_there_once_while_leaders_are_killed() {
     }
 }
 
-/// A client that gets no answer repeats its write elsewhere. What it sent to a node that was stopped meanwhile lies in that
-/// node's socket: on a connection that was open, and on one that the kernel took and nobody has accepted. It must not be
-/// applied when the answer to the repetition is forgotten.
+/// A client that gets no response retries its write on another node. If the first node was paused, the original request is still in its socket buffer, either on an open connection or on one in the accept queue. That request must not be applied after the cached response to the retry has expired.
 #[tokio::test]
-async fn a_node_that_was_stopped_does_not_apply_again_what_lay_in_its_sockets() {
-    // Half of it is for what a leader may hold back.
+async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
+    // Half of the window covers the time for which a leader may delay a write.
     const WINDOW: Duration = Duration::from_secs(6);
     let window = format!("--idempotency-window={}s", WINDOW.as_secs());
     let flags =
-        [window.as_str(), "--request-timeout=3s"].into_iter().chain(STEADY).map(str::to_owned).collect();
+        [window.as_str(), "--request-timeout=3s"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    // Unless the repetitions are answered at once, there is nothing to forget, and the round says nothing.
+    // Unless the retries succeed promptly, there is no cached response to expire and the round is inconclusive.
     let repeated = wait::retry(wait::ROUNDS, async |round| {
         let name = format!("stopped-{round}");
         let leader = cluster.leader().await?;
         let (stopped, other) = ((leader + 1) % 3, (leader + 2) % 3);
         let mut open = raw::send(cluster.node(stopped).http, put_age(&name, 1))?;
-        let answer = raw::read_until(&mut open, "}")?;
-        ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = raw::read_until(&mut open, "}")?;
+        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
 
         cluster.pause(stopped).unwrap();
         open.write_all(put_age(&name, 2).as_bytes()).unwrap();
@@ -121,22 +117,22 @@ async fn a_node_that_was_stopped_does_not_apply_again_what_lay_in_its_sockets() 
         for age in [2, 3] {
             outcomes.push(client.put_age_once(&name, age, &key(&name, age)).await);
         }
-        // By the cluster's clock, which goes on.
+        // Let the window pass on the cluster clock, which keeps advancing.
         tokio::time::sleep(WINDOW + Duration::from_secs(2)).await;
         cluster.resume(stopped).unwrap();
         ensure!(outcomes == [Outcome::Acknowledged; 2], "{outcomes:?}");
         for connection in [&mut open, &mut queued] {
-            let answer = raw::read_until(connection, "}").unwrap();
-            assert!(answer.contains("outcome_unknown") && answer.contains("it was sent first"), "{answer}");
+            let response = raw::read_until(connection, "}").unwrap();
+            assert!(response.contains("outcome_unknown") && response.contains("was first sent"), "{response}");
         }
-        let ages = wait::until(BOUND, "the ages", async || {
+        let ages = wait::until(WAIT_TIMEOUT, "the ages", async || {
             client.ages(&name).await.map_err(|error| format!("{error:#}"))
         });
         assert_eq!(ages.await.unwrap(), [1, 2, 3]);
-        // What comes from then on is as young as it says.
+        // Requests that arrive after the pause are fresh, and are applied normally.
         open.write_all(put_age(&name, 4).as_bytes())?;
-        let answer = raw::read_until(&mut open, "}")?;
-        ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = raw::read_until(&mut open, "}")?;
+        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
         Ok(())
     });
     repeated.await.unwrap();
@@ -154,8 +150,7 @@ fn put_age(name: &str, age: u8) -> String {
     )
 }
 
-/// Appends `count` ages, one after the other. Gives how many calls were made for ages that were answered
-/// already, and how many answers said that the age had been applied before.
+/// Appends `count` ages sequentially. Returns the number of requests that were deliberately resent after succeeding, and the number of replayed responses.
 async fn append(
     clients: Vec<Client>,
     writer: usize,
@@ -163,7 +158,7 @@ async fn append(
     done: Arc<AtomicUsize>,
 ) -> Result<(usize, usize)> {
     let mut random = seed::random(writer as u64);
-    let (mut again, mut replayed) = (0, 0);
+    let (mut resent, mut replayed) = (0, 0);
     for number in 0..count {
         let key: IdempotencyKey = format!("w{writer}-{number}").parse()?;
         let (name, age) = (name(writer, number / (AGE_MAX + 1)), u8::try_from(number % (AGE_MAX + 1))?);
@@ -172,20 +167,20 @@ async fn append(
             let written = client.age_put(&name, age, Some(&key)).await;
             (written.with_context(|| format!("{key}")), random.random_ratio(1, 10))
         };
-        let (first, once_more) = append().await;
+        let (first, should_resend) = append().await;
         let first = first?;
         replayed += usize::from(first.replayed);
-        // As a client that crashed before it saw the answer would.
-        if once_more {
+        // Simulate a client that crashed before it saw the response.
+        if should_resend {
             let second = append().await.0?;
             let same =
                 (&second.name, second.age, second.revision) == (&first.name, first.age, first.revision);
             ensure!(same && second.replayed, "{key}: {first:?}, then {second:?}");
-            (again, replayed) = (again + 1, replayed + 1);
+            (resent, replayed) = (resent + 1, replayed + 1);
         }
         done.fetch_add(1, Ordering::Relaxed);
     }
-    Ok((again, replayed))
+    Ok((resent, replayed))
 }
 
 fn name(writer: usize, list: usize) -> String {

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use hearth_testing::cluster::options::{Links, STEADY};
+use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
 use hearth_testing::events::{Event, Events};
 use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_members;
@@ -13,18 +13,18 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 /// Maximum wait for a response or a condition.
-pub const BOUND: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(nodes: usize, flags: &[&str]) -> Cluster {
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let options =
-        Options { nodes, flags, links: Links::Cuttable, authentication: true, ..Options::default() };
+        Options { nodes, flags, links: Links::Simulated, authentication: true, ..Options::default() };
     Cluster::start(options).await.unwrap()
 }
 
 /// Starts one node, and returns it with an admin client.
 pub async fn one_node(flags: &[&str]) -> (Cluster, Api) {
-    let cluster = start(1, &[flags, &STEADY, &["--request-timeout=50s"]].concat()).await;
+    let cluster = start(1, &[flags, &STABLE_LEADER_FLAGS, &["--request-timeout=50s"]].concat()).await;
     let admin = Api::admin(cluster.node(0));
     (cluster, admin)
 }
@@ -40,7 +40,7 @@ pub struct ThreeNodes {
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
         let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
-        wait_members(&cluster, &["n1", "n2", "n3"], &[], BOUND).await.unwrap();
+        wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT).await.unwrap();
         let leader = cluster.leader().await.unwrap();
         let follower_index = (leader + 1) % 3;
         let [leader, follower] = [leader, follower_index].map(|i| Api::admin(cluster.node(i)));
@@ -57,7 +57,7 @@ pub struct Api {
 
 impl Api {
     fn admin(node: &Node) -> Self {
-        let client = Client::with_timeout(node.http, BOUND).unwrap().with_token(node.client.token());
+        let client = Client::with_timeout(node.http, WAIT_TIMEOUT).unwrap().with_token(node.client.token());
         Self { client, address: node.http }
     }
 
@@ -170,15 +170,15 @@ impl Api {
 /// A lock wait that does not time out during a test.
 pub const FOREVER: Duration = Duration::from_secs(3600);
 
-pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async || condition().await.then_some(()).ok_or_else(|| "still false".to_owned());
-    wait::until(BOUND, what, poll).await.unwrap();
+    wait::until(WAIT_TIMEOUT, description, poll).await.unwrap();
 }
 
 pub async fn next_event(events: &mut Events) -> Event {
-    tokio::time::timeout(BOUND, events.next())
+    tokio::time::timeout(WAIT_TIMEOUT, events.next())
         .await
-        .expect("only heartbeats")
+        .expect("the stream sent only heartbeats")
         .unwrap()
         .expect("the stream ended")
 }

@@ -1,18 +1,18 @@
-//! Disks that are nearly full, and full to the last byte.
+//! Behaviour on nearly full and completely full disks.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::{Cluster, Options, wait};
 
-const BOUND: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
 
-/// Waits until `GET /{path}` has this status.
+/// Waits until `GET /{path}` returns `status`.
 async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
-    wait::until(BOUND, &format!("{path} answers {status}"), async || {
+    wait::until(WAIT_TIMEOUT, &format!("{path} returns {status}"), async || {
         let reply = client.get(path).await.map_err(|error| format!("{error:#}"))?;
         if reply.status == status { Ok(()) } else { Err(format!("{} {}", reply.status, reply.text())) }
     })
@@ -21,8 +21,8 @@ async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
-async fn a_full_disk_stops_growth_and_nothing_else_and_ends_by_itself() {
-    let flags = ["--storage-disk-free-min=24MiB"].into_iter().chain(STEADY).map(str::to_owned).collect();
+async fn full_disk_blocks_only_growth_and_recovers_automatically() {
+    let flags = ["--storage-disk-free-min=24MiB"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
     let mut cluster =
         Cluster::start(Options { flags, volume_bytes: Some(96 * MIB), ..Options::default() }).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
@@ -31,29 +31,29 @@ async fn a_full_disk_stops_growth_and_nothing_else_and_ends_by_itself() {
     }
 
     for node in cluster.nodes() {
-        // More than half of what is to be free: overwrites go on.
+        // Leave more than half of the required free space, so that overwrites are still allowed.
         node.volume.as_ref().unwrap().fill(18 * MIB).unwrap();
     }
-    // A new key each time: the same one again would not grow the data.
+    // Use a new key each time, because overwriting a key would not grow the data.
     let mut tries = 0;
     for client in &clients[1..] {
-        let refused = wait::until(BOUND, "growth refused", async || {
+        let rejected = wait::until(WAIT_TIMEOUT, "growth is rejected", async || {
             tries += 1;
             match client.put_key_reply(&format!("try{tries}"), "value").await {
                 Ok(reply) if reply.status == 507 => Ok(reply),
                 other => Err(format!("{:?}", other.map(|reply| reply.text()))),
             }
         });
-        let refused = refused.await.unwrap();
-        assert_eq!(refused.json().unwrap()["code"], "storage_full");
-        assert!(refused.text().contains("storage.disk_free_min"), "{}", refused.text());
+        let rejected = rejected.await.unwrap();
+        assert_eq!(rejected.json().unwrap()["code"], "storage_full");
+        assert!(rejected.text().contains("storage.disk_free_min"), "{}", rejected.text());
     }
 
-    // Everything else goes on, on every node.
+    // All other operations keep working on every node.
     for client in &clients {
         assert_eq!(client.key("a").await.unwrap().as_deref(), Some("value"));
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
-        // Every node looks at its own disk, a few times a second.
+        // Each node checks its own disk a few times per second.
         wait_status(client, "readyz", 503).await.unwrap();
         wait_status(client, "readyz?exclude=disk", 200).await.unwrap();
     }
@@ -64,7 +64,7 @@ async fn a_full_disk_stops_growth_and_nothing_else_and_ends_by_itself() {
     );
     assert_eq!(clients[2].delete_key("b").await.unwrap(), 204);
 
-    // A follower whose disk is full to the last byte starts again.
+    // A follower can restart on a completely full disk.
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
     cluster.kill(follower).unwrap();
@@ -73,11 +73,11 @@ async fn a_full_disk_stops_growth_and_nothing_else_and_ends_by_itself() {
     wait_status(&clients[follower], "readyz?exclude=disk", 200).await.unwrap();
     assert_eq!(clients[follower].key("a").await.unwrap().as_deref(), Some("less"));
 
-    // Room again: growth goes on without anybody's help.
+    // Once space is freed, growth is accepted again without operator action.
     for node in cluster.nodes() {
-        node.volume.as_ref().unwrap().empty().unwrap();
+        node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(BOUND, "growth accepted", async || match clients[1].put_key("c", "value").await {
+    wait::until(WAIT_TIMEOUT, "growth is accepted", async || match clients[1].put_key("c", "value").await {
         Outcome::Acknowledged => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -90,10 +90,10 @@ async fn a_full_disk_stops_growth_and_nothing_else_and_ends_by_itself() {
     }
 }
 
-/// Another program fills the disk to the last byte. Deletes need room in the log all the same.
+/// Another process fills the disk completely, but deletes still need space in the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
-async fn deletes_go_on_when_another_program_fills_the_disk() {
+async fn deletes_succeed_when_another_process_fills_disk() {
     const KEYS: usize = 1500;
     let flags = ["--storage-disk-free-min=8MiB", "--storage-checkpoint-interval=1h"];
     let options = Options {
@@ -104,16 +104,16 @@ async fn deletes_go_on_when_another_program_fills_the_disk() {
     };
     let cluster = Cluster::start(options).await.unwrap();
     let client = &cluster.node(0).client;
-    // Longer than what the log has taken ahead.
+    // The keys add up to more than the log's preallocated space.
     let key = |number: usize| format!("{number}{}", "k".repeat(1000));
-    let all = async |ask: &dyn Fn(usize) -> tokio::task::JoinHandle<()>| {
+    let for_each_key = async |spawn_request: &dyn Fn(usize) -> tokio::task::JoinHandle<()>| {
         for first in (0..KEYS).step_by(10) {
-            for asked in (first..first + 10).map(ask).collect::<Vec<_>>() {
-                asked.await.unwrap();
+            for task in (first..first + 10).map(spawn_request).collect::<Vec<_>>() {
+                task.await.unwrap();
             }
         }
     };
-    all(&|number| {
+    for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
             assert_eq!(client.put_key(&key(number), "value").await, Outcome::Acknowledged);
@@ -121,7 +121,7 @@ async fn deletes_go_on_when_another_program_fills_the_disk() {
     })
     .await;
     cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
-    all(&|number| {
+    for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
             assert_eq!(client.remove_key(&key(number)).await, Outcome::Acknowledged, "delete {number}");
@@ -129,42 +129,41 @@ async fn deletes_go_on_when_another_program_fills_the_disk() {
     })
     .await;
     let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
-    assert!(log.contains("the ballast is given up"), "the log had room enough: {log}");
+    assert!(log.contains("released the ballast file"), "the log never ran out of space: {log}");
 }
 
-/// When nothing is left, not even the ballast, a log waits. Its node leads no more and goes on by itself when there
-/// is room.
+/// When even the ballast is used up, log appends block. The node stops leading, and recovers automatically once space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
-async fn a_node_that_cannot_write_its_log_waits_for_room_and_goes_on() {
+async fn log_appends_block_on_full_disk_and_resume() {
     let flags = ["--storage-disk-free-min=0", "--storage-checkpoint-interval=1h"].map(str::to_owned).to_vec();
     let mut cluster =
         Cluster::start(Options { flags, volume_bytes: Some(96 * MIB), ..Options::default() }).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
     let leader = cluster.leader().await.unwrap();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
-    let full = cluster.node(leader).log.clone();
+    let leader_log = cluster.node(leader).log.clone();
 
     let value = "v".repeat(32 * 1024);
     let mut acknowledged = Vec::new();
     let mut number = 0;
-    wait::until(BOUND * 3, "the log waits for room", async || {
-        // The other program takes what the ballast leaves, too.
+    wait::until(WAIT_TIMEOUT * 3, "the log waits for disk space", async || {
+        // Also consume the space freed by releasing the ballast.
         cluster.node(leader).volume.as_ref().unwrap().fill(0).map_err(|error| format!("{error:#}"))?;
         let key = format!("k{number}");
         number += 1;
         if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
             acknowledged.push(key);
         }
-        let log = std::fs::read_to_string(&full).map_err(|error| error.to_string())?;
-        if log.contains("the log waits for room on the disk") { Ok(()) } else { Err(log) }
+        let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
+        if log.contains("log writes are blocked") { Ok(()) } else { Err(log) }
     })
     .await
     .unwrap();
     cluster.leader_among(&others).await.unwrap();
     for number in 0..20 {
         let key = format!("after{number}");
-        let put = wait::until(BOUND, "a put", async || match clients[others[1]].put_key(&key, "v").await {
+        let put = wait::until(WAIT_TIMEOUT, "a put", async || match clients[others[1]].put_key(&key, "v").await {
             Outcome::NotApplied => Err("not applied".to_owned()),
             outcome => Ok(outcome),
         });
@@ -173,11 +172,11 @@ async fn a_node_that_cannot_write_its_log_waits_for_room_and_goes_on() {
         }
     }
     assert!(acknowledged.len() > 10, "{acknowledged:?}");
-    // It still answers for itself.
+    // The node still serves local requests.
     assert_eq!(clients[leader].get("cpu").await.unwrap().status, 200);
     assert!(clients[leader].key_local(&acknowledged[0]).await.unwrap().is_some());
 
-    cluster.node(leader).volume.as_ref().unwrap().empty().unwrap();
+    cluster.node(leader).volume.as_ref().unwrap().remove_filler().unwrap();
     cluster.wait_ready().await.unwrap();
     cluster.wait_equal().await.unwrap();
     for key in &acknowledged {
@@ -185,11 +184,10 @@ async fn a_node_that_cannot_write_its_log_waits_for_room_and_goes_on() {
     }
 }
 
-/// Another program fills the disk while a checkpoint is due. It waits, what does not grow the data goes on, and with room
-/// again it is written without anybody's help.
+/// Another process fills the disk while a checkpoint is due. The checkpoint is postponed, operations that do not grow the data continue, and the checkpoint is written automatically once space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
-async fn a_checkpoint_on_a_full_disk_waits_and_goes_on() {
+async fn checkpoint_waits_on_full_disk_and_resumes() {
     let flags = vec!["--storage-checkpoint-interval=1s".to_owned()];
     let options = Options { nodes: 1, flags, volume_bytes: Some(400 * MIB), ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -200,19 +198,19 @@ async fn a_checkpoint_on_a_full_disk_waits_and_goes_on() {
     }
     cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
     let log = cluster.node(0).log.clone();
-    let says = |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
+    let log_contains = |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
     assert_eq!(client.delete_key("deleted").await.unwrap(), 204);
-    wait::until(BOUND, "a checkpoint without room", async || {
-        // The node frees space when it gives up its ballast or removes old files, and one page is enough for a journal.
+    wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
+        // The node frees space when it releases its ballast or removes old files, and one page is enough for a journal.
         cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
-        // The log has room ahead for that. From the second time on it deletes nothing.
+        // This fits in the log's preallocated space. Only the first iteration deletes the key.
         assert!([204, 404].contains(&client.delete_key("small").await.unwrap()));
-        if says("no room for a checkpoint") { Ok(()) } else { Err("nothing is said of it".to_owned()) }
+        if log_contains("not enough disk space for a checkpoint") { Ok(()) } else { Err("not logged yet".to_owned()) }
     })
     .await
     .unwrap();
     assert_eq!(client.key("large").await.unwrap().as_deref(), Some(&*value));
-    wait::until(BOUND, "the node to notice the full disk", async || {
+    wait::until(WAIT_TIMEOUT, "the node detects the full disk", async || {
         match client.metric("hearth_store_disk_free_bytes").await {
             Ok(free) if free < 64 * MIB => Ok(()),
             other => Err(format!("{other:?}")),
@@ -220,12 +218,12 @@ async fn a_checkpoint_on_a_full_disk_waits_and_goes_on() {
     })
     .await
     .unwrap();
-    let refused = client.put_key_reply("large", "v").await.unwrap();
-    assert_eq!(refused.status, 507, "an overwrite takes room before it gives any back: {}", refused.text());
+    let rejected = client.put_key_reply("large", "v").await.unwrap();
+    assert_eq!(rejected.status, 507, "an overwrite needs space before it frees any: {}", rejected.text());
     let written = client.metric("hearth_raft_snapshot_index").await.unwrap();
 
-    cluster.node(0).volume.as_ref().unwrap().empty().unwrap();
-    wait::until(BOUND, "the checkpoint", async || match client.metric("hearth_raft_snapshot_index").await {
+    cluster.node(0).volume.as_ref().unwrap().remove_filler().unwrap();
+    wait::until(WAIT_TIMEOUT, "the checkpoint", async || match client.metric("hearth_raft_snapshot_index").await {
         Ok(index) if index > written => Ok(()),
         other => Err(format!("{other:?} after {written}")),
     })

@@ -1,26 +1,25 @@
-//! No file imports another one in a circle: each can be read after those that it needs. What a module only hands on
-//! (`pub use`) it does not need, and does not count.
+//! Checks that modules have no import cycles, so that each can be read after its dependencies. Re-exports (`pub use`) do not count as dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// By the paths of modules, such as `crate::http::app`.
-type Texts = BTreeMap<String, String>;
+/// Source text by module path, such as `crate::http::app`.
+type Sources = BTreeMap<String, String>;
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn no_files_import_each_other_in_a_circle() {
-    for of in ["client-cli", "cluster/testing", "monitoring", "node", "raft"] {
-        let mut texts = Texts::new();
-        read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(of).join("src"), "crate", &mut texts);
-        let circle = circle(imports(&texts));
-        assert!(circle.is_empty(), "{of}/src: {} → {}", circle.join(" → "), circle[0]);
+fn modules_have_no_import_cycles() {
+    for crate_dir in ["client-cli", "cluster/testing", "monitoring", "node", "raft"] {
+        let mut sources = Sources::new();
+        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(crate_dir).join("src"), "crate", &mut sources);
+        let cycle = find_cycle(parse_imports(&sources));
+        assert!(cycle.is_empty(), "{crate_dir}/src: {} → {}", cycle.join(" → "), cycle[0]);
     }
 }
 
 #[test]
-fn a_circle_is_found() {
+fn detects_import_cycle() {
     let texts = [
         ("crate", "\nuse std::fmt;"),
         ("crate::a", "\nuse crate::b;"),
@@ -29,71 +28,71 @@ fn a_circle_is_found() {
         ("crate::b::d", "\nuse std::fmt;"),
     ];
     let texts = texts.map(|(module, text)| (module.to_owned(), text.to_owned()));
-    assert_eq!(circle(imports(&texts.into())), ["crate::b", "crate::b::c"]);
+    assert_eq!(find_cycle(parse_imports(&texts.into())), ["crate::b", "crate::b::c"]);
 }
 
-/// Adds the text of each file below `folder`, whose module is `module`.
-fn read(folder: &Path, module: &str, texts: &mut Texts) {
-    for entry in fs::read_dir(folder).unwrap() {
+/// Reads every source file under `directory`, which contains `module`.
+fn read_sources(directory: &Path, module: &str, sources: &mut Sources) {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let module = match path.file_stem().unwrap().to_str().unwrap() {
-            // Programs are crates of their own.
+            // Binaries are separate crates.
             "bin" | "tests" => continue,
             "lib" | "mod" => module.to_owned(),
             name => format!("{module}::{name}"),
         };
         if path.is_dir() {
-            read(&path, &module, texts);
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
-            texts.insert(module, fs::read_to_string(&path).unwrap());
+            read_sources(&path, &module, sources);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            sources.insert(module, fs::read_to_string(&path).unwrap());
         }
     }
 }
 
-fn imports(texts: &Texts) -> Imports {
-    let of = |(module, text): (&String, &String)| {
+fn parse_imports(sources: &Sources) -> Imports {
+    let imports_of = |(module, text): (&String, &String)| {
         let uses = text.split("\nuse ").skip(1).filter_map(|rest| rest.split(';').next());
         let paths = uses.flat_map(|tree| {
             let (head, names) = tree.split_once('{').unwrap_or(("", tree));
             let names = names.split([',', '{', '}']).filter_map(|name| name.split_whitespace().next());
             names.map(move |name| format!("{head}{name}"))
         });
-        let targets = paths.map(|path| target(module, &path, texts)).filter(|target| target != module);
+        let targets = paths.map(|path| resolve_module(module, &path, sources)).filter(|target| target != module);
         (module.clone(), targets.collect())
     };
-    texts.iter().map(of).collect()
+    sources.iter().map(imports_of).collect()
 }
 
-/// The module that `path` leads to in a `use` of `module`; that one itself when it leads out of the crate.
-fn target(module: &str, path: &str, texts: &Texts) -> String {
-    let (mut within, mut path) = (module, path);
+/// Resolves a `use` path in `module` to the module that it imports from. External paths resolve to `module` itself.
+fn resolve_module(module: &str, path: &str, sources: &Sources) -> String {
+    let (mut base, mut path) = (module, path);
     while let Some(rest) = path.strip_prefix("super::") {
-        (within, path) = (within.rsplit_once("::").unwrap().0, rest);
+        (base, path) = (base.rsplit_once("::").unwrap().0, rest);
     }
-    let mut found = if path.starts_with("crate::") { path.to_owned() } else { format!("{within}::{path}") };
-    while !texts.contains_key(&found) {
-        found.truncate(found.rfind("::").unwrap());
+    let mut resolved = if path.starts_with("crate::") { path.to_owned() } else { format!("{base}::{path}") };
+    while !sources.contains_key(&resolved) {
+        resolved.truncate(resolved.rfind("::").unwrap());
     }
-    found
+    resolved
 }
 
-/// Modules of which each imports the next one, and the last the first.
-fn circle(mut imports: Imports) -> Vec<String> {
-    // Who imports nobody that is left is in no circle.
+/// Returns the modules of one import cycle in order, or an empty list if there is none.
+fn find_cycle(mut imports: Imports) -> Vec<String> {
+    // A module that imports none of the remaining modules cannot be part of a cycle.
     let mut count = usize::MAX;
     while imports.len() < count {
         count = imports.len();
-        let left: BTreeSet<String> = imports.keys().cloned().collect();
-        imports.retain(|_, targets| !targets.is_disjoint(&left));
+        let remaining: BTreeSet<String> = imports.keys().cloned().collect();
+        imports.retain(|_, targets| !targets.is_disjoint(&remaining));
     }
     let Some(mut module) = imports.keys().next() else { return Vec::new() };
-    let mut way: Vec<String> = Vec::new();
-    // Each imports another one of these, so that the way comes back.
+    let mut path: Vec<String> = Vec::new();
+    // Every remaining module imports another remaining module, so the walk must revisit one.
     loop {
-        if let Some(begin) = way.iter().position(|passed| passed == module) {
-            return way.split_off(begin);
+        if let Some(start) = path.iter().position(|visited| visited == module) {
+            return path.split_off(start);
         }
-        way.push(module.clone());
+        path.push(module.clone());
         module = imports[module].iter().find(|next| imports.contains_key(*next)).unwrap();
     }
 }

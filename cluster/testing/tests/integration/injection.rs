@@ -1,7 +1,6 @@
-//! Text that means something elsewhere (to SQL, a shell, a path, a header, a log, a template) goes through every field that
-//! takes text. It comes back byte for byte, or is refused by the field's name, and writes no line into a log.
+//! Sends injection payloads (SQL, shell, path, header, log and template) through every text field. Each payload must either round-trip byte for byte or be rejected with an error that names the field, and must never forge a log line.
 //!
-//! The fields are those of `/openapi.json`. A new parameter is tried by itself; a new body fails until [`samples`] has it.
+//! The fields come from `/openapi.json`. New parameters are covered automatically. A new request body fails the test until it is added to [`samples`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,10 +15,10 @@ use hyper::header::HeaderValue;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-/// Where a parameter must be given and is not the one that is tried.
-const ANY: &str = "n1";
+/// Placeholder value for required parameters that are not under test.
+const PLACEHOLDER: &str = "n1";
 
-/// Harmless: each only shows whether something is interpreted. A shell would make the file `mark`.
+/// Returns harmless payloads that only reveal whether they were interpreted. A shell would create the file `mark`.
 fn corpus(mark: &Path) -> Vec<String> {
     let mark = mark.display();
     vec![
@@ -32,7 +31,7 @@ fn corpus(mark: &Path) -> Vec<String> {
         "x\r\nSet-Cookie: forged=1\r\n\r\nforged".to_owned(),
         "x\n1999-12-31T23:59:59.000000Z ERROR n1 forged".to_owned(),
         "x\"}\n{\"level\":\"ERROR\",\"message\":\"forged\"}".to_owned(),
-        // A request id can be this one, and is in the log.
+        // This payload is a valid request ID, so it reaches the log.
         "\"}{\"level\":\"ERROR\",\"message\":\"forged\"}".to_owned(),
         "\u{1b}[1A\u{1b}[2Kforged".to_owned(),
         "{{7*7}}${7*7}#{7*7}<%=7*7%>".to_owned(),
@@ -43,7 +42,7 @@ fn corpus(mark: &Path) -> Vec<String> {
     ]
 }
 
-/// A body for each operation that takes JSON, with every property that it may have.
+/// Returns a sample body for each operation that accepts JSON, covering all of its properties.
 fn samples() -> Vec<(&'static str, Value)> {
     let operations = json!([
         {"op": "put", "key": "k", "text": "t", "content_type": "text/plain", "ttl": "1h"},
@@ -80,7 +79,7 @@ fn samples() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Every line is the node's own.
+/// Checks that no log line was forged.
 fn check_log(log: &Path, log_format: &str) -> Result<()> {
     let log = std::fs::read_to_string(log)?;
     for line in log.lines() {
@@ -89,15 +88,15 @@ fn check_log(log: &Path, log_format: &str) -> Result<()> {
                 let line: Value = serde_json::from_str(line).with_context(|| line.to_owned())?;
                 ensure!(line.is_object() && line["message"] != "forged", "{line}");
             }
-            _ => ensure!(line.starts_with("20"), "no time at its beginning: {line:?}"),
+            _ => ensure!(line.starts_with("20"), "the line does not start with a timestamp: {line:?}"),
         }
-        ensure!(!line.contains(char::is_control), "a terminal would obey it: {line:?}");
+        ensure!(!line.contains(char::is_control), "the line contains a control character: {line:?}");
     }
-    ensure!(log.contains("forged"), "nothing of what was sent is in the log");
+    ensure!(log.contains("forged"), "no payload reached the log");
     Ok(())
 }
 
-/// One method of one path.
+/// An OpenAPI operation: one method on one path.
 struct Operation<'a> {
     method: Method,
     path: &'a str,
@@ -105,11 +104,11 @@ struct Operation<'a> {
     sample: Option<Value>,
 }
 
-/// Something in a request that takes text.
+/// A request field that accepts text.
 enum Field<'a> {
-    /// As the document has it.
+    /// A parameter object from the OpenAPI document.
     Parameter(&'a Value),
-    /// Where it is in the sample.
+    /// A JSON pointer into the sample body.
     Property(String),
 }
 
@@ -117,7 +116,7 @@ impl Field<'_> {
     fn name(&self) -> &str {
         match self {
             Self::Parameter(parameter) => parameter["name"].as_str().unwrap_or_default(),
-            // In a list of texts it is the list that has a name.
+            // An array element is named after its array.
             Self::Property(pointer) => {
                 pointer.rsplit('/').find(|part| part.parse::<usize>().is_err()).unwrap_or_default()
             }
@@ -127,42 +126,42 @@ impl Field<'_> {
 
 impl Operation<'_> {
     fn fields(&self) -> Vec<Field<'_>> {
-        // Every request has this one, see [`identifies`].
+        // Every request accepts this header, so [`check_identifiers`] tests it separately.
         let parameters = self.parameters.iter().filter(|parameter| parameter["name"] != "X-Request-Id");
         let mut fields: Vec<Field<'_>> = parameters.map(|parameter| Field::Parameter(parameter)).collect();
         let mut pointers = Vec::new();
-        self.sample.iter().for_each(|sample| leaves(sample, "", &mut pointers));
+        self.sample.iter().for_each(|sample| collect_leaves(sample, "", &mut pointers));
         fields.extend(pointers.into_iter().map(Field::Property));
         fields
     }
 
-    /// Sends a request that is good but for `text` in `field`. None where no HTTP client can send it.
+    /// Sends an otherwise valid request with `text` in `field`. Returns `None` if no HTTP client could send it.
     async fn send(&self, client: &Client, field: &Field<'_>, text: &str) -> Result<Option<Reply>> {
         let (mut path, mut query, mut headers) = (self.path.to_owned(), Vec::new(), Vec::new());
         for parameter in &self.parameters {
             let name = parameter["name"].as_str().context("name")?;
-            let is_tried = matches!(field, Field::Parameter(tried) if tried == parameter);
+            let is_under_test = matches!(field, Field::Parameter(tried) if tried == parameter);
             let value = match name {
-                _ if is_tried => text,
+                _ if is_under_test => text,
                 "session" | "id" => "1",
-                _ => ANY,
+                _ => PLACEHOLDER,
             };
             let encoded = utf8_percent_encode(value, NON_ALPHANUMERIC);
             match parameter["in"].as_str() {
                 Some("path") => path = path.replace(&format!("{{{name}}}"), &encoded.to_string()),
-                Some("query") if is_tried || parameter["required"] == true => {
+                Some("query") if is_under_test || parameter["required"] == true => {
                     query.push(format!("{name}={encoded}"));
                 }
-                // The members stay as they are.
+                // Do not change the membership.
                 Some("query") if name == "dry_run" => query.push("dry_run=true".to_owned()),
-                Some("header") if is_tried && HeaderValue::from_str(text).is_err() => return Ok(None),
-                Some("header") if is_tried => headers.push((name, text)),
+                Some("header") if is_under_test && HeaderValue::from_str(text).is_err() => return Ok(None),
+                Some("header") if is_under_test => headers.push((name, text)),
                 _ => {}
             }
         }
         let mut body = self.sample.clone();
         if let (Field::Property(pointer), Some(body)) = (field, &mut body) {
-            *body.pointer_mut(pointer).context("a pointer into the sample")? = text.into();
+            *body.pointer_mut(pointer).context("resolve the pointer in the sample")? = text.into();
         }
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         client
@@ -172,37 +171,37 @@ impl Operation<'_> {
     }
 }
 
-/// Pointers to everything in `value` that has no parts.
-fn leaves(value: &Value, at: &str, found: &mut Vec<String>) {
+/// Collects JSON pointers to all scalar values in `value`.
+fn collect_leaves(value: &Value, at: &str, found: &mut Vec<String>) {
     match value {
         Value::Object(properties) => {
-            properties.iter().for_each(|(name, value)| leaves(value, &format!("{at}/{name}"), found));
+            properties.iter().for_each(|(name, value)| collect_leaves(value, &format!("{at}/{name}"), found));
         }
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(i, value)| leaves(value, &format!("{at}/{i}"), found));
+            items.iter().enumerate().for_each(|(i, value)| collect_leaves(value, &format!("{at}/{i}"), found));
         }
         _ => found.push(at.to_owned()),
     }
 }
 
-/// The names of all properties that a body by this schema may have.
-fn properties(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
+/// Collects the names of all properties that `schema` allows.
+fn collect_properties(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
     if let Some(pointer) = schema["$ref"].as_str() {
-        return properties(document, document.pointer(&pointer[1..]).unwrap_or(&Value::Null), found);
+        return collect_properties(document, document.pointer(&pointer[1..]).unwrap_or(&Value::Null), found);
     }
     for option in schema["oneOf"].as_array().into_iter().flatten() {
-        properties(document, option, found);
+        collect_properties(document, option, found);
     }
     for (name, schema) in schema["properties"].as_object().into_iter().flatten() {
         found.insert(name.clone());
-        properties(document, schema, found);
+        collect_properties(document, schema, found);
     }
     if schema["items"].is_object() {
-        properties(document, &schema["items"], found);
+        collect_properties(document, &schema["items"], found);
     }
 }
 
-/// Everything that the document says one can ask for.
+/// Returns all operations in the OpenAPI document.
 fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
     let samples = samples();
     let mut operations = Vec::new();
@@ -213,13 +212,13 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
             }
             let name = format!("{method} {path}");
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
-            let sample = samples.iter().find(|(of, _)| *of == name).map(|(_, sample)| sample.clone());
-            let mut wanted = BTreeSet::new();
-            properties(document, schema, &mut wanted);
-            let has = sample.as_ref().map(ToString::to_string).unwrap_or_default();
-            let missing = wanted.iter().find(|property| !has.contains(&format!("\"{property}\":")));
-            ensure!(missing.is_none(), "{name}: the sample lacks {missing:?}");
-            // A stream has no end; its head is the same.
+            let sample = samples.iter().find(|(operation_name, _)| *operation_name == name).map(|(_, sample)| sample.clone());
+            let mut expected = BTreeSet::new();
+            collect_properties(document, schema, &mut expected);
+            let sample_text = sample.as_ref().map(ToString::to_string).unwrap_or_default();
+            let missing = expected.iter().find(|property| !sample_text.contains(&format!("\"{property}\":")));
+            ensure!(missing.is_none(), "{name}: the sample is missing {missing:?}");
+            // A stream never ends, so use HEAD, which returns the same headers.
             let is_stream = operation["responses"]["200"]["content"]["text/event-stream"].is_object();
             let method = if is_stream { "HEAD".to_owned() } else { method.to_uppercase() };
             operations.push(Operation {
@@ -233,36 +232,36 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
     Ok(operations)
 }
 
-/// It was taken, or refused by the field's name; and no header is the text's doing.
+/// Checks that the payload was either accepted unchanged or rejected with an error that names the field, and that it injected no header.
 fn check(reply: &Reply, field: &str, text: &str) -> Result<()> {
     ensure!(reply.status < 500 && !reply.headers.contains_key("set-cookie"), "{reply:?}");
-    // The answer to HEAD has none.
+    // A response to HEAD has no body.
     if reply.body.is_empty() {
         return Ok(());
     }
     if reply.status < 400 {
-        let answer = reply.json().unwrap_or_default();
-        let told = answer[field].as_str().unwrap_or(text);
-        ensure!(told == text, "it answers {told:?}");
+        let response = reply.json().unwrap_or_default();
+        let echoed = response[field].as_str().unwrap_or(text);
+        ensure!(echoed == text, "the response contains {echoed:?}");
         return Ok(());
     }
     let problem = reply.json()?;
     let (code, detail) =
         (problem["code"].as_str().context("code")?, problem["detail"].as_str().context("detail")?);
-    // Of JSON of another type it says where it is. Other refusals are about what is stored.
+    // JSON type errors report a position instead of a name. Errors other than `invalid_*` concern stored data.
     let is_named = detail.to_lowercase().contains(&field.to_lowercase()) || detail.contains(" column ");
-    ensure!(is_named || !code.starts_with("invalid_"), "the refusal does not name it: {problem}");
+    ensure!(is_named || !code.starts_with("invalid_"), "the error does not name the field: {problem}");
     Ok(())
 }
 
-/// What is stored under and as `text` is found again, in every way that there is.
-async fn comes_back(client: &Client, text: &str) -> Result<()> {
+/// Checks that `text` round-trips as a key and as a value through every read API.
+async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
     let path = client.url(&["v1", "kv", text]);
     let media_type = if HeaderValue::from_str(text).is_ok() { text } else { "text/plain" };
     let put = client.request(Method::PUT, &path, &[("content-type", media_type)], text.to_owned()).await?;
     ensure!(put.status < 300, "{}", put.text());
-    let got = client.get(&path).await?;
-    ensure!(got.body == text.as_bytes() && got.header("content-type") == media_type, "{got:?}");
+    let read = client.get(&path).await?;
+    ensure!(read.body == text.as_bytes() && read.header("content-type") == media_type, "{read:?}");
 
     let encoded = BASE64_STANDARD.encode(text);
     let prefix = utf8_percent_encode(text, NON_ALPHANUMERIC);
@@ -278,28 +277,28 @@ async fn comes_back(client: &Client, text: &str) -> Result<()> {
     let found = &reply.json()?["results"][1];
     ensure!(found["key"] == text && found["value"] == *encoded, "{}", reply.text());
 
-    ensure!(client.put_age(text, 36).await == Outcome::Acknowledged, "the age was not taken");
-    ensure!(client.ages(text).await? == [36], "the age is lost");
+    ensure!(client.put_age(text, 36).await == Outcome::Acknowledged, "the age was not accepted");
+    ensure!(client.ages(text).await? == [36], "the age was lost");
     Ok(())
 }
 
-/// A request id is taken over or replaced, and an idempotency key is another than all others.
-async fn identifies(client: &Client, text: &str) -> Result<()> {
+/// Checks that `text` is either adopted or replaced as a request ID, and that it does not collide with other idempotency keys.
+async fn check_identifiers(client: &Client, text: &str) -> Result<()> {
     if HeaderValue::from_str(text).is_err() {
         return Ok(());
     }
-    let is_taken = text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid_id = text.bytes().all(|byte| byte.is_ascii_graphic());
     let reply = client.request(Method::GET, "livez", &[("x-request-id", text)], "").await?;
-    ensure!((reply.header("hearth-request-id") == text) == is_taken, "{reply:?}");
-    for replayed in ["", "true"].into_iter().filter(|_| is_taken) {
+    ensure!((reply.header("hearth-request-id") == text) == is_valid_id, "{reply:?}");
+    for replayed in ["", "true"].into_iter().filter(|_| is_valid_id) {
         let reply = client.request(Method::PUT, "v1/kv/once", &[("idempotency-key", text)], "once").await?;
         ensure!(reply.header("hearth-idempotent-replay") == replayed, "{reply:?}");
     }
     Ok(())
 }
 
-/// A stream tells of every one of them.
-async fn watched(client: &Client, texts: &[String]) -> Result<()> {
+/// Checks that a watch stream delivers an event for every payload.
+async fn check_watch_events(client: &Client, texts: &[String]) -> Result<()> {
     let mut missing: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
     let mut events = client.watch("", "0").await?;
     while !missing.is_empty() {
@@ -312,42 +311,42 @@ async fn watched(client: &Client, texts: &[String]) -> Result<()> {
     Ok(())
 }
 
-async fn everywhere(log_format: &str) -> Result<()> {
+async fn check_all_fields(log_format: &str) -> Result<()> {
     let flags = ["--log-format", log_format, "--log-level", "debug"].map(str::to_owned).to_vec();
     let cluster = Cluster::start(Options { nodes: 1, flags, ..Options::default() }).await?;
     let (node, mark) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;
     let texts = corpus(&mark);
     for text in &texts {
-        identifies(client, text).await.with_context(|| format!("{text:?}"))?;
-        comes_back(client, text).await.with_context(|| format!("{text:?}"))?;
+        check_identifiers(client, text).await.with_context(|| format!("{text:?}"))?;
+        check_round_trip(client, text).await.with_context(|| format!("{text:?}"))?;
     }
-    watched(client, &texts).await?;
+    check_watch_events(client, &texts).await?;
     let document = client.get_json("openapi.json").await?;
     let mut sent = 0;
     for operation in operations(&document)? {
         for field in operation.fields() {
             for text in &texts {
-                let what = || format!("{} {}, {}: {text:?}", operation.method, operation.path, field.name());
-                let Some(reply) = operation.send(client, &field, text).await.with_context(what)? else {
+                let describe_request = || format!("{} {}, {}: {text:?}", operation.method, operation.path, field.name());
+                let Some(reply) = operation.send(client, &field, text).await.with_context(describe_request)? else {
                     continue;
                 };
-                check(&reply, field.name(), text).with_context(what)?;
+                check(&reply, field.name(), text).with_context(describe_request)?;
                 sent += 1;
             }
         }
     }
     println!("{sent} requests");
-    ensure!(!mark.exists(), "a shell has run");
+    ensure!(!mark.exists(), "a payload was executed by a shell");
     check_log(&node.log, log_format)
 }
 
 #[tokio::test]
-async fn text_stays_text_in_every_field_and_in_the_json_log() {
-    everywhere("json").await.unwrap();
+async fn payloads_are_inert_in_all_fields_and_json_log() {
+    check_all_fields("json").await.unwrap();
 }
 
 #[tokio::test]
-async fn text_stays_text_in_every_field_and_in_the_text_log() {
-    everywhere("text").await.unwrap();
+async fn payloads_are_inert_in_all_fields_and_text_log() {
+    check_all_fields("text").await.unwrap();
 }

@@ -1,9 +1,9 @@
-//! Keys over HTTP on three nodes: conditions, listings, transactions, and idempotency keys, written on one node and read on another.
+//! The key-value HTTP API on three nodes: preconditions, lists, transactions and idempotency keys, with writes and reads on different nodes.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Reply};
 use hearth_testing::{Cluster, Options, seed};
 use hyper::Method;
@@ -11,12 +11,12 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-/// Random operations of [`nodes_agree_with_a_model`].
+/// Number of random operations in [`nodes_match_reference_model`].
 const STEPS: usize = 400;
 
-/// Each write is sent once, and what it answers is looked at.
+/// Starts a cluster with a stable leader, because these tests send each write once and inspect its response.
 async fn start() -> Result<Cluster> {
-    let flags = STEADY.map(str::to_owned).to_vec();
+    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     Cluster::start(Options { flags, ..Options::default() }).await
 }
 
@@ -35,19 +35,19 @@ async fn send(
 }
 
 #[tokio::test]
-async fn conditions_listings_transactions_and_idempotency_keys() {
+async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     let cluster = start().await.unwrap();
     let clients = clients(&cluster);
     let [a, b, c] = &clients[..] else { panic!() };
 
-    // If-None-Match: *, then If-Match with the ETag that it gave.
+    // If-None-Match: *, then If-Match with the returned ETag.
     let only_new = [("if-none-match", "*"), ("content-type", "text/plain")];
     let created = send(a, Method::PUT, "v1/kv/k", &only_new, "one").await.unwrap();
     assert_eq!(created.status, 201, "{}", created.text());
     let etag = created.header("etag").to_owned();
-    let refused = send(b, Method::PUT, "v1/kv/k", &only_new, "two").await.unwrap();
-    assert_eq!((refused.status, refused.header("etag")), (412, &*etag));
-    let problem = refused.json().unwrap();
+    let rejected = send(b, Method::PUT, "v1/kv/k", &only_new, "two").await.unwrap();
+    assert_eq!((rejected.status, rejected.header("etag")), (412, &*etag));
+    let problem = rejected.json().unwrap();
     assert_eq!(
         (&problem["code"], &problem["outcome"]),
         (&json!("precondition_failed"), &json!("not_applied"))
@@ -57,16 +57,16 @@ async fn conditions_listings_transactions_and_idempotency_keys() {
     assert_eq!(send(a, Method::DELETE, "v1/kv/k", &[("if-match", &etag)], "").await.unwrap().status, 412);
     assert_eq!(send(a, Method::PUT, "v1/kv/none", &[("if-match", "*")], "x").await.unwrap().status, 412);
 
-    // A read that has it already, and one that wants only the head.
+    // A conditional GET with the current ETag, and a HEAD request.
     let etag = swapped.header("etag").to_owned();
-    let known = send(b, Method::GET, "v1/kv/k", &[("if-none-match", &etag)], "").await.unwrap();
-    assert_eq!((known.status, known.header("etag"), known.body.len()), (304, &*etag, 0));
+    let not_modified = send(b, Method::GET, "v1/kv/k", &[("if-none-match", &etag)], "").await.unwrap();
+    assert_eq!((not_modified.status, not_modified.header("etag"), not_modified.body.len()), (304, &*etag, 0));
     let head = send(b, Method::HEAD, "v1/kv/k", &[], "").await.unwrap();
     assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, "3", &*etag));
     assert_eq!(head.body.len(), 0);
     assert_eq!(send(b, Method::DELETE, "v1/kv/k", &[("if-match", &etag)], "").await.unwrap().status, 204);
 
-    // A walk in pages, forwards and backwards, none of it older than its first page.
+    // Paginate forwards and backwards. No page may be older than the first.
     let mut newest = 0;
     for n in 0..7 {
         let path = format!("v1/kv/list/{n}");
@@ -74,7 +74,7 @@ async fn conditions_listings_transactions_and_idempotency_keys() {
         newest = put.header("hearth-revision").parse().unwrap();
     }
     for reverse in [false, true] {
-        // The node that gives the first page may be behind.
+        // The node that serves the first page may be lagging.
         let (mut keys, mut after, mut at) = (Vec::new(), String::new(), newest);
         for client in clients.iter().cycle() {
             let path = format!("v1/kv?prefix=list/&limit=3&values=true&reverse={reverse}&at={at}{after}");
@@ -97,11 +97,11 @@ async fn conditions_listings_transactions_and_idempotency_keys() {
         }
         assert_eq!(keys, expected);
     }
-    let gone = send(c, Method::DELETE, "v1/kv?prefix=list/", &[], "").await.unwrap();
-    assert_eq!((gone.status, &gone.json().unwrap()["deleted"]), (200, &json!(7)));
+    let deleted = send(c, Method::DELETE, "v1/kv?prefix=list/", &[], "").await.unwrap();
+    assert_eq!((deleted.status, &deleted.json().unwrap()["deleted"]), (200, &json!(7)));
     assert_eq!(send(c, Method::DELETE, "v1/kv", &[], "").await.unwrap().status, 400);
 
-    // A counter that starts by itself; an operation that cannot be done undoes all.
+    // An add creates a missing counter. A failed operation rolls back the whole transaction.
     let json_type = ("content-type", "application/json");
     let body = json!({
         "if": [{"key": "counter", "exists": false}],
@@ -111,23 +111,23 @@ async fn conditions_listings_transactions_and_idempotency_keys() {
     .to_string();
     let first = send(a, Method::POST, "v1/txn", &[json_type], &body).await.unwrap();
     assert_eq!(first.status, 200, "{}", first.text());
-    let answer = first.json().unwrap();
-    assert_eq!((&answer["succeeded"], &answer["results"][0]["result"]), (&json!(true), &json!(5)));
+    let response = first.json().unwrap();
+    assert_eq!((&response["succeeded"], &response["results"][0]["result"]), (&json!(true), &json!(5)));
     let second = send(b, Method::POST, "v1/txn", &[json_type], &body).await.unwrap();
     assert_eq!((second.status, &second.json().unwrap()["code"]), (409, &json!("not_an_integer")));
     assert!(second.text().contains("else[0]"), "{}", second.text());
     assert_eq!(c.key("counter").await.unwrap().as_deref(), Some("5"));
 
-    // The same request under the same key, on every node: one answer, applied once.
+    // A request with the same idempotency key is applied once, and returns the same response on every node.
     let keyed = [json_type, ("idempotency-key", "order-1")];
     let add = json!({"then": [{"op": "add", "key": "counter", "by": 1}]}).to_string();
     let first = send(a, Method::POST, "v1/txn", &keyed, &add).await.unwrap();
     assert_eq!((first.status, first.header("hearth-idempotent-replay")), (200, ""));
     for client in &clients {
-        let again = send(client, Method::POST, "v1/txn", &keyed, &add).await.unwrap();
-        assert_eq!((again.status, again.header("hearth-idempotent-replay")), (200, "true"));
+        let retry = send(client, Method::POST, "v1/txn", &keyed, &add).await.unwrap();
+        assert_eq!((retry.status, retry.header("hearth-idempotent-replay")), (200, "true"));
         assert_eq!(
-            (again.text(), again.header("hearth-revision")),
+            (retry.text(), retry.header("hearth-revision")),
             (first.text(), first.header("hearth-revision"))
         );
     }
@@ -137,16 +137,16 @@ async fn conditions_listings_transactions_and_idempotency_keys() {
     assert_eq!(c.key("x").await.unwrap(), None);
 }
 
-/// What a key is expected to have.
+/// The expected state of a key.
 #[derive(Clone, Debug, PartialEq)]
-struct Expected {
+struct ModelEntry {
     value: String,
     revision: u64,
     created: u64,
 }
 
 #[tokio::test]
-async fn nodes_agree_with_a_model() {
+async fn nodes_match_reference_model() {
     let cluster = start().await.unwrap();
     let clients = clients(&cluster);
     let mut random = seed::random(77);
@@ -156,19 +156,19 @@ async fn nodes_agree_with_a_model() {
         let wrote = step(&mut model, client, &mut random).await;
         wrote.unwrap_or_else(|error| panic!("step {number}: {error:#}"));
         let reader = &clients[random.random_range(0..3)];
-        agree(&model, reader, random.random_bool(0.5))
+        check_against_model(&model, reader, random.random_bool(0.5))
             .await
             .unwrap_or_else(|error| panic!("step {number}: {error:#}"));
     }
 }
 
-/// One random write through `client`, and what the model says it answers.
-async fn step(model: &mut BTreeMap<String, Expected>, client: &Client, random: &mut StdRng) -> Result<()> {
+/// Sends one random write through `client`, checks the response against the model, and updates the model.
+async fn step(model: &mut BTreeMap<String, ModelEntry>, client: &Client, random: &mut StdRng) -> Result<()> {
     let key = ["a", "a/1", "a/2", "b", "n"][random.random_range(0..5)];
     let path = format!("v1/kv/{key}");
     let current = model.get(key).cloned();
     let revision = |reply: &Reply| reply.header("hearth-revision").parse::<u64>();
-    let tag = current.as_ref().map_or("\"1\"".to_owned(), |found| format!("\"{}\"", found.revision));
+    let tag = current.as_ref().map_or("\"1\"".to_owned(), |entry| format!("\"{}\"", entry.revision));
     match random.random_range(0..8) {
         choice @ 0..=3 => {
             let (headers, holds): (Vec<(&str, &str)>, bool) = match choice {
@@ -182,14 +182,14 @@ async fn step(model: &mut BTreeMap<String, Expected>, client: &Client, random: &
             if !holds {
                 ensure!(reply.status == 412, "PUT {key} {headers:?}: {} {}", reply.status, reply.text());
                 let etag = if current.is_some() { tag.as_str() } else { "" };
-                ensure!(reply.header("etag") == etag, "412 with {:?}, not {etag:?}", reply.header("etag"));
+                ensure!(reply.header("etag") == etag, "412 with ETag {:?}, expected {etag:?}", reply.header("etag"));
                 return Ok(());
             }
             let status = if current.is_some() { 200 } else { 201 };
             ensure!(reply.status == status, "PUT {key} {headers:?}: {} {}", reply.status, reply.text());
             let revision = revision(&reply)?;
-            let created = current.map_or(revision, |found| found.created);
-            model.insert(key.to_owned(), Expected { value, revision, created });
+            let created = current.map_or(revision, |entry| entry.created);
+            model.insert(key.to_owned(), ModelEntry { value, revision, created });
         }
         4 => {
             let reply = client.request(Method::DELETE, &path, &[("if-match", &tag)], "").await?;
@@ -208,40 +208,40 @@ async fn step(model: &mut BTreeMap<String, Expected>, client: &Client, random: &
             ensure!(reply.json()?["deleted"] == json!(before - model.len()), "{}", reply.text());
         }
         _ => {
-            let wanted = random.random_bool(0.5);
+            let must_exist = random.random_bool(0.5);
             let body = json!({
-                "if": [{"key": "b", "exists": wanted}],
+                "if": [{"key": "b", "exists": must_exist}],
                 "then": [{"op": "add", "key": key, "by": 3}, {"op": "get", "key": key}],
                 "else": [{"op": "delete", "key": key}, {"op": "put", "key": "n", "text": "7"}],
             });
             let reply = client.request(Method::POST, "v1/txn", &[], body.to_string()).await?;
             ensure!(reply.status == 200, "{}", reply.text());
-            let (answer, revision) = (reply.json()?, revision(&reply)?);
-            let succeeded = model.contains_key("b") == wanted;
-            ensure!(answer["succeeded"] == json!(succeeded), "{answer}");
-            let created = |old: Option<&Expected>| old.map_or(revision, |found| found.created);
+            let (response, revision) = (reply.json()?, revision(&reply)?);
+            let succeeded = model.contains_key("b") == must_exist;
+            ensure!(response["succeeded"] == json!(succeeded), "{response}");
+            let created = |old: Option<&ModelEntry>| old.map_or(revision, |entry| entry.created);
             if succeeded {
-                let sum = current.as_ref().map_or(0, |found| found.value.parse().unwrap_or(0)) + 3i64;
-                ensure!(answer["results"][0]["result"] == json!(sum), "{answer}");
-                ensure!(answer["results"][1]["revision"] == json!(revision), "{answer}");
-                let new = Expected { value: sum.to_string(), revision, created: created(current.as_ref()) };
+                let sum = current.as_ref().map_or(0, |entry| entry.value.parse().unwrap_or(0)) + 3i64;
+                ensure!(response["results"][0]["result"] == json!(sum), "{response}");
+                ensure!(response["results"][1]["revision"] == json!(revision), "{response}");
+                let new = ModelEntry { value: sum.to_string(), revision, created: created(current.as_ref()) };
                 model.insert(key.to_owned(), new);
             } else {
-                ensure!(answer["results"][0]["deleted"] == json!(model.remove(key).is_some()), "{answer}");
+                ensure!(response["results"][0]["deleted"] == json!(model.remove(key).is_some()), "{response}");
                 let created = created(model.get("n"));
-                model.insert("n".to_owned(), Expected { value: "7".to_owned(), revision, created });
+                model.insert("n".to_owned(), ModelEntry { value: "7".to_owned(), revision, created });
             }
         }
     }
     Ok(())
 }
 
-/// Everything that `client` lists is what the model has.
-async fn agree(model: &BTreeMap<String, Expected>, client: &Client, reverse: bool) -> Result<()> {
+/// Checks that the keys listed by `client` match the model.
+async fn check_against_model(model: &BTreeMap<String, ModelEntry>, client: &Client, reverse: bool) -> Result<()> {
     let listed = client.get_json(&format!("v1/kv?values=true&reverse={reverse}")).await?;
     let items = listed["items"].as_array().cloned().unwrap_or_default();
     let base64 = |text: &str| -> Value {
-        // Small texts only; the alphabet of RFC 4648.
+        // A minimal RFC 4648 encoder for short strings.
         const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
         let mut out = String::new();
         for chunk in text.as_bytes().chunks(3) {

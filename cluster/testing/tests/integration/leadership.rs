@@ -1,4 +1,4 @@
-//! What a leader may not do after it was restarted.
+//! Leader failure detection, and the behaviour of a restarted leader.
 
 use std::time::Duration;
 
@@ -7,27 +7,27 @@ use hearth_testing::cluster::options::Links;
 use hearth_testing::http::Outcome;
 use hearth_testing::{Cluster, Options, wait};
 
-/// With these a silent leader is replaced after half a minute at the earliest.
-const PATIENT: [&str; 3] =
+/// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
+const LONG_TIMEOUT_FLAGS: [&str; 3] =
     ["--raft-election-timeout-min=10s", "--raft-election-timeout-max=20s", "--storage-stall-timeout=60s"];
-/// Less than that.
-const BOUND: Duration = Duration::from_secs(20);
+/// Shorter than the time it takes to replace an unresponsive leader.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn patient() -> Options {
-    let flags = PATIENT.map(str::to_owned).to_vec();
-    Options { flags, links: Links::Cuttable, ..Options::default() }
+fn long_timeout_options() -> Options {
+    let flags = LONG_TIMEOUT_FLAGS.map(str::to_owned).to_vec();
+    Options { flags, links: Links::Simulated, ..Options::default() }
 }
 
-/// A process that dies is not silent: nobody waits until it would be.
+/// The death of the leader's process is detected without waiting for the election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_process_died_is_replaced_before_it_is_missed() {
-    let mut cluster = Cluster::start(patient()).await.unwrap();
+async fn crashed_leader_is_replaced_before_election_timeout() {
+    let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
     for round in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).unwrap();
         let client = cluster.node((leader + 1) % 3).client.clone();
         let key = format!("k{round}");
-        wait::until(BOUND, "a write behind the death", async || match client.put_key(&key, "v").await {
+        wait::until(WAIT_TIMEOUT, "a write after the leader's death", async || match client.put_key(&key, "v").await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -37,24 +37,24 @@ async fn a_leader_whose_process_died_is_replaced_before_it_is_missed() {
     }
 }
 
-/// Who comes back while nobody leads has never reached the leader that died, and is needed to replace it.
+/// A voter that restarts while there is no leader has never connected to the dead leader, but its vote is needed to replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_was_away_helps_to_replace_a_leader_that_died() {
-    for (links, is_first_away) in [(Links::Direct, true), (Links::Cuttable, false)] {
-        let mut cluster = Cluster::start(Options { links, ..patient() }).await.unwrap();
+async fn restarted_voter_helps_replace_crashed_leader() {
+    for (links, restart_first) in [(Links::Direct, true), (Links::Simulated, false)] {
+        let mut cluster = Cluster::start(Options { links, ..long_timeout_options() }).await.unwrap();
         let leader = cluster.leader().await.unwrap();
-        // Of voters with equal logs the first one stands.
+        // Among voters with equal logs, the first one campaigns.
         let (first, second) = match leader {
             0 => (1, 2),
             1 => (0, 2),
             _ => (0, 1),
         };
-        let (away, there) = if is_first_away { (first, second) } else { (second, first) };
-        cluster.kill(away).unwrap();
+        let (restarted, survivor) = if restart_first { (first, second) } else { (second, first) };
+        cluster.kill(restarted).unwrap();
         cluster.kill(leader).unwrap();
-        cluster.spawn(away).unwrap();
-        let client = cluster.node(there).client.clone();
-        wait::until(BOUND, "a write without the leader", async || match client.put_key("k", "v").await {
+        cluster.spawn(restarted).unwrap();
+        let client = cluster.node(survivor).client.clone();
+        wait::until(WAIT_TIMEOUT, "a write without the leader", async || match client.put_key("k", "v").await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -63,59 +63,57 @@ async fn a_voter_that_was_away_helps_to_replace_a_leader_that_died() {
     }
 }
 
-/// Connections that something in between ends are no death: new ones come about.
+/// Connection resets by a middlebox are not mistaken for a crash, because reconnecting succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resets_depose_nobody() {
-    let mut cluster = Cluster::start(patient()).await.unwrap();
-    // A leader that stands still just when it is reset takes no new connection, and counts as dead.
+async fn connection_resets_do_not_depose_leader() {
+    let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
+    // Retry, because a leader that stalls just as it is reset accepts no new connection and is considered dead.
     let stayed = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let name = cluster.node(leader).name.clone();
         let client = cluster.node(leader).client.clone();
         let term = client.metric("hearth_raft_term").await?;
         let network = cluster.network().unwrap();
-        let before = network.hindered();
+        let before = network.disruptions();
         for number in 0..50 {
             network.reset(&name);
             let key = format!("k{number}");
-            wait::until(BOUND, "a write between resets", async || match client.put_key(&key, "v").await {
+            wait::until(WAIT_TIMEOUT, "a write between resets", async || match client.put_key(&key, "v").await {
                 Outcome::Acknowledged => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await?;
         }
-        let resets = network.hindered() - before;
-        let (leads, now) = (cluster.leader().await?, client.metric("hearth_raft_term").await?);
-        ensure!((leads, now) == (leader, term), "node {leader} led in term {term}, now {leads} in {now}");
-        ensure!(resets > 50, "few connections were reset: {resets}");
+        let resets = network.disruptions() - before;
+        let (current_leader, current_term) = (cluster.leader().await?, client.metric("hearth_raft_term").await?);
+        ensure!((current_leader, current_term) == (leader, term), "the leader changed from node {leader} in term {term} to node {current_leader} in term {current_term}");
+        ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
     });
     stayed.await.unwrap();
 }
 
-/// A leader that is killed and back before anyone misses it must not go on in its old term. Entries
-/// reach the followers before they are on the leader's own disk; those that it lost with the kill
-/// may be acknowledged, and it would write others with the same term and log index.
+/// A leader that restarts before its failure is detected must not continue in its old term. Entries reach the followers before they are durable on the leader, so the entries that it lost in the crash may have been acknowledged. It would then write different entries with the same term and log index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_restarts_at_once_starts_a_new_term() {
+async fn quickly_restarted_leader_starts_new_term() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     for round in 0..3u8 {
         let leader = cluster.leader().await.unwrap();
         let before = cluster.node(leader).client.metric("hearth_raft_term").await.unwrap();
         cluster.kill(leader).unwrap();
         cluster.restart(leader).await.unwrap();
-        let again = cluster.leader().await.unwrap();
-        let client = cluster.node(again).client.clone();
+        let new_leader = cluster.leader().await.unwrap();
+        let client = cluster.node(new_leader).client.clone();
         let key = format!("n-{round}");
-        wait::until(BOUND, "an age", async || match client.put_age_once("n", round, &key).await {
+        wait::until(WAIT_TIMEOUT, "an acknowledged append", async || match client.put_age_once("n", round, &key).await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await
         .unwrap();
         let after = client.metric("hearth_raft_term").await.unwrap();
-        println!("leader {leader} restarted in term {before}; {again} leads in term {after}");
-        assert!(after > before, "the restarted leader went on in term {before}");
+        println!("leader {leader} restarted in term {before}; {new_leader} is leader in term {after}");
+        assert!(after > before, "the restarted leader continued in term {before}");
     }
     assert_eq!(ages(&cluster).await.unwrap(), [0, 1, 2]);
 }

@@ -5,7 +5,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hyper::Method;
 use tokio::time::sleep;
 
@@ -15,8 +15,8 @@ const WAIT: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_reported_as_cancelled_is_never_granted() {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+async fn cancelled_wait_is_never_granted() {
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let first = leader.acquire("job").await;
     let (waiter, wait) = follower.enqueue("job", WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
@@ -35,17 +35,17 @@ async fn a_wait_reported_as_cancelled_is_never_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_duplicate_wait_that_times_out_does_not_release_the_lock() {
+async fn duplicate_wait_timeout_does_not_release_lock() {
     cancel_duplicate_after_grant(WAIT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_duplicate_wait_that_disconnects_does_not_release_the_lock() {
+async fn duplicate_wait_disconnect_does_not_release_lock() {
     cancel_duplicate_after_grant(FOREVER).await;
 }
 
 async fn cancel_duplicate_after_grant(wait: Duration) {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let first = leader.acquire("job").await;
     let (waiter, original) = leader.enqueue("job", FOREVER).await;
     let before = leader.revision().await;

@@ -1,4 +1,4 @@
-//! What the person on call reads when a node goes away: a line when it is lost, and a line when it is back.
+//! A peer outage produces exactly two log lines: one when the peer is lost, and one when it recovers.
 
 use std::time::Duration;
 
@@ -6,86 +6,86 @@ use anyhow::{Result, ensure};
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 
-const BOUND: Duration = Duration::from_secs(60);
-/// Writes at each node that stays, after the line: a few seconds in which nothing else may be said.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of writes per surviving node after the loss is logged. They take a few seconds, during which nothing else may be logged.
 const MORE_WRITES: u64 = 1500;
 
 #[derive(Clone, Copy, Debug)]
-enum Away {
+enum Outage {
     Killed,
-    Hangs,
+    Paused,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_says_once_that_a_node_is_lost_and_once_that_it_is_back() {
-    // A busy machine may take long for a request, and that is a warning too.
+async fn leader_logs_peer_loss_and_recovery_once_each() {
+    // Suppress slow request warnings, which a busy machine could trigger.
     let flags = vec!["--log-slow-request=1h".to_owned()];
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    for away in [Away::Killed, Away::Hangs] {
-        // When the machine stands still for a second, another node leads, and the log says more.
-        wait::retry(wait::ROUNDS, async |round| lose_one(&mut cluster, away, round).await).await.unwrap();
+    for outage in [Outage::Killed, Outage::Paused] {
+        // Retry, because a one-second machine stall causes an election and additional log lines.
+        wait::retry(wait::ROUNDS, async |round| check_outage_logging(&mut cluster, outage, round).await).await.unwrap();
     }
 }
 
-/// A node goes while the others write, and comes back: the leader's log has one line for each.
-async fn lose_one(cluster: &mut Cluster, away: Away, round: usize) -> Result<()> {
+/// Takes a follower down while the others write, then restores it. The leader must log one line for each event.
+async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usize) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.wait_converged().await?;
     let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let clients = [leader, other].map(|node| cluster.node(node).client.clone());
-    let log = Log::from_here(cluster, leader, node)?;
-    match away {
-        Away::Killed => cluster.kill(node)?,
-        Away::Hangs => cluster.pause(node)?,
+    let log = PeerLog::starting_now(cluster, leader, node)?;
+    match outage {
+        Outage::Killed => cluster.kill(node)?,
+        Outage::Paused => cluster.pause(node)?,
     }
-    let writes = Workload::start(&clients, 4, &format!("{away:?}-{round}"));
+    let writes = Workload::start(&clients, 4, &format!("{outage:?}-{round}"));
     let lost = async {
-        log.wait_for("a peer is lost").await?;
-        writes.wait_acknowledged(&[0, 1], MORE_WRITES, BOUND).await?;
+        log.wait_for("a peer is unreachable").await?;
+        writes.wait_acknowledged(&[0, 1], MORE_WRITES, WAIT_TIMEOUT).await?;
         log.lines()
     };
     let lost = lost.await;
-    // Whatever came of it: the next round begins with three nodes, and without these writes.
-    match away {
-        Away::Killed => cluster.restart(node).await?,
-        Away::Hangs => cluster.resume(node)?,
+    // Clean up regardless of the result, so that the next round starts with three nodes and no running writers.
+    match outage {
+        Outage::Killed => cluster.restart(node).await?,
+        Outage::Paused => cluster.resume(node)?,
     }
-    let back = log.wait_for("a peer is back").await;
+    let recovered = log.wait_for("a peer is reachable again").await;
     cluster.wait_ready().await?;
     writes.stop().await?;
     cluster.wait_converged().await?;
-    let (lost, ()) = (lost?, back?);
-    ensure!(lost.len() == 1, "{away:?}:\n{}", lost.join("\n"));
+    let (lost, ()) = (lost?, recovered?);
+    ensure!(lost.len() == 1, "{outage:?}:\n{}", lost.join("\n"));
     let lines = log.lines()?;
-    println!("{away:?}:\n{}", lines.join("\n"));
-    ensure!(lines.len() == 2, "{away:?}:\n{}", lines.join("\n"));
-    ensure!(cluster.leader().await? == leader, "{away:?}: another node leads");
+    println!("{outage:?}:\n{}", lines.join("\n"));
+    ensure!(lines.len() == 2, "{outage:?}:\n{}", lines.join("\n"));
+    ensure!(cluster.leader().await? == leader, "{outage:?}: the leader changed");
     Ok(())
 }
 
-/// What a node has logged of another one since a moment.
-struct Log {
+/// The lines that a node has logged about a peer since a given point.
+struct PeerLog {
     path: std::path::PathBuf,
     skipped: usize,
     peer: String,
 }
 
-impl Log {
-    fn from_here(cluster: &Cluster, node: usize, peer: usize) -> Result<Self> {
+impl PeerLog {
+    fn starting_now(cluster: &Cluster, node: usize, peer: usize) -> Result<Self> {
         let path = cluster.node(node).log.clone();
         let skipped = std::fs::read_to_string(&path)?.lines().count();
         Ok(Self { path, skipped, peer: cluster.node(peer).peer.to_string() })
     }
 
-    /// All warnings, and whatever names the peer.
+    /// Returns all warnings, and all lines that mention the peer.
     fn lines(&self) -> Result<Vec<String>> {
         let text = std::fs::read_to_string(&self.path)?;
-        let told = |line: &&str| line.contains(" WARN ") || line.contains(&self.peer);
-        Ok(text.lines().skip(self.skipped).filter(told).map(str::to_owned).collect())
+        let is_relevant = |line: &&str| line.contains(" WARN ") || line.contains(&self.peer);
+        Ok(text.lines().skip(self.skipped).filter(is_relevant).map(str::to_owned).collect())
     }
 
     async fn wait_for(&self, text: &str) -> Result<()> {
-        wait::until(BOUND, text, async || {
+        wait::until(WAIT_TIMEOUT, text, async || {
             let lines = self.lines().map_err(|error| format!("{error:#}"))?;
             if lines.iter().any(|line| line.contains(text)) { Ok(()) } else { Err(lines.join("\n")) }
         })

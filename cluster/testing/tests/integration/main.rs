@@ -1,4 +1,4 @@
-//! Tests of whole clusters of `hearthd` processes.
+//! Integration tests on clusters of `hearthd` processes.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 

@@ -1,5 +1,4 @@
-//! Members come, go, move and hand over, under load and with real processes: nothing that was acknowledged is lost, and
-//! everybody says the same of who belongs to the cluster.
+//! Adding, removing and moving members and transferring leadership, under load and with real processes. No acknowledged write may be lost, and all nodes must agree on the membership.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -8,13 +7,13 @@ use anyhow::ensure;
 use futures_util::{StreamExt, stream};
 use hearth_cli::cluster::Role;
 use hearth_cli::error::Error;
-use hearth_cli::membership::{Change, NewMember};
+use hearth_cli::membership::{MembershipChange, NewMember};
 use hearth_testing::churn::Churn;
-use hearth_testing::cluster::READY_BOUND;
-use hearth_testing::cluster::options::{Links, STEADY};
+use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::{
-    change, leaders_by_term, remove, seen_by, seen_by_leader, wait_members, wait_removed,
+    change, leaders_by_term, remove, status_from, status_from_leader, wait_members, wait_removed,
 };
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
@@ -24,29 +23,29 @@ use rand::RngExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-const BOUND: Duration = READY_BOUND;
-/// Longest election timeout of the nodes.
+const WAIT_TIMEOUT: Duration = READY_TIMEOUT;
+/// Maximum election timeout of the nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn member(name: &str) -> String {
     name.to_owned()
 }
 
-/// A place for a node that never comes.
-fn place(name: &str, peer: &str) -> Change {
+/// Returns a change that reserves a member for a node that never starts.
+fn reserve_member(name: &str, peer: &str) -> MembershipChange {
     let (name, peer) = (name.to_owned(), peer.to_owned());
-    Change::Add(NewMember { name, peer, http: None, role: Role::Voter, replaces: None })
+    MembershipChange::Add(NewMember { name, peer, http: None, role: Role::Voter, replaces: None })
 }
 
-/// The code of a refusal.
-fn code<T: std::fmt::Debug>(answer: Result<T, Error>) -> String {
-    match answer {
+/// Returns the error code of a request that must have been rejected.
+fn rejection_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
+    match result {
         Err(Error::Api(problem)) => {
-            println!("refused: {problem}");
+            println!("rejected: {problem}");
             assert!(!problem.detail.is_empty(), "{problem:?}");
             problem.code
         }
-        other => panic!("not refused: {other:?}"),
+        other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
@@ -60,31 +59,31 @@ async fn join(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_grows_to_five_and_shrinks_to_three_under_load() {
+async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
     let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     let first = cluster.node(0).client.clone();
     let writes = Workload::start(std::slice::from_ref(&first), 4, "first");
-    writes.wait_acknowledged(&[0], 20, BOUND).await.unwrap();
+    writes.wait_acknowledged(&[0], 20, WAIT_TIMEOUT).await.unwrap();
 
     join(&mut cluster, &["n2", "n3"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], BOUND).await.unwrap();
-    writes.wait_acknowledged(&[0], 20, BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT).await.unwrap();
+    writes.wait_acknowledged(&[0], 20, WAIT_TIMEOUT).await.unwrap();
     join(&mut cluster, &["n4", "n5"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
     let more = Workload::start(&clients, 1, "all");
-    more.wait_acknowledged(&[0, 1, 2, 3, 4], 5, BOUND).await.unwrap();
+    more.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT).await.unwrap();
 
-    for gone in ["n4", "n2"] {
-        if let Some(changed) = remove(&cluster.running(), gone, None).await.unwrap() {
+    for removed in ["n4", "n2"] {
+        if let Some(changed) = remove(&cluster.running(), removed, None).await.unwrap() {
             println!("{}: quorum {} -> {}", changed.change, changed.before.quorum, changed.after.quorum);
         }
-        let node = cluster.nodes().iter().position(|node| node.name == gone).unwrap();
-        println!("{gone}: {}", wait_removed(cluster.node(node), BOUND).await.unwrap());
+        let node = cluster.nodes().iter().position(|node| node.name == removed).unwrap();
+        println!("{removed}: {}", wait_removed(cluster.node(node), WAIT_TIMEOUT).await.unwrap());
         cluster.retire(node).unwrap();
     }
-    wait_members(&cluster, &["n1", "n3", "n5"], &[], BOUND).await.unwrap();
-    more.wait_acknowledged(&[0, 2, 4], 5, BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT).await.unwrap();
+    more.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT).await.unwrap();
     let ledgers = [writes.stop().await.unwrap(), more.stop().await.unwrap()];
     cluster.wait_equal().await.unwrap();
     for ledger in &ledgers {
@@ -97,37 +96,37 @@ async fn one_grows_to_five_and_shrinks_to_three_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_voter_is_replaced_also_by_a_node_of_its_name() {
+async fn replaces_dead_voter_with_new_or_same_name() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().take(2).map(|node| node.client.clone()).collect();
     let writes = Workload::start(&clients, 2, "r");
     cluster.kill(2).unwrap();
     join(&mut cluster, &["n4"], &["--replace", "n3"]).await;
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT).await.unwrap();
 
-    // Back with its data, it is none of them any more.
+    // The replaced node restarts with its old data, but is no longer a member.
     cluster.spawn(2).unwrap();
-    println!("n3: {}", wait_removed(cluster.node(2), BOUND).await.unwrap());
+    println!("n3: {}", wait_removed(cluster.node(2), WAIT_TIMEOUT).await.unwrap());
     cluster.retire(2).unwrap();
 
-    // Its disk is lost: it is refused as who it was, and comes as its own successor.
+    // After a disk loss the node cannot resume its old identity, so it joins as its own replacement.
     cluster.kill(3).unwrap();
-    let before = seen_by_leader(&cluster).await.unwrap();
+    let before = status_from_leader(&cluster).await.unwrap();
     join(&mut cluster, &["n4"], &["--replace", "n4"]).await;
     cluster.retire(3).unwrap();
     let id = |status: &hearth_cli::cluster::ClusterStatus| {
         status.members.iter().filter(|member| member.name == "n4").map(|member| member.id).max().unwrap()
     };
-    // It is ready before it votes.
-    wait::until(BOUND, "a vote for the successor, under an id of its own", async || {
-        let after = seen_by_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
+    // The node is ready before it becomes a voter.
+    wait::until(WAIT_TIMEOUT, "the replacement is a voter with a new ID", async || {
+        let after = status_from_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
         if id(&after) > id(&before) && after.members.len() == 3 { Ok(()) } else { Err(format!("{after:?}")) }
     })
     .await
     .unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT).await.unwrap();
 
-    writes.wait_acknowledged(&[0, 1], 5, BOUND).await.unwrap();
+    writes.wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT).await.unwrap();
     let ledger = writes.stop().await.unwrap();
     cluster.wait_equal().await.unwrap();
     for i in cluster.present() {
@@ -135,78 +134,77 @@ async fn a_dead_voter_is_replaced_also_by_a_node_of_its_name() {
     }
 }
 
-/// The frozen member makes each answer last half a second, so that the change is made while many are on their way.
+/// The paused member delays each status response by half a second, so many requests are in flight during the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_names_the_members_of_one_moment() {
+async fn status_reports_consistent_membership_during_change() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let frozen = (leader + 1) % 3;
-    let old = cluster.node(frozen).name.clone();
-    cluster.pause(frozen).unwrap();
+    let paused = (leader + 1) % 3;
+    let old = cluster.node(paused).name.clone();
+    cluster.pause(paused).unwrap();
     let new = cluster.add_node("n4", &["--replace", &old]).unwrap();
     cluster.spawn(new).unwrap();
 
-    let (node, began) = (cluster.node(leader), Instant::now());
-    let mut answers = pin!(
+    let (node, started) = (cluster.node(leader), Instant::now());
+    let mut statuses = pin!(
         stream::iter(0..)
             .map(|n| async move {
-                tokio::time::sleep_until((began + n * Duration::from_millis(5)).into()).await;
-                seen_by(node).await.unwrap()
+                tokio::time::sleep_until((started + n * Duration::from_millis(5)).into()).await;
+                status_from(node).await.unwrap()
             })
             .buffered(200)
     );
-    while let Some(status) = answers.next().await {
-        assert!(began.elapsed() < BOUND, "n4 does not take the place of {old}: {status:?}");
+    while let Some(status) = statuses.next().await {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "n4 did not replace {old}: {status:?}");
         let replaces = status.members.iter().find(|member| member.name == "n4").map(|new| &new.replaces);
         let has_old = status.members.iter().any(|member| member.name == old);
         if !has_old && !status.changing {
             break;
         }
-        let is_to_change = status.changing || replaces != Some(&None);
-        assert!(is_to_change, "both are members, and nothing is changing: {status:?}");
+        let is_change_pending = status.changing || replaces != Some(&None);
+        assert!(is_change_pending, "both nodes are members, but no change is pending: {status:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_nodes_claim_nothing_and_disturb_nobody() {
+async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let mut cluster = Cluster::start(Options { nodes: 5, ..Options::default() }).await.unwrap();
     let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
     let writes = Workload::start(&clients, 1, "r");
 
-    // The leader hands over first.
+    // The leader transfers leadership before it is removed.
     let leader = cluster.leader().await.unwrap();
     let name = cluster.node(leader).name.clone();
-    let began = Instant::now();
+    let started = Instant::now();
     let changed = remove(&cluster.running(), &name, None).await.unwrap();
     let next = changed.and_then(|changed| changed.after.leader);
-    println!("the leader was removed after {:?}: {next:?} leads", began.elapsed());
+    println!("the leader was removed after {:?}; the new leader is {next:?}", started.elapsed());
     assert_ne!(next.as_ref(), Some(&name));
-    println!("{name}: {}", wait_removed(cluster.node(leader), BOUND).await.unwrap());
+    println!("{name}: {}", wait_removed(cluster.node(leader), WAIT_TIMEOUT).await.unwrap());
 
-    // One is away while it is removed, and comes back.
-    let away = (leader + 1) % 5;
-    let name = cluster.node(away).name.clone();
-    cluster.kill(away).unwrap();
+    // Another node is removed while it is down, and then restarts.
+    let offline = (leader + 1) % 5;
+    let name = cluster.node(offline).name.clone();
+    cluster.kill(offline).unwrap();
     remove(&cluster.running(), &name, None).await.unwrap();
-    cluster.spawn(away).unwrap();
-    println!("{name}: {}", wait_removed(cluster.node(away), BOUND).await.unwrap());
+    cluster.spawn(offline).unwrap();
+    println!("{name}: {}", wait_removed(cluster.node(offline), WAIT_TIMEOUT).await.unwrap());
 
-    // Both run on: the others keep their leader and their term. At least for once: a machine that stands still for a
-    // second has them elect another one as well.
-    let others: Vec<usize> = (0..5).filter(|i| ![leader, away].contains(i)).collect();
-    let calm = wait::retry(5, async |_| {
-        let before = seen_by_leader(&cluster).await?;
+    // Both removed nodes keep running, and the others must keep their leader and term. Retry, because a one-second machine stall also causes an election.
+    let others: Vec<usize> = (0..5).filter(|i| ![leader, offline].contains(i)).collect();
+    let stable = wait::retry(5, async |_| {
+        let before = status_from_leader(&cluster).await?;
         tokio::time::sleep(5 * ELECTION_TIMEOUT).await;
-        let after = seen_by_leader(&cluster).await?;
+        let after = status_from_leader(&cluster).await?;
         let (before, after) = ((before.term, before.leader), (after.term, after.leader));
-        ensure!(before == after, "term and leader were {before:?}, and are {after:?}");
+        ensure!(before == after, "term and leader changed from {before:?} to {after:?}");
         Ok(())
     });
-    calm.await.unwrap();
-    writes.wait_acknowledged(&others, 5, BOUND).await.unwrap();
+    stable.await.unwrap();
+    writes.wait_acknowledged(&others, 5, WAIT_TIMEOUT).await.unwrap();
 
-    for gone in [leader, away] {
-        cluster.retire(gone).unwrap();
+    for removed in [leader, offline] {
+        cluster.retire(removed).unwrap();
     }
     let ledger = writes.stop().await.unwrap();
     cluster.wait_equal().await.unwrap();
@@ -215,26 +213,26 @@ async fn removed_nodes_claim_nothing_and_disturb_nobody() {
     }
 }
 
-/// It never stands for election, so nothing but a question of its own tells it.
+/// A learner never campaigns, so it only learns of its removal by querying its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_is_removed_while_it_stands_still_says_so() {
+async fn learner_removed_while_paused_reports_removal() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
     cluster.pause(3).unwrap();
     remove(&cluster.running()[..3], "n4", None).await.unwrap();
     cluster.resume(3).unwrap();
-    println!("n4: {}", wait_removed(cluster.node(3), BOUND).await.unwrap());
+    println!("n4: {}", wait_removed(cluster.node(3), WAIT_TIMEOUT).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_answers_whatever_any_node_answers() {
+async fn learner_serves_full_api() {
     let lock = tempfile::NamedTempFile::new().unwrap();
     let lock = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
-    let flags = STEADY.map(str::to_owned).into_iter().chain([lock]).collect();
+    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).into_iter().chain([lock]).collect();
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
     let learner = cluster.node(3);
     let client = &learner.client;
 
@@ -257,7 +255,7 @@ async fn a_learner_answers_whatever_any_node_answers() {
     assert!(client.get_json("cpu").await.unwrap().is_u64());
     assert!(client.get_json("local_program").await.unwrap().is_u64());
 
-    // It fails unless the backup came whole.
+    // The command fails unless the backup is complete.
     let mut save = cli::command(&[learner.http.into()], &["backup", "save", "-o", "json"]).unwrap();
     let saved = save.arg(cluster.directory().join("backup")).output().unwrap();
     assert!(saved.status.success(), "{saved:?}");
@@ -266,26 +264,26 @@ async fn a_learner_answers_whatever_any_node_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_stays_dead_is_removed_and_nobody_else() {
-    // The shortest time that a node takes.
+async fn removes_only_dead_voter() {
+    // The minimum allowed value.
     let flags = ["--cluster-remove-dead-after", "6s"].map(str::to_owned).to_vec();
     let mut cluster = Cluster::start(Options { nodes: 5, flags, ..Options::default() }).await.unwrap();
-    let rest = ["n1", "n2", "n3", "n4"];
+    let survivors = ["n1", "n2", "n3", "n4"];
     cluster.kill(4).unwrap();
     let killed = Instant::now();
-    wait_members(&cluster, &rest, &[], BOUND).await.unwrap();
+    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT).await.unwrap();
     println!("n5 was removed after {:?}", killed.elapsed());
     cluster.spawn(4).unwrap();
-    println!("n5: {}", wait_removed(cluster.node(4), BOUND).await.unwrap());
+    println!("n5: {}", wait_removed(cluster.node(4), WAIT_TIMEOUT).await.unwrap());
     cluster.retire(4).unwrap();
-    wait_members(&cluster, &rest, &[], BOUND).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", BOUND).await.unwrap();
+    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT).await.unwrap();
 }
 
-/// The second one is planned for the members that the first one has left, or refused: neither undoes the other.
+/// The second change is either planned against the membership that the first produced, or rejected. Neither undoes the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_at_once_are_made_one_after_the_other() {
-    // The leader stays, and has time.
+async fn concurrent_changes_are_serialized() {
+    // Long timeouts keep the leader stable.
     let flags = [
         "--raft-election-timeout-min=10s",
         "--raft-election-timeout-max=20s",
@@ -293,117 +291,116 @@ async fn changes_at_once_are_made_one_after_the_other() {
         "--request-timeout=20s",
     ];
     let flags = flags.map(str::to_owned).to_vec();
-    let options = Options { flags, links: Links::Cuttable, ..Options::default() };
+    let options = Options { flags, links: Links::Simulated, ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    let ask = async |node: usize, wanted: Change| change(&[cluster.node(node)], &wanted, None).await;
+    let submit = async |node: usize, requested: MembershipChange| change(&[cluster.node(node)], &requested, None).await;
     let members = async || {
-        let status = seen_by_leader(&cluster).await.unwrap();
-        let mut members: Vec<_> = status.members.into_iter().map(|one| (one.name, one.peer)).collect();
+        let status = status_from_leader(&cluster).await.unwrap();
+        let mut members: Vec<_> = status.members.into_iter().map(|entry| (entry.name, entry.peer)).collect();
         members.sort_unstable();
-        // The others are the founders.
+        // Skip the three initial members.
         members.split_off(3)
     };
-    let is = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
+    let named = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
 
-    // They want the same name.
-    let (one, other) =
-        tokio::join!(ask(leader, place("n4", "127.0.0.1:1")), ask(leader, place("n4", "127.0.0.1:2")));
-    let (made, refused) = if one.is_ok() { ("127.0.0.1:1", other) } else { ("127.0.0.1:2", one) };
-    assert_eq!(code(refused), "name_taken");
-    assert_eq!(members().await, [is("n4", made)]);
+    // Two changes request the same name.
+    let (entry, other) =
+        tokio::join!(submit(leader, reserve_member("n4", "127.0.0.1:1")), submit(leader, reserve_member("n4", "127.0.0.1:2")));
+    let (accepted, rejected) = if entry.is_ok() { ("127.0.0.1:1", other) } else { ("127.0.0.1:2", entry) };
+    assert_eq!(rejection_code(rejected), "name_taken");
+    assert_eq!(members().await, [named("n4", accepted)]);
 
-    // They have nothing to do with each other.
+    // Two independent changes.
     let (removed, added) =
-        tokio::join!(ask(leader, Change::Remove(member("n4"))), ask(leader, place("n5", "127.0.0.1:3")));
+        tokio::join!(submit(leader, MembershipChange::Remove(member("n4"))), submit(leader, reserve_member("n5", "127.0.0.1:3")));
     removed.unwrap();
     added.unwrap();
-    assert_eq!(members().await, [is("n5", "127.0.0.1:3")]);
+    assert_eq!(members().await, [named("n5", "127.0.0.1:3")]);
 
-    // The first one takes long, because nobody else gets its entry. The second one comes through another node.
+    // The first change stalls because its entry is not replicated. The second is sent through another node.
     cluster.starve(&followers).unwrap();
     let log_end = async || cluster.node(leader).client.metric("hearth_raft_last_log_index").await;
     let before = log_end().await.unwrap();
     let second = async {
-        let underway = wait::until(BOUND, "the first change has begun", async || match log_end().await {
+        let in_progress = wait::until(WAIT_TIMEOUT, "the first change is in progress", async || match log_end().await {
             Ok(now) if now > before => Ok(()),
-            other => Err(format!("the log ends at {other:?}, and did at {before}")),
+            other => Err(format!("the last log index is {other:?}, and was {before}")),
         });
-        underway.await.unwrap();
-        let refused = ask(followers[0], Change::Remove(member("n5"))).await;
+        in_progress.await.unwrap();
+        let rejected = submit(followers[0], MembershipChange::Remove(member("n5"))).await;
         cluster.starve(&[]).unwrap();
-        refused
+        rejected
     };
-    let (made, refused) = tokio::join!(ask(leader, place("n6", "127.0.0.1:4")), second);
-    assert_eq!(code(refused), "change_underway");
-    made.unwrap();
-    assert_eq!(members().await, [is("n5", "127.0.0.1:3"), is("n6", "127.0.0.1:4")]);
+    let (accepted, rejected) = tokio::join!(submit(leader, reserve_member("n6", "127.0.0.1:4")), second);
+    assert_eq!(rejection_code(rejected), "change_underway");
+    accepted.unwrap();
+    assert_eq!(members().await, [named("n5", "127.0.0.1:3"), named("n6", "127.0.0.1:4")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_work_or_is_risky_is_refused_and_changes_nothing() {
-    let flags = ["--cluster-promote-lag", "10"].into_iter().chain(STEADY).map(str::to_owned).collect();
-    let options = Options { flags, links: Links::Cuttable, ..Options::default() };
+async fn rejects_impossible_and_risky_changes() {
+    let flags = ["--cluster-promote-lag", "10"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
+    let options = Options { flags, links: Links::Simulated, ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
 
-    // It answers the leader, and gets no entries while others write.
+    // The learner responds to heartbeats, but receives no entries while writes continue.
     let leader = cluster.leader().await.unwrap();
     cluster.starve(&[3]).unwrap();
     for round in 0..20 {
         let key = format!("k{round}");
         assert_eq!(cluster.node(leader).client.put_key(&key, "v").await, Outcome::Acknowledged);
     }
-    assert_eq!(code(change(&cluster.running(), &Change::Promote(member("n4")), None).await), "not_caught_up");
+    assert_eq!(rejection_code(change(&cluster.running(), &MembershipChange::Promote(member("n4")), None).await), "not_caught_up");
     cluster.starve(&[]).unwrap();
 
-    for (wanted, expected) in [
-        (Change::Remove(member("n9")), "member_not_found"),
-        (Change::Promote(member("n1")), "pointless_change"),
-        (Change::Demote(member("n4")), "pointless_change"),
-        (Change::Transfer(Some(member("n4"))), "impossible_change"),
-        (Change::Transfer(Some(cluster.node(leader).name.clone())), "pointless_change"),
-        (Change::Upgrade, "pointless_change"),
+    for (requested, expected) in [
+        (MembershipChange::Remove(member("n9")), "member_not_found"),
+        (MembershipChange::Promote(member("n1")), "pointless_change"),
+        (MembershipChange::Demote(member("n4")), "pointless_change"),
+        (MembershipChange::Transfer(Some(member("n4"))), "impossible_change"),
+        (MembershipChange::Transfer(Some(cluster.node(leader).name.clone())), "pointless_change"),
+        (MembershipChange::Upgrade, "pointless_change"),
     ] {
-        assert_eq!(code(change(&cluster.running(), &wanted, None).await), expected, "{wanted:?}");
+        assert_eq!(rejection_code(change(&cluster.running(), &requested, None).await), expected, "{requested:?}");
     }
 
-    // With one voter down another one is not taken away, from the very first moment: the two that are left would need
-    // each other.
+    // As soon as one voter is down, no other voter can be demoted, because quorum would need both remaining voters.
     let follower = (leader + 1) % 3;
     let other = cluster.node((leader + 2) % 3).name.clone();
     cluster.kill(follower).unwrap();
-    let wanted = Change::Demote(other);
-    assert_eq!(code(change(&cluster.running(), &wanted, Some("even-voters")).await), "no_quorum");
+    let requested = MembershipChange::Demote(other);
+    assert_eq!(rejection_code(change(&cluster.running(), &requested, Some("even-voters")).await), "no_quorum");
     assert_eq!(cluster.node(leader).client.put_key("k", "w").await, Outcome::Acknowledged);
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], BOUND).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_the_data_of_another_cluster_does_not_join() {
+async fn node_with_data_from_another_cluster_cannot_join() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let mut other = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     assert_eq!(other.node(0).client.put_key("k", "other").await, Outcome::Acknowledged);
     other.terminate(0).await.unwrap();
     let join: Vec<String> = cluster.nodes().iter().map(|node| node.peer.to_string()).collect();
     let arguments = [&other.node(0).arguments[..], &["--join".to_owned(), join.join(",")]].concat();
-    let ended = run_to_exit(&arguments, BOUND).await.unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
-    println!("{said}");
-    assert_eq!(ended.status.code(), Some(1), "{said}");
-    let last = said.lines().last().unwrap();
+    let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    println!("{stderr}");
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let last = stderr.lines().last().unwrap();
     assert!(last.contains("belongs to cluster") && last.contains("data_dir"), "{last}");
-    // And is what it was.
+    // Its data is unchanged.
     other.restart(0).await.unwrap();
     assert_eq!(other.node(0).client.key("k").await.unwrap().as_deref(), Some("other"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_addresses_change_at_once() {
+async fn survives_change_of_all_addresses() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", BOUND).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT).await.unwrap();
     for i in 0..3 {
         cluster.terminate(i).await.unwrap();
     }
@@ -411,14 +408,14 @@ async fn all_addresses_change_at_once() {
     cluster.restart_all().await.unwrap();
     let expected: Vec<(String, String)> =
         cluster.nodes().iter().map(|node| (node.peer.to_string(), node.http.to_string())).collect();
-    wait::until(BOUND, "the new addresses in the membership", async || {
-        let status = seen_by_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
+    wait::until(WAIT_TIMEOUT, "the new addresses in the membership", async || {
+        let status = status_from_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
         let found: Vec<_> = status
             .members
             .iter()
-            .map(|one| (one.peer.clone(), one.http.clone().unwrap_or_default()))
+            .map(|entry| (entry.peer.clone(), entry.http.clone().unwrap_or_default()))
             .collect();
-        if found == expected { Ok(()) } else { Err(format!("{found:?}, wanted {expected:?}")) }
+        if found == expected { Ok(()) } else { Err(format!("{found:?}, expected {expected:?}")) }
     })
     .await
     .unwrap();
@@ -426,81 +423,79 @@ async fn all_addresses_change_at_once() {
         assert_eq!(cluster.node(i).client.key("k").await.unwrap().as_deref(), Some("v"));
     }
 
-    // One that moves is found without a new leader.
+    // A single node can change its address without causing an election.
     let found = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
-        let term = seen_by(cluster.node(leader)).await?.term;
+        let term = status_from(cluster.node(leader)).await?.term;
         cluster.terminate(follower).await.unwrap();
         cluster.move_nodes(&[follower]).unwrap();
         cluster.restart(follower).await.unwrap();
         let put = cluster.node(follower).client.put_key("k", "w").await;
-        let now = seen_by(cluster.node(leader)).await?.term;
-        ensure!(put == Outcome::Acknowledged && now == term, "a put: {put:?}; term {term}, then {now}");
+        let now = status_from(cluster.node(leader)).await?.term;
+        ensure!(put == Outcome::Acknowledged && now == term, "put outcome {put:?}; term {term}, then {now}");
         Ok(())
     });
     found.await.unwrap();
 }
 
-/// Writes come back by another election, and not because the frozen node is back. How soon is printed and not judged: a
-/// busy machine may take any time.
+/// Writes must resume through a new election, not because the paused node resumes. The gap is printed but not asserted, because a busy machine may take arbitrarily long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_while_the_next_leader_is_frozen() {
-    let mut cluster = Cluster::start(Options { links: Links::Cuttable, ..Options::default() }).await.unwrap();
+async fn writes_resume_while_transfer_target_is_paused() {
+    let mut cluster = Cluster::start(Options { links: Links::Simulated, ..Options::default() }).await.unwrap();
     let mut random = seed::random(4);
-    // Frozen before it is asked to take over, it is refused, and writes never stop. Frozen too late, it has voted for
-    // another leader. Neither counts.
+    // Retry inconclusive rounds. If the target is paused too early, the transfer is rejected and writes never stop. If it is paused too late, it has already voted for a new leader.
     let round = wait::retry(10, async |_| {
         let leader = cluster.leader().await?;
-        let (frozen, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let (target, other) = ((leader + 1) % 3, (leader + 2) % 3);
         let client = cluster.node(other).client.clone();
         let term = client.metric("hearth_raft_term").await?;
-        // It lacks an entry, so that it does not lead before it is frozen.
-        cluster.starve(&[frozen])?;
+        // Make the target miss an entry, so that it cannot become leader before it is paused.
+        cluster.starve(&[target])?;
         let put = client.put_key("k", "v").await;
-        let to = Change::Transfer(Some(cluster.node(frozen).name.clone()));
-        let asked = [cluster.node(leader)];
-        let frozen_after = Duration::from_millis(random.random_range(100..300));
+        let to = MembershipChange::Transfer(Some(cluster.node(target).name.clone()));
+        let via_leader = [cluster.node(leader)];
+        let pause_after = Duration::from_millis(random.random_range(100..300));
         let writes = longest_gap(&client, 4 * ELECTION_TIMEOUT);
         let freeze = async {
-            tokio::time::sleep(frozen_after).await;
-            cluster.pause(frozen).unwrap();
+            tokio::time::sleep(pause_after).await;
+            cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
-        let (answer, gap, term_then) = tokio::join!(change(&asked, &to, None), writes, freeze);
-        let told = answer.as_ref().map_or_else(ToString::to_string, |_| "it leads".to_owned());
-        // So the leader answers when it has asked the node, and that did not take over.
+        let (result, gap, term_at_pause) = tokio::join!(change(&via_leader, &to, None), writes, freeze);
+        let outcome = result.as_ref().map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
+        // The leader returns these errors when it has started the transfer but the target did not take over.
         let is_late = |error: Error| error.has_code("impossible_change") || error.has_code("outcome_unknown");
-        let counts = put == Outcome::Acknowledged
-            && answer.is_err_and(is_late)
-            && term_then.is_ok_and(|term_then| term_then == term);
-        if counts {
-            wait::until(BOUND, "a write without the frozen node", async || {
+        let is_conclusive = put == Outcome::Acknowledged
+            && result.is_err_and(is_late)
+            && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
+        if is_conclusive {
+            wait::until(WAIT_TIMEOUT, "a write without the paused node", async || {
                 let (put, now) = (client.put_key("k", "w").await, client.metric("hearth_raft_term").await);
-                let is_back = put == Outcome::Acknowledged && now.as_ref().is_ok_and(|now| *now > term);
-                if is_back { Ok(()) } else { Err(format!("{put:?} in term {now:?}, after {term}")) }
+                let has_recovered = put == Outcome::Acknowledged && now.as_ref().is_ok_and(|now| *now > term);
+                if has_recovered { Ok(()) } else { Err(format!("{put:?} in term {now:?}, previous term {term}")) }
             })
             .await
             .unwrap();
         }
-        cluster.resume(frozen).unwrap();
+        cluster.resume(target).unwrap();
         cluster.starve(&[]).unwrap();
         cluster.wait_ready().await.unwrap();
-        ensure!(counts, "frozen after {frozen_after:?}, in term {term}: {told}");
-        println!("frozen after {frozen_after:?}: {told}");
+        ensure!(is_conclusive, "paused after {pause_after:?}, in term {term}: {outcome}");
+        println!("paused after {pause_after:?}: {outcome}");
         Ok(gap)
     });
-    println!("no writes for {:?}; an election timeout is {ELECTION_TIMEOUT:?} at most", round.await.unwrap());
+    println!("no writes for {:?}; the maximum election timeout is {ELECTION_TIMEOUT:?}", round.await.unwrap());
 }
 
-/// The longest time without an acknowledged write within `period`. Each write is sent whatever became of those before it.
+/// Returns the longest interval without an acknowledged write during `period`. Writes are sent at a fixed rate, regardless of earlier outcomes.
 async fn longest_gap(client: &Client, period: Duration) -> Duration {
-    let (began, mut writes) = (Instant::now(), JoinSet::new());
-    while began.elapsed() < period {
+    let (started, mut writes) = (Instant::now(), JoinSet::new());
+    while started.elapsed() < period {
         let client = client.clone();
         writes.spawn(async move {
             let outcome = client.put_key("k", "w").await;
-            (outcome == Outcome::Acknowledged).then(|| began.elapsed())
+            (outcome == Outcome::Acknowledged).then(|| started.elapsed())
         });
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -510,11 +505,11 @@ async fn longest_gap(client: &Client, period: Duration) -> Duration {
     acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(period)
 }
 
-/// A short run of what `chaos churn` does for longer.
+/// A short version of `chaos churn`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_change_while_nodes_are_killed_stopped_and_cut_off() {
+async fn membership_changes_survive_kills_pauses_and_partitions() {
     let mut churn = Churn::start(seed::random(3)).await.unwrap();
-    while churn.made() < 15 {
+    while churn.changes_applied() < 15 {
         churn.step().await.unwrap();
     }
     churn.check().await.unwrap();

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use hearth_testing::address::own_loopback;
-use hearth_testing::cluster::{READY_BOUND, STOP_BOUND};
+use hearth_testing::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
 use hearth_testing::process::{self, Process, log_tail, run_to_exit};
 use hearth_testing::{binary, wait};
 use rustix::process::Signal;
@@ -27,8 +27,8 @@ use tokio::net::UnixDatagram;
 const DOCUMENT: &str = include_str!("../../../../docs/operations.md");
 /// The section that the others build on.
 const SETUP: &str = "## Create a cluster";
-/// What `hearth` does only after a question.
-const ASKING: [&str; 10] = [
+/// The `hearth` commands that prompt for confirmation.
+const PROMPTING_COMMANDS: [&str; 10] = [
     "cluster add",
     "cluster promote",
     "cluster demote",
@@ -40,31 +40,31 @@ const ASKING: [&str; 10] = [
     "cluster recover",
     "kv delete --prefix",
 ];
-/// Keys that the document's `KEY` and `PREFIX` mean.
+/// Keys that match the guide's `KEY` and `PREFIX` placeholders.
 const KEYS: [&str; 2] = ["KEY", "PREFIX/1"];
-/// Commands that other guides are about.
-const ELSEWHERE: [&str; 2] = ["hearth check", "hearth security"];
-/// How long a command may take.
-const COMMAND_BOUND: Duration = Duration::from_secs(60);
-/// Machines with a node before the first command.
-const FOUNDERS: usize = 3;
+/// Commands that are covered by other guides.
+const COVERED_ELSEWHERE: [&str; 2] = ["hearth check", "hearth security"];
+/// Timeout for each command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of machines in the initial cluster.
+const INITIAL_MACHINES: usize = 3;
 const MACHINES: usize = 5;
 
-/// A chapter's part with commands.
+/// A section of the guide that contains commands.
 struct Section {
     title: String,
-    commands: Vec<Typed>,
+    commands: Vec<GuideCommand>,
 }
 
-/// A line, and the number of the machine that it is typed on; 0 for the administrator's.
+/// A command line, and the number of the machine that it runs on. Machine 0 is the administrator's.
 #[derive(Debug, Clone)]
-struct Typed {
+struct GuideCommand {
     machine: usize,
     line: String,
 }
 
-/// The sections that have blocks marked `sh`.
-fn sections(document: &str) -> Vec<Section> {
+/// Returns the sections that contain `sh` blocks.
+fn parse_sections(document: &str) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
     let joined = document.replace("\\\n", " ");
     let mut lines = joined.lines();
@@ -76,15 +76,15 @@ fn sections(document: &str) -> Vec<Section> {
             for group in block.chunk_by(|_, next| !next.starts_with("# on ")) {
                 let machines = match group[0].strip_prefix("# on ") {
                     None | Some("the admin machine") => vec![0],
-                    Some("every node" | "every node, one at a time") => (1..=FOUNDERS).collect(),
+                    Some("every node" | "every node, one at a time") => (1..=INITIAL_MACHINES).collect(),
                     Some(hosts) => {
                         hosts.split(" and ").map(|host| host["host".len()..].parse().unwrap()).collect()
                     }
                 };
                 for machine in machines {
-                    let typed = group.iter().filter(|line| !line.starts_with('#'));
-                    let typed = typed.map(|line| Typed { machine, line: (*line).to_owned() });
-                    sections.last_mut().unwrap().commands.extend(typed);
+                    let group_commands = group.iter().filter(|line| !line.starts_with('#'));
+                    let group_commands = group_commands.map(|line| GuideCommand { machine, line: (*line).to_owned() });
+                    sections.last_mut().unwrap().commands.extend(group_commands);
                 }
             }
         }
@@ -120,9 +120,9 @@ impl Machines {
         Ok(Self { machines, variables: BTreeMap::new(), directory })
     }
 
-    async fn run(&mut self, Typed { machine: number, line }: &Typed) -> Result<()> {
-        let IpAddr::V4(own) = own_loopback() else { bail!("the loopback address is not IPv4") };
-        let [_, _, third, fourth] = own.octets();
+    async fn run(&mut self, GuideCommand { machine: number, line }: &GuideCommand) -> Result<()> {
+        let IpAddr::V4(loopback) = own_loopback() else { bail!("the loopback address is not IPv4") };
+        let [_, _, third, fourth] = loopback.octets();
         let mut line = line.replace("-o hearth ", "").replace("$NODE", &format!("n{number}"));
         for host in 1..=MACHINES {
             line = line.replace(&format!("host{host}"), &format!("127.{}.{third}.{fourth}", 10 + host));
@@ -135,22 +135,22 @@ impl Machines {
                 self.variables.extend(assignments.iter().map(|text| assignment(text)));
                 Ok(())
             }
-            ["unset", name] => self.variables.remove(name).map(drop).context("it is not set"),
+            ["unset", name] => self.variables.remove(name).map(drop).context("the variable is not set"),
             ["systemctl", action, argument] => machine.context("no host")?.systemctl(action, argument).await,
-            _ => self.shell(&agreed(&line)).await,
+            _ => self.shell(&with_confirmation(&line)).await,
         }
     }
 
-    /// Runs a line in a shell that finds `hearth`, and wants it to succeed.
+    /// Runs `line` in a shell with `hearth` on the `PATH`, and checks that it succeeds.
     async fn shell(&self, line: &str) -> Result<()> {
         let hearth = binary::hearth()?;
-        let programs = hearth.parent().context("a directory")?;
+        let programs = hearth.parent().context("the hearth binary has no parent directory")?;
         let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
         let mut command = tokio::process::Command::from(process::command("sh".as_ref(), &[]));
         command.args(["-c", line]).envs(&self.variables).env("PATH", path).stdin(Stdio::null());
         command.env("XDG_CONFIG_HOME", self.directory.path());
         let output = command.kill_on_drop(true).current_dir(self.directory.path()).output();
-        let output = tokio::time::timeout(COMMAND_BOUND, output).await.context("it does not end")??;
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, output).await.context("the command timed out")??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
         print!("{stdout}{stderr}");
@@ -158,12 +158,12 @@ impl Machines {
         Ok(())
     }
 
-    async fn follow(&mut self, section: &Section) -> Result<()> {
-        for typed in &section.commands {
-            if let Err(error) = self.run(typed).await {
+    async fn run_commands(&mut self, section: &Section) -> Result<()> {
+        for command in &section.commands {
+            if let Err(error) = self.run(command).await {
                 let logs = self.machines.iter().filter(|machine| machine.log().exists());
                 let logs: String = logs.map(|machine| log_tail(&machine.log())).collect();
-                bail!("{}: {:?}: {error:#}\n{logs}", section.title, typed.line);
+                bail!("{}: {:?}: {error:#}\n{logs}", section.title, command.line);
             }
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Machine {
     async fn systemctl(&mut self, action: &str, argument: &str) -> Result<()> {
         match action {
             "set-environment" => self.environment.extend([assignment(argument)]),
-            "unset-environment" => drop(self.environment.remove(argument).context("it is not set")?),
+            "unset-environment" => drop(self.environment.remove(argument).context("the variable is not set")?),
             "stop" => self.stop().await?,
             "start" => self.start().await?,
             "restart" => {
@@ -208,7 +208,7 @@ impl Machine {
     }
 
     async fn start(&mut self) -> Result<()> {
-        ensure!(self.node.is_none(), "its node runs already");
+        ensure!(self.node.is_none(), "the node is already running");
         let socket_dir = tempfile::tempdir_in(&self.directory)?;
         let path = socket_dir.path().join("notify");
         let socket = UnixDatagram::bind(&path)?;
@@ -217,28 +217,28 @@ impl Machine {
         self.node =
             Some(Process::start_program(binary::hearthd()?, &self.arguments()?, &environment, &self.log())?);
         let mut message = [0; 256];
-        tokio::time::timeout(READY_BOUND, socket.recv(&mut message)).await.context("no notification")??;
+        tokio::time::timeout(READY_TIMEOUT, socket.recv(&mut message)).await.context("no notification")??;
         ensure!(message.starts_with(b"READY=1\n"), "{}", String::from_utf8_lossy(&message));
         Ok(())
     }
 
-    /// Follows `ExecReload` of the unit, and waits until the node has read its files.
+    /// Mirrors the unit's `ExecReload`, and waits until the node has reloaded its files.
     async fn reload(&self) -> Result<()> {
         let check =
-            run_to_exit(&[self.arguments()?, vec!["--check-config".to_owned()]].concat(), READY_BOUND)
+            run_to_exit(&[self.arguments()?, vec!["--check-config".to_owned()]].concat(), READY_TIMEOUT)
                 .await?;
         ensure!(check.status.success(), "{check:?}");
-        let reloads = || std::fs::read_to_string(self.log()).unwrap().matches("were read again").count();
+        let reloads = || std::fs::read_to_string(self.log()).unwrap().matches("reloaded certificates").count();
         let before = reloads();
-        self.node.as_ref().context("its node is not running")?.signal(Signal::HUP)?;
+        self.node.as_ref().context("the node is not running")?.signal(Signal::HUP)?;
         let reloaded = async || if reloads() > before { Ok(()) } else { Err(log_tail(&self.log())) };
-        wait::until(READY_BOUND, "the node reloads its files", reloaded).await
+        wait::until(READY_TIMEOUT, "the node reloads its files", reloaded).await
     }
 
     async fn stop(&mut self) -> Result<()> {
         let Some(mut node) = self.node.take() else { return Ok(()) };
         node.signal(Signal::TERM)?;
-        node.wait_exit(STOP_BOUND).await.map(drop)
+        node.wait_exit(STOP_TIMEOUT).await.map(drop)
     }
 }
 
@@ -247,38 +247,38 @@ fn assignment(text: &str) -> (String, String) {
     (name.to_owned(), value.to_owned())
 }
 
-/// With `--yes` where somebody would be asked.
-fn agreed(line: &str) -> String {
-    let asks = ASKING.iter().any(|command| line.starts_with(&format!("hearth {command}")));
-    if asks && !line.contains("--yes") { format!("{line} --yes") } else { line.to_owned() }
+/// Appends `--yes` to commands that would prompt for confirmation.
+fn with_confirmation(line: &str) -> String {
+    let prompts = PROMPTING_COMMANDS.iter().any(|command| line.starts_with(&format!("hearth {command}")));
+    if prompts && !line.contains("--yes") { format!("{line} --yes") } else { line.to_owned() }
 }
 
 async fn run_section(setup: &Section, section: &Section) -> Result<()> {
     let mut machines = Machines::new()?;
-    machines.follow(setup).await?;
+    machines.run_commands(setup).await?;
     for key in KEYS {
-        machines.shell(&format!("hearth kv put {key} value")).await.context("the keys to begin with")?;
+        machines.shell(&format!("hearth kv put {key} value")).await.context("write the initial keys")?;
     }
-    machines.follow(section).await?;
+    machines.run_commands(section).await?;
     machines.shell("hearth kv get KEY && hearth kv put KEY new").await.context(section.title.clone())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
-async fn every_command_of_the_operations_guide_works() {
+async fn all_commands_in_operations_guide_work() {
     let (setup, sections): (Vec<_>, Vec<_>) =
-        sections(DOCUMENT).into_iter().partition(|section| section.title == SETUP);
-    assert!(sections.len() >= 15, "the guide has lost its commands");
+        parse_sections(DOCUMENT).into_iter().partition(|section| section.title == SETUP);
+    assert!(sections.len() >= 15, "the guide has too few sections with commands");
     for section in &sections {
         println!("{}", section.title);
-        // A change of the leader may fail a command, or leave open whether it was done: then all begins again.
+        // A leader change may fail a command or leave its outcome unknown, so retry the whole section.
         wait::retry(wait::ROUNDS, async |_| run_section(&setup[0], section).await).await.unwrap();
     }
 }
 
-/// What no block here is for: those of the containers, which `.ci/checks/compose` starts, and queries.
+/// The only blocks that are not run are container commands, which `.ci/checks/compose` covers, and queries.
 #[test]
-fn no_command_hides_in_a_block_that_is_not_run() {
+fn hearth_commands_appear_only_in_sh_blocks() {
     let mut lines = DOCUMENT.lines();
     while let Some(line) = lines.next() {
         let Some(language) = line.strip_prefix("```") else { continue };
@@ -289,10 +289,10 @@ fn no_command_hides_in_a_block_that_is_not_run() {
 }
 
 #[test]
-fn no_command_stands_in_a_sentence_alone() {
-    let sections = sections(DOCUMENT);
+fn inline_commands_also_appear_in_sh_blocks() {
+    let sections = parse_sections(DOCUMENT);
     let run: Vec<&str> =
-        sections.iter().flat_map(|section| &section.commands).map(|typed| typed.line.as_str()).collect();
+        sections.iter().flat_map(|section| &section.commands).map(|guide_command| guide_command.line.as_str()).collect();
     let mut is_block = false;
     let sentences = DOCUMENT.lines().map(str::trim).filter(|line| {
         let is_fence = line.starts_with("```");
@@ -301,10 +301,10 @@ fn no_command_stands_in_a_sentence_alone() {
     });
     let sentences = sentences.collect::<Vec<_>>().join(" ");
     for command in sentences.split('`').skip(1).step_by(2).filter(|code| code.starts_with("hearth ")) {
-        let is_elsewhere = ELSEWHERE.iter().any(|other| command.starts_with(other));
+        let is_elsewhere = COVERED_ELSEWHERE.iter().any(|other| command.starts_with(other));
         assert!(
             is_elsewhere || run.iter().any(|line| line.starts_with(command)),
-            "have it in a block marked sh as well: {command}"
+            "add this command to an sh block as well: {command}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What may come to the peer port: nothing of it stops a node, and who is kept out is told so.
+//! Hostile and invalid input on the peer port. It never stops a node, and rejected peers receive a reason.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,19 +6,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::peer::{Caller, Hello, LANES, Lane, VERSION, write_request};
+use hearth_testing::peer::{PeerConnection, Handshake, CHANNELS, Channel, VERSION, write_request};
 use hearth_testing::process::{Process, run_to_exit};
 use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-const BOUND: Duration = Duration::from_secs(60);
-/// The member that is listed and never runs: the test speaks for it.
-const ABSENT: u64 = 4;
-/// More connections than strangers may have.
-const STRANGERS: usize = 300;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// ID of a configured member that never runs. The tests impersonate it.
+const ABSENT_MEMBER_ID: u64 = 4;
+/// More than the connection limit for unidentified peers.
+const UNIDENTIFIED_CONNECTIONS: usize = 300;
 
-async fn with_an_absent_member() -> Result<(Cluster, u128)> {
+async fn start_with_absent_member() -> Result<(Cluster, u128)> {
     let options = Options { absent: vec![free_address()?], ..Options::default() };
     let cluster = Cluster::start(options).await?;
     let id = cluster_id(&cluster).await?;
@@ -30,32 +30,32 @@ async fn cluster_id(cluster: &Cluster) -> Result<u128> {
     Ok(u128::from_str_radix(status["cluster_id"].as_str().context("no cluster_id")?, 16)?)
 }
 
-/// Calls node `to`, counted from 0, as the absent member.
-async fn call(cluster: &Cluster, cluster_id: u128, lane: Lane, to: usize) -> Result<Caller> {
-    let hello = Hello { lane, cluster_id, from: ABSENT, to: to as u64 + 1 };
-    Caller::connect(cluster.node(to).peer, hello, 1).await
+/// Connects to the node with index `to` as the absent member.
+async fn connect_as_absent_member(cluster: &Cluster, cluster_id: u128, channel: Channel, to: usize) -> Result<PeerConnection> {
+    let handshake = Handshake { channel, cluster_id, from: ABSENT_MEMBER_ID, to: to as u64 + 1 };
+    PeerConnection::connect(cluster.node(to).peer, handshake, 1).await
 }
 
-/// A short run of what `chaos peer-fuzz` does at length.
+/// A short version of `chaos peer-fuzz`.
 #[tokio::test]
-async fn frames_that_no_node_would_send_harm_nobody() {
+async fn survives_fuzzed_frames() {
     let report = peer_fuzz::run(5_000, seed::seed()).await.unwrap();
     println!("{report:?}");
 }
 
 #[tokio::test]
-async fn an_outdated_peer_is_refused_with_migration_advice() {
+async fn rejects_outdated_peer_with_migration_advice() {
     let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     let (node, cluster_id) = (cluster.node(0), cluster_id(&cluster).await.unwrap());
-    for lane in LANES {
-        let mut hello = Hello { lane, cluster_id, from: 2, to: 1 }.record();
+    for channel in CHANNELS {
+        let mut handshake = Handshake { channel, cluster_id, from: 2, to: 1 }.record();
         // The version range of commit 5c7bca9, after the format byte and the magic.
-        hello[9..13].copy_from_slice(&[2, 0, 6, 0]);
+        handshake[9..13].copy_from_slice(&[2, 0, 6, 0]);
         let stream = TcpStream::connect(node.peer).await.unwrap();
-        let refusal = Caller::greet(stream, &hello, &[]).await.unwrap_err().to_string();
-        assert!(refusal.as_bytes().ends_with(&[1, 0, 0, 0, VERSION, 0, VERSION, 0]), "{lane:?}: {refusal:?}");
+        let rejection = PeerConnection::handshake(stream, &handshake, &[]).await.unwrap_err().to_string();
+        assert!(rejection.as_bytes().ends_with(&[1, 0, 0, 0, VERSION, 0, VERSION, 0]), "{channel:?}: {rejection:?}");
     }
-    wait::until(BOUND, "the advice in the log", async || {
+    wait::until(WAIT_TIMEOUT, "the advice in the log", async || {
         let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
         if log.contains("versions 2 to 6") && log.contains("hearth backup restore") {
             Ok(())
@@ -67,53 +67,53 @@ async fn an_outdated_peer_is_refused_with_migration_advice() {
     .unwrap();
 }
 
-/// Once such a command is in the log, every node stops when it applies it, at each start again.
+/// If such a command reached the log, every node would stop on applying it, and again after every restart.
 #[tokio::test]
-async fn a_command_that_nobody_can_apply_is_refused_before_it_is_in_the_log() {
-    let (mut cluster, id) = with_an_absent_member().await.unwrap();
+async fn rejects_inapplicable_command_before_logging_it() {
+    let (mut cluster, id) = start_with_absent_member().await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let mut member = call(&cluster, id, Lane::Forward, leader).await.unwrap();
+    let mut member = connect_as_absent_member(&cluster, id, Channel::Forward, leader).await.unwrap();
     for (operation, field) in [
-        // A newer build's, and a delete of no key.
+        // An operation from a newer version, and a delete with an empty key.
         ("014d000000", "operation"),
         ("01010000000000000000000000", "key"),
     ] {
         member.send(&write_request(operation)).await.unwrap();
-        let answer = member.receive(BOUND).await.unwrap();
-        // A write that was refused as invalid, and the field.
-        assert_eq!(answer[..13], [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0], "{answer:?}");
-        assert!(String::from_utf8_lossy(&answer).contains(field), "{answer:?}");
+        let response = member.receive(WAIT_TIMEOUT).await.unwrap();
+        // The response rejects the write as invalid and names the field.
+        assert_eq!(response[..13], [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0], "{response:?}");
+        assert!(String::from_utf8_lossy(&response).contains(field), "{response:?}");
     }
     cluster.wait_ready().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
 }
 
-/// A leader that stands still while it sends a snapshot holds up neither the next leader's nor, for long, anything.
+/// A leader that stalls while sending a snapshot does not block the next leader's snapshot, and its transfer times out.
 #[tokio::test]
-async fn a_sender_of_a_snapshot_that_stands_still_is_given_up() {
-    let (cluster, id) = with_an_absent_member().await.unwrap();
+async fn abandons_stalled_snapshot_sender() {
+    let (cluster, id) = start_with_absent_member().await.unwrap();
     let begin = |term: u8| {
-        let vote = [&[term, 1, 0, 0, 0, 0, 0, 0][..], &ABSENT.to_le_bytes(), &[1]].concat();
+        let vote = [&[term, 1, 0, 0, 0, 0, 0, 0][..], &ABSENT_MEMBER_ID.to_le_bytes(), &[1]].concat();
         let last = [&[1, 1, 0, 0, 0, 0, 0, 0, 0][..], &[255, 0, 0, 0, 0, 0, 0, 0]].concat();
-        // A membership without a log id, voters and members.
+        // An empty membership: no log ID, voters or members.
         [&[1, 7, 0, 0, 0][..], &vote, &last, &[0; 17]].concat()
     };
     let mut senders = Vec::new();
     for term in [1, 2] {
-        let mut sender = call(&cluster, id, Lane::Snapshot, 0).await.unwrap();
+        let mut sender = connect_as_absent_member(&cluster, id, Channel::Snapshot, 0).await.unwrap();
         sender.send(&begin(term)).await.unwrap();
         senders.push(sender);
     }
-    for (mut sender, reason) in senders.into_iter().zip(["newer", "nothing came"]) {
-        let answer = sender.receive(BOUND).await.unwrap();
-        let answer = String::from_utf8_lossy(&answer);
-        assert!(answer.contains(reason), "{answer}");
+    for (mut sender, reason) in senders.into_iter().zip(["newer", "no data received"]) {
+        let response = sender.receive(WAIT_TIMEOUT).await.unwrap();
+        let response = String::from_utf8_lossy(&response);
+        assert!(response.contains(reason), "{response}");
     }
 }
 
 #[tokio::test]
-async fn a_copy_of_a_node_is_refused_by_name() {
+async fn rejects_cloned_node_and_names_original() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     assert_eq!(cluster.terminate(2).await.unwrap().code(), Some(0));
     let copy = cluster.directory().join("copy");
@@ -124,15 +124,15 @@ async fn a_copy_of_a_node_is_refused_by_name() {
     let at = initial.iter().position(|argument| argument == "--initial-cluster").unwrap();
     let (http, peer) = (free_address().unwrap(), free_address().unwrap());
     let arguments = node_arguments("n3", &copy, http, peer, &initial[at + 1]);
-    let output = run_to_exit(&arguments, BOUND).await.unwrap();
+    let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let original = cluster.node(2).peer.to_string();
-    assert!(stderr.contains(&original) && stderr.contains("a copy of its data directory"), "{stderr}");
+    assert!(stderr.contains(&original) && stderr.contains("a copied data directory"), "{stderr}");
     for node in &cluster.nodes()[..2] {
-        wait::until(BOUND, "one line about the copy", async || {
+        wait::until(WAIT_TIMEOUT, "one line about the copy", async || {
             let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
-            match log.matches("another process runs as that node").count() {
+            match log.matches("another process is running as that node").count() {
                 1 => Ok(()),
                 _ => Err(log),
             }
@@ -140,27 +140,27 @@ async fn a_copy_of_a_node_is_refused_by_name() {
         .await
         .unwrap();
     }
-    // The original takes part as before.
+    // The original node is still a working member.
     cluster.restart_all().await.unwrap();
 }
 
-/// The members call it all the time, from the moment that they look for it.
+/// The members keep connecting to the misconfigured node from the moment they start.
 #[tokio::test]
-async fn a_node_with_another_list_of_members_names_the_cause_and_does_not_flood_its_log() {
-    let place = free_address().unwrap();
-    let cluster = Cluster::start(Options { absent: vec![place], ..Options::default() }).await.unwrap();
+async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
+    let absent_address = free_address().unwrap();
+    let cluster = Cluster::start(Options { absent: vec![absent_address], ..Options::default() }).await.unwrap();
     let (dir, log) = (cluster.directory().join("other"), cluster.directory().join("other.log"));
-    let list = format!("n1={},n4={place}", cluster.node(0).peer);
-    let arguments = node_arguments("n4", &dir, free_address().unwrap(), place, &list);
+    let list = format!("n1={},n4={absent_address}", cluster.node(0).peer);
+    let arguments = node_arguments("n4", &dir, free_address().unwrap(), absent_address, &list);
     let _other = Process::start_program(binary::hearthd().unwrap(), &arguments, &[], &log).unwrap();
-    let said = wait::until(BOUND, "the cause", async || {
-        let said = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        if said.contains("which differs from initial_cluster") { Ok(said) } else { Err(said) }
+    let output = wait::until(WAIT_TIMEOUT, "the cause", async || {
+        let output = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+        if output.contains("which differs from initial_cluster") { Ok(output) } else { Err(output) }
     });
-    // It reminds of the cause every ten seconds: that is how long it was called.
-    let said = said.await.unwrap();
-    let refusals = said.matches("refused a peer").count();
-    assert!(refusals <= 5, "{refusals} lines: {said}");
+    // The cause is logged every ten seconds, so the members have been connecting for that long.
+    let output = output.await.unwrap();
+    let rejections = output.matches("rejected a peer").count();
+    assert!(rejections <= 5, "{rejections} lines: {output}");
 }
 
 fn copy_directory(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -176,34 +176,34 @@ fn copy_directory(from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 #[tokio::test]
-async fn strangers_learn_nothing_and_take_no_place_of_a_member() {
+async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let id = cluster_id(&cluster).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let address = cluster.node(leader).peer;
-    let hello = |cluster_id, from| Hello { lane: Lane::Vital, cluster_id, from, to: leader as u64 + 1 };
-    // Another cluster's node, and one that is no member. The refusal of the first does not contain the cluster ID.
-    let other_cluster = Caller::connect(address, hello(1, 2), 1).await.unwrap_err().to_string();
+    let handshake = |cluster_id, from| Handshake { channel: Channel::Control, cluster_id, from, to: leader as u64 + 1 };
+    // Connect as a node of another cluster, and as a non-member. The first rejection must not reveal the cluster ID.
+    let other_cluster = PeerConnection::connect(address, handshake(1, 2), 1).await.unwrap_err().to_string();
     assert_eq!(other_cluster, "refused: \u{1}\u{1}\0\0\0\u{2}\0\0\0");
-    let no_member = Caller::connect(address, hello(id, 9), 1).await.unwrap_err().to_string();
-    assert!(no_member.starts_with("refused: "), "{no_member:?}");
+    let non_member = PeerConnection::connect(address, handshake(id, 9), 1).await.unwrap_err().to_string();
+    assert!(non_member.starts_with("refused: "), "{non_member:?}");
 
-    // They hold as many connections as they get, and say nothing.
-    let unheard = wait::retry(wait::ROUNDS, async |_| {
+    // Unidentified peers open as many connections as they can, and send nothing.
+    let flood = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let other = (leader + 1) % 3;
         let mut silent = Vec::new();
-        for _ in 0..STRANGERS {
+        for _ in 0..UNIDENTIFIED_CONNECTIONS {
             silent.push(TcpStream::connect(cluster.node(leader).peer).await.unwrap());
         }
         cluster.kill(other).unwrap();
         cluster.restart(other).await.unwrap();
-        let leads = cluster.leader().await?;
-        ensure!(leads == leader, "node {leader} led, counted from 0, and {leads} does now");
+        let current_leader = cluster.leader().await?;
+        ensure!(current_leader == leader, "the leader changed from index {leader} to {current_leader}");
         Ok((silent, other))
     });
-    let (mut silent, other) = unheard.await.unwrap();
-    wait::until(BOUND, "a write at the node that came back", async || {
+    let (mut silent, other) = flood.await.unwrap();
+    wait::until(WAIT_TIMEOUT, "a write through the restarted node", async || {
         let reply =
             cluster.node(other).client.put_key_reply("k", "v").await.map_err(|error| error.to_string())?;
         if reply.status < 300 { Ok(()) } else { Err(reply.text()) }
@@ -211,7 +211,7 @@ async fn strangers_learn_nothing_and_take_no_place_of_a_member() {
     .await
     .unwrap();
     for stream in &mut silent {
-        let ended = tokio::time::timeout(BOUND, stream.read(&mut [0; 8])).await.unwrap();
-        assert!(ended.is_err() || ended.is_ok_and(|bytes| bytes == 0));
+        let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8])).await.unwrap();
+        assert!(result.is_err() || result.is_ok_and(|bytes| bytes == 0));
     }
 }

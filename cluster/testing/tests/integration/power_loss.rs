@@ -1,5 +1,4 @@
-//! A disk that loses its power: that it takes what was not synced, in each mode, and that a cluster on such disks
-//! loses nothing. `chaos power-loss --help` tells of the long run.
+//! Checks that the simulated disk discards unsynced data in each loss mode, and that a cluster on such disks loses no acknowledged write. See `chaos power-loss --help` for the long-running version.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -8,10 +7,10 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Result;
-use hearth_testing::fault_injection::{BUSY_CHECKPOINTS, Fault, Injection, Moment, Target, Trial};
+use hearth_testing::fault_injection::{FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Moment, Target, Trial};
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
-use hearth_testing::power_loss::rules::{Loss, Names};
+use hearth_testing::power_loss::rules::{Loss, DirectorySemantics};
 use hearth_testing::{Cluster, Options, seed};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -21,12 +20,12 @@ const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const FILES: usize = 32;
 
-/// Runs `work` on a new disk, takes its power, and gives the disk.
-fn after_loss(names: Names, loss: Loss, seed: u64, work: impl FnOnce(&Path)) -> Result<(Disk, TempDir)> {
+/// Runs `work` on a new disk, simulates a power loss, and returns the remounted disk.
+fn after_loss(semantics: DirectorySemantics, loss: Loss, seed: u64, work: impl FnOnce(&Path)) -> Result<(Disk, TempDir)> {
     let directory = tempfile::tempdir()?;
-    let mut disk = Disk::mount(&directory.path().join("disk"), names)?;
+    let mut disk = Disk::mount(&directory.path().join("disk"), semantics)?;
     work(disk.path());
-    disk.cut();
+    disk.cut_power();
     disk.restore(loss, &mut StdRng::seed_from_u64(seed))?;
     Ok((disk, directory))
 }
@@ -41,10 +40,10 @@ fn names(path: &Path) -> io::Result<BTreeSet<String>> {
 
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
-fn data_that_was_not_synced_is_lost_whole_or_in_parts() {
+fn unsynced_data_is_lost_fully_or_partially() {
     for loss in [Loss::All, Loss::Pages, Loss::Sectors] {
         let overwrite = |with_sync: bool| {
-            let (disk, _directory) = after_loss(Names::Ext4, loss, 7, |path| {
+            let (disk, _directory) = after_loss(DirectorySemantics::Ext4, loss, 7, |path| {
                 let mut file = File::create_new(path.join("file")).unwrap();
                 file.write_all(&[1; 32 * PAGE]).unwrap();
                 file.sync_all().unwrap();
@@ -52,17 +51,17 @@ fn data_that_was_not_synced_is_lost_whole_or_in_parts() {
                 if with_sync {
                     file.sync_data().unwrap();
                 } else {
-                    // Begins to write, waits for that, and promises nothing.
+                    // Starts writeback and waits for it, but does not guarantee durability.
                     sync_file_range(&file);
                 }
             })
             .unwrap();
             fs::read(disk.path().join("file")).unwrap()
         };
-        assert!(overwrite(true).iter().all(|byte| *byte == 2), "{loss}: it was synced");
+        assert!(overwrite(true).iter().all(|byte| *byte == 2), "{loss}: synced data was lost");
 
         let found = overwrite(false);
-        assert_eq!(found, overwrite(false), "{loss}: another result with the same seed");
+        assert_eq!(found, overwrite(false), "{loss}: the same seed produced a different result");
         let mixed = |part: usize| found.chunks(part).any(|part| part.contains(&1) && part.contains(&2));
         let expected = match loss {
             Loss::All => (false, false, false),
@@ -70,14 +69,14 @@ fn data_that_was_not_synced_is_lost_whole_or_in_parts() {
             Loss::Sectors | Loss::Names => (true, true, false),
         };
         assert_eq!((mixed(found.len()), mixed(PAGE), mixed(SECTOR)), expected, "{loss}");
-        assert!(found.contains(&1), "{loss}: nothing is lost");
+        assert!(found.contains(&1), "{loss}: no data was lost");
     }
 }
 
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
-fn names_that_were_not_synced_are_lost_as_the_rules_allow() {
-    for rules in [Names::Ext4, Names::Strict] {
+fn unsynced_directory_changes_are_lost_as_semantics_allow() {
+    for rules in [DirectorySemantics::Ext4, DirectorySemantics::Strict] {
         let change = |with_sync: bool| {
             let (disk, _directory) = after_loss(rules, Loss::Names, 7, |path| {
                 for number in 0..FILES {
@@ -107,16 +106,16 @@ fn names_that_were_not_synced_are_lost_as_the_rules_allow() {
         let [created, removed, old, new] = ["created-", "removed-", "old-", "new-"].map(count);
         assert!((1..FILES).contains(&created) && (1..FILES).contains(&removed), "{rules}: {found:?}");
         assert!((1..FILES).contains(&new), "{rules}: {found:?}");
-        assert_eq!(old + new, FILES, "{rules}: a rename is all or nothing");
-        // The journal of ext4 ends somewhere, and what comes before is there.
+        assert_eq!(old + new, FILES, "{rules}: a rename must be atomic");
+        // The ext4 journal is cut at some point, and all earlier changes survive.
         let in_order = (0..created).all(|number| found.contains(&format!("created-{number}")));
-        assert_eq!(in_order, rules == Names::Ext4, "{rules}: {found:?}");
+        assert_eq!(in_order, rules == DirectorySemantics::Ext4, "{rules}: {found:?}");
     }
 }
 
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
-fn the_name_of_a_synced_file_needs_a_sync_of_its_directory_where_rules_are_strict() {
+fn strict_semantics_require_directory_sync_for_new_file() {
     let write = |rules, also_directories: bool| {
         let (disk, _directory) = after_loss(rules, Loss::All, 1, |path| {
             let directory = path.join("directory");
@@ -132,31 +131,31 @@ fn the_name_of_a_synced_file_needs_a_sync_of_its_directory_where_rules_are_stric
         .unwrap();
         fs::read(disk.path().join("directory/file")).ok()
     };
-    assert_eq!(write(Names::Ext4, false).unwrap(), b"synced");
-    assert_eq!(write(Names::Strict, false), None);
-    assert_eq!(write(Names::Strict, true).unwrap(), b"synced");
+    assert_eq!(write(DirectorySemantics::Ext4, false).unwrap(), b"synced");
+    assert_eq!(write(DirectorySemantics::Strict, false), None);
+    assert_eq!(write(DirectorySemantics::Strict, true).unwrap(), b"synced");
 }
 
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
-fn a_write_with_o_dsync_is_durable_and_a_failed_fsync_is_not_made_good_by_the_next() {
+fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     let directory = tempfile::tempdir().unwrap();
-    let mut disk = Disk::mount(&directory.path().join("disk"), Names::Ext4).unwrap();
+    let mut disk = Disk::mount(&directory.path().join("disk"), DirectorySemantics::Ext4).unwrap();
     let path = disk.path().join("file");
     let file = File::create_new(&path).unwrap();
     file.write_all_at(&[1; PAGE], 0).unwrap();
     file.sync_all().unwrap();
 
-    let through = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(&path).unwrap();
-    through.write_all_at(&[2; 10], 0).unwrap();
+    let dsync_file = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(&path).unwrap();
+    dsync_file.write_all_at(&[2; 10], 0).unwrap();
     disk.fail_next_sync("file");
     file.write_all_at(&[3; 10], 10).unwrap();
     assert_eq!(file.sync_data().unwrap_err().raw_os_error(), Some(libc::EIO));
     file.sync_all().unwrap();
-    assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [3; 10]].concat(), "it can still be read");
-    drop((file, through));
+    assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [3; 10]].concat(), "the unsynced data must still be readable");
+    drop((file, dsync_file));
 
-    disk.cut();
+    disk.cut_power();
     disk.restore(Loss::Pages, &mut StdRng::seed_from_u64(1)).unwrap();
     assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [1; 10]].concat());
 }
@@ -166,41 +165,40 @@ fn sync_file_range(file: &File) {
     use std::os::fd::AsRawFd;
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: it takes numbers only.
+    // SAFETY: the call takes no pointers.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
     assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
 }
 
-/// Linux keeps what an fsync could not write, calls it clean, and a process that starts reads it. It must write that
-/// again, else a later power loss takes what was read from there.
+/// After a failed fsync, Linux keeps the data in the page cache and marks it clean, so a restarted process can read it. The process must rewrite that data, or a later power loss would discard data that has already been served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
-async fn what_a_failed_fsync_left_in_the_page_cache_is_written_by_the_next_start() {
-    let options = Options { nodes: 1, power_loss: Some(Names::Ext4), ..Options::default() };
+async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
+    let options = Options { nodes: 1, power_loss: Some(DirectorySemantics::Ext4), ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = cluster.node(0).client.clone();
     assert_eq!(client.put_key("before", "value").await, Outcome::Acknowledged);
     cluster.node(0).disk.as_ref().unwrap().fail_next_sync("00000001.wal");
-    // Several pages: what is written next writes the last of them again.
+    // Span several pages, because the next append rewrites the last one.
     let value = "v".repeat(5 * PAGE);
     assert_ne!(client.put_key("failed", &value).await, Outcome::Acknowledged);
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
 
     cluster.restart(0).await.unwrap();
     let found = client.key("failed").await.unwrap();
-    assert!(found == Some(value), "it was in the page cache, and nothing contradicts it");
+    assert!(found == Some(value), "the intact record in the page cache must be recovered");
     cluster.lose_power(&[0], Loss::All, &mut StdRng::seed_from_u64(1)).unwrap();
     cluster.restart(0).await.unwrap();
-    assert!(client.key("failed").await.unwrap() == found, "it was read before the power loss");
+    assert!(client.key("failed").await.unwrap() == found, "a value that was read before the power loss must survive it");
     assert_eq!(client.key("before").await.unwrap().as_deref(), Some("value"));
 }
 
-/// Three nodes lose their power at their very first start, under load, during a checkpoint and at rest.
+/// Three nodes lose power during bootstrap, under load, during a checkpoint and while idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
-async fn a_cluster_that_loses_its_power_loses_nothing_that_it_acknowledged() {
-    let flags = BUSY_CHECKPOINTS.map(String::from).to_vec();
-    let options = Options { flags, power_loss: Some(Names::Strict), ..Options::default() };
+async fn acknowledged_writes_survive_power_loss() {
+    let flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
+    let options = Options { flags, power_loss: Some(DirectorySemantics::Strict), ..Options::default() };
     let mut trial = Trial::new(options, seed::random(0)).unwrap();
     for (moment, loss, target) in [
         (Moment::Founding, Loss::Names, Target::All),
@@ -210,8 +208,8 @@ async fn a_cluster_that_loses_its_power_loses_nothing_that_it_acknowledged() {
     ] {
         let injection = Injection { moment, fault: Fault::Power(loss), target };
         match trial.inject(injection).await {
-            Ok(acknowledged) => println!("{injection}: {acknowledged} acknowledged writes are there"),
-            Err(error) => panic!("{injection}: {error:?}\nleft in {}", trial.keep().unwrap().display()),
+            Ok(acknowledged) => println!("{injection}: {acknowledged} acknowledged writes survived"),
+            Err(error) => panic!("{injection}: {error:?}\ndata and logs: {}", trial.keep().unwrap().display()),
         }
     }
 }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::raw;
 use serde_json::json;
 
 use crate::fixture::{FOREVER, ThreeNodes, assert_error, next_event, one_node, read_status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_token_is_reported_as_expired() {
+async fn reports_expired_token_as_expired() {
     let (_cluster, admin) = one_node(&[]).await;
     let app = admin.token(json!({ "name": "app", "role": "read", "ttl": "1s" })).await;
-    // Once a younger key has expired, the node has also processed the token's expiry.
+    // Once a key created after the token has expired, the node has also processed the token's expiry.
     let mut events = admin.client.watch("clock", "").await.unwrap();
     admin.ok("PUT /v1/kv/clock?ttl=1s", "").await;
     while next_event(&mut events).await.kind != "expire" {}
@@ -26,7 +26,7 @@ async fn an_expired_token_is_reported_as_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_predicted_session_id_does_not_bypass_ownership() {
+async fn predicted_session_id_does_not_bypass_ownership() {
     let (_cluster, admin) = one_node(&[]).await;
     let (intruder, owner) = (admin.tenant("intruder").await, admin.tenant("owner").await);
     // A session's ID is its revision. Several guesses allow for background log entries.
@@ -41,8 +41,8 @@ async fn a_predicted_session_id_does_not_bypass_ownership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_node_rejects_a_revoked_token() {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STEADY).await;
+async fn lagging_node_rejects_revoked_token() {
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let app = follower.token(json!({ "name": "app", "role": "admin" })).await;
     let keepalive = format!("POST /v1/sessions/{}/keepalive", app.session().await);
     app.revision().await;
@@ -73,7 +73,7 @@ async fn a_lagging_node_rejects_a_revoked_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_reader_gets_no_event_written_after_revocation() {
+async fn lagging_reader_gets_no_event_written_after_revocation() {
     let (_cluster, admin) = one_node(&[]).await;
     let (app, start) = (admin.tenant("app").await, admin.revision().await);
     // The backlog exceeds the socket buffers, so the stream never has to wait for an event.
@@ -107,7 +107,7 @@ async fn revocation_ends_idle_waits_and_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_skips_a_queued_session_whose_token_was_revoked() {
+async fn lock_skips_queued_session_with_revoked_token() {
     let (_cluster, admin) = one_node(&[]).await;
     let app = admin.tenant("app").await;
     let holder = admin.acquire("app/job").await;

@@ -1,38 +1,38 @@
-//! Nodes are restarted one after the other while clients go on: not one request fails.
+//! A rolling restart under load causes no failed requests.
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STEADY;
-use hearth_testing::load::balanced::Balanced;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 
-/// How long a node that stops still takes requests: several looks of the clients.
+/// Time for which a stopping node still accepts requests. It spans several of the clients' readiness probes.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_fails_no_request() {
-    let mut flags = STEADY.map(str::to_owned).to_vec();
-    // A request may come while a slow disk holds up the next leader: it waits, and is not refused.
+async fn rolling_restart_causes_no_failed_requests() {
+    let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
+    // A request may arrive while a slow disk delays the next leader. It should wait rather than be rejected.
     flags.extend([format!("--stop-delay={}s", STOP_DELAY.as_secs()), "--request-timeout=60s".to_owned()]);
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    let clients = Balanced::start(&cluster, CLIENTS);
-    let mut meanwhile = Vec::new();
+    let clients = BalancedLoad::start(&cluster, CLIENTS);
+    let mut successes_per_restart = Vec::new();
     for round in 0..ROUNDS {
-        // The leader goes first, then whoever leads next: each stop hands over.
+        // Always restart the current leader, so that every stop transfers leadership.
         for _ in 0..cluster.nodes().len() {
             let leader = cluster.leader().await.unwrap();
-            let before = clients.answered();
+            let before = clients.successes();
             assert!(cluster.terminate(leader).await.unwrap().success());
             cluster.restart(leader).await.unwrap();
-            meanwhile.push(clients.answered() - before);
-            println!("round {round}: restarted node {leader}, requests answered meanwhile: {meanwhile:?}");
+            successes_per_restart.push(clients.successes() - before);
+            println!("round {round}: restarted node {leader}; successful requests per restart: {successes_per_restart:?}");
         }
     }
-    let closed = clients.closed();
-    let answered = clients.stop().await.unwrap();
-    println!("{answered} requests, none failed; {closed} connections ended with their last answer");
-    assert!(meanwhile.iter().all(|answered| *answered > 0), "{meanwhile:?}");
-    assert!(closed > 0, "no node said that it closes a connection");
+    let closed = clients.closed_connections();
+    let successes = clients.stop().await.unwrap();
+    println!("{successes} requests, none failed; {closed} connections closed gracefully");
+    assert!(successes_per_restart.iter().all(|successes| *successes > 0), "{successes_per_restart:?}");
+    assert!(closed > 0, "no node announced a connection close");
 }

@@ -1,5 +1,4 @@
-//! How nodes start and stop: one cluster whatever the order of the members, a clear refusal with
-//! nothing touched when something is wrong, leadership handed over at a graceful stop.
+//! Node startup and shutdown. Nodes form one cluster regardless of the order of the member list, an invalid start fails with a clear error and modifies nothing, and a graceful shutdown transfers leadership.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::{free_address, own_loopback};
-use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::node::node_arguments;
 use hearth_testing::http::Client;
 use hearth_testing::process::run_to_exit;
@@ -16,22 +15,22 @@ use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
-const EXIT_BOUND: Duration = Duration::from_secs(20);
-/// Well below an election timeout: the next leader was told, it did not have to notice.
-const HANDOVER_BOUND: Duration = Duration::from_millis(500);
-const HANDOVERS: usize = 5;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Well below an election timeout, which shows that leadership was transferred rather than lost.
+const MAX_TRANSFER_TIME: Duration = Duration::from_millis(500);
+const TRANSFER_ATTEMPTS: usize = 5;
 
-/// Everything below a path: modification time and content of files, modification time of directories.
+/// The modification time of every file and directory under a path, and the contents of every file.
 type Listing = BTreeMap<PathBuf, (SystemTime, Option<Vec<u8>>)>;
 
 fn listing(path: &Path) -> Result<Listing> {
     let mut found = Listing::new();
-    let mut open = vec![path.to_path_buf()];
-    while let Some(path) = open.pop() {
+    let mut pending = vec![path.to_path_buf()];
+    while let Some(path) = pending.pop() {
         let metadata = std::fs::symlink_metadata(&path).with_context(|| path.display().to_string())?;
         let content = if metadata.is_dir() {
             for entry in std::fs::read_dir(&path)? {
-                open.push(entry?.path());
+                pending.push(entry?.path());
             }
             None
         } else {
@@ -44,24 +43,24 @@ fn listing(path: &Path) -> Result<Listing> {
 
 /// A start that must fail.
 struct BadStart<'a> {
-    what: &'a str,
+    description: &'a str,
     arguments: Vec<String>,
     code: i32,
-    /// What stderr must name.
-    names: Vec<String>,
-    /// What must stay as it is.
+    /// Strings that stderr must contain.
+    expected_in_stderr: Vec<String>,
+    /// A path that must not be modified.
     untouched: &'a Path,
 }
 
 impl BadStart<'_> {
     async fn check(self) -> Result<()> {
-        let Self { what, arguments, code, names, untouched } = self;
+        let Self { description: what, arguments, code, expected_in_stderr: names, untouched } = self;
         let before = listing(untouched)?;
-        let output = run_to_exit(&arguments, EXIT_BOUND).await.context(what.to_owned())?;
+        let output = run_to_exit(&arguments, EXIT_TIMEOUT).await.context(what.to_owned())?;
         let after = listing(untouched)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         println!("{what}: {}", stderr.trim_end());
-        ensure!(output.status.code() == Some(code), "{what}: {}, wanted {code}: {stderr}", output.status);
+        ensure!(output.status.code() == Some(code), "{what}: {}, expected exit code {code}: {stderr}", output.status);
         for name in names {
             ensure!(stderr.contains(&name), "{what}: no {name:?} in {stderr}");
         }
@@ -74,17 +73,17 @@ impl BadStart<'_> {
     }
 }
 
-fn words(words: &[&str]) -> Vec<String> {
+fn to_strings(words: &[&str]) -> Vec<String> {
     words.iter().map(ToString::to_string).collect()
 }
 
-fn with(mut arguments: Vec<String>, more: &[&str]) -> Vec<String> {
-    arguments.extend(words(more));
+fn with_extra(mut arguments: Vec<String>, more: &[&str]) -> Vec<String> {
+    arguments.extend(to_strings(more));
     arguments
 }
 
 #[tokio::test]
-async fn bad_starts_say_why_in_one_line_and_touch_nothing() {
+async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
     let owner = cluster.node(0);
     let (owned, good, own_peer) = (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
@@ -94,19 +93,19 @@ async fn bad_starts_say_why_in_one_line_and_touch_nothing() {
     let file = cluster.directory().join("a-file");
     std::fs::write(&file, "not a directory").unwrap();
 
-    // Arguments of a single node `name` in `dir` with addresses that nobody uses.
+    // Arguments for a single node `name` in `dir`, with unused addresses.
     let fresh = |name: &str, dir: &Path| {
         let (http, peer) = (free_address().unwrap(), free_address().unwrap());
         node_arguments(name, dir, http, peer, &format!("{name}={peer}"))
     };
 
-    // While its owner runs. It stands still, so that what changes on disk is not its doing.
+    // Start while the directory's owner is running. Pause the owner, so that it cannot modify the directory itself.
     cluster.pause(0).unwrap();
     let in_use = BadStart {
-        what: "data directory in use",
+        description: "data directory in use",
         arguments: fresh("n1", &owned),
         code: 1,
-        names: words(&[&owned.display().to_string()]),
+        expected_in_stderr: to_strings(&[&owned.display().to_string()]),
         untouched: &owned,
     };
     in_use.check().await.unwrap();
@@ -120,88 +119,88 @@ async fn bad_starts_say_why_in_one_line_and_touch_nothing() {
     let owned_path = owned.display().to_string();
     let table = [
         BadStart {
-            what: "unknown flag",
-            arguments: with(good.clone(), &["--no-such-flag"]),
+            description: "unknown flag",
+            arguments: with_extra(good.clone(), &["--no-such-flag"]),
             code: 2,
-            names: words(&["--no-such-flag"]),
+            expected_in_stderr: to_strings(&["--no-such-flag"]),
             untouched: &owned,
         },
         BadStart {
-            what: "flag without its value",
-            arguments: with(fresh("n1", empty.path()), &["--log-level"]),
+            description: "flag without its value",
+            arguments: with_extra(fresh("n1", empty.path()), &["--log-level"]),
             code: 2,
-            names: words(&["--log-level"]),
+            expected_in_stderr: to_strings(&["--log-level"]),
             untouched: empty.path(),
         },
         BadStart {
-            what: "address that is none",
-            arguments: words(&[
+            description: "invalid address",
+            arguments: to_strings(&[
                 "--data-dir",
                 &empty.path().display().to_string(),
                 "--http-listen",
                 "nowhere",
             ]),
             code: 2,
-            names: words(&["nowhere"]),
+            expected_in_stderr: to_strings(&["nowhere"]),
             untouched: empty.path(),
         },
         BadStart {
-            what: "unknown key in the file",
-            arguments: with(good.clone(), &["--config", &config.display().to_string()]),
+            description: "unknown key in the file",
+            arguments: with_extra(good.clone(), &["--config", &config.display().to_string()]),
             code: 2,
-            names: words(&["no_such_key", "unknown.toml"]),
+            expected_in_stderr: to_strings(&["no_such_key", "unknown.toml"]),
             untouched: &owned,
         },
         BadStart {
-            what: "HTTP port in use, new directory",
-            arguments: replaced(&fresh("n1", empty.path()), &[("--http-listen", &taken)]),
+            description: "HTTP port in use, new directory",
+            arguments: with_overrides(&fresh("n1", empty.path()), &[("--http-listen", &taken)]),
             code: 1,
-            names: words(&[&taken]),
+            expected_in_stderr: to_strings(&[&taken]),
             untouched: empty.path(),
         },
         BadStart {
-            what: "HTTP port in use",
-            arguments: replaced(&good, &[("--http-listen", &taken)]),
+            description: "HTTP port in use",
+            arguments: with_overrides(&good, &[("--http-listen", &taken)]),
             code: 1,
-            names: words(&[&taken]),
+            expected_in_stderr: to_strings(&[&taken]),
             untouched: &owned,
         },
         BadStart {
-            what: "peer port in use",
-            arguments: replaced(
+            description: "peer port in use",
+            arguments: with_overrides(
                 &good,
                 &[("--peer-listen", &taken), ("--peer-advertise", &own_peer.to_string())],
             ),
             code: 1,
-            names: words(&[&taken]),
+            expected_in_stderr: to_strings(&[&taken]),
             untouched: &owned,
         },
         BadStart {
-            what: "directory of another node",
+            description: "directory of another node",
             arguments: fresh("other", &owned),
             code: 1,
-            names: words(&[&owned_path, "n1", "other"]),
+            expected_in_stderr: to_strings(&[&owned_path, "n1", "other"]),
             untouched: &owned,
         },
         BadStart {
-            what: "directory of another cluster",
-            arguments: replaced(&good, &[("--initial-cluster", &foreign)]),
+            description: "directory of another cluster",
+            arguments: with_overrides(&good, &[("--initial-cluster", &foreign)]),
             code: 1,
-            names: words(&[&owned_path, "cluster"]),
+            expected_in_stderr: to_strings(&[&owned_path, "cluster"]),
             untouched: &owned,
         },
         BadStart {
-            what: "a file in place of the directory",
+            description: "a file instead of the directory",
             arguments: fresh("n1", &file),
             code: 1,
-            names: words(&[&file.display().to_string()]),
+            expected_in_stderr: to_strings(&[&file.display().to_string()]),
             untouched: cluster.directory(),
         },
         BadStart {
-            what: "a directory that cannot be made",
+            description: "a directory that cannot be created",
             arguments: fresh("n1", Path::new("/proc/hearth")),
             code: 1,
-            names: words(&["/proc/hearth"]),
+            expected_in_stderr: to_strings(&["/proc/hearth"]),
             untouched: empty.path(),
         },
     ];
@@ -209,14 +208,14 @@ async fn bad_starts_say_why_in_one_line_and_touch_nothing() {
         bad.check().await.unwrap();
     }
 
-    // Nothing of that hurt: the owner starts again.
+    // The owner still starts after all these attempts.
     cluster.restart(0).await.unwrap();
 }
 
-/// `arguments` with the values of some flags replaced by others, or the flags appended.
-fn replaced(arguments: &[String], by: &[(&str, &str)]) -> Vec<String> {
+/// Returns `arguments` with the given flags set to new values. Missing flags are appended.
+fn with_overrides(arguments: &[String], overrides: &[(&str, &str)]) -> Vec<String> {
     let mut arguments = arguments.to_vec();
-    for (flag, value) in by {
+    for (flag, value) in overrides {
         match arguments.iter().position(|argument| argument == flag) {
             Some(at) => arguments[at + 1] = (*value).to_owned(),
             None => arguments.extend([(*flag).to_owned(), (*value).to_owned()]),
@@ -226,35 +225,33 @@ fn replaced(arguments: &[String], by: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_form_one_cluster_once_and_hand_leadership_over_at_a_stop() {
-    // The harness tells each node the members in another order.
+async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
+    // The harness lists the members in a different order for each node.
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let formed = cluster_ids(&cluster).await.unwrap();
     assert!(formed.iter().all(|id| *id == formed[0]), "more than one cluster: {formed:?}");
-    // The first to belong to it call those that are still joining.
+    // The first members connect to nodes that are still joining, which must not be logged as a rejection.
     for node in cluster.nodes() {
         let log = std::fs::read_to_string(&node.log).unwrap();
-        assert!(!log.contains("refused a peer"), "a healthy start looks like a lost disk: {log}");
+        assert!(!log.contains("rejected a peer"), "a healthy start looks like a lost disk: {log}");
     }
 
-    // SIGTERM to the leader: another one leads long before it would have missed this one. The fastest of a few counts,
-    // because the machine may be busy.
-    let handed_over = wait::retry(HANDOVERS, async |_| {
+    // After SIGTERM to the leader, another node takes over well before the election timeout. The machine may be busy, so only the fastest of several attempts must meet the limit.
+    let transfer_time = wait::retry(TRANSFER_ATTEMPTS, async |_| {
         let leader = cluster.leader().await.unwrap();
         let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
         cluster.node(leader).process().unwrap().signal(Signal::TERM).unwrap();
-        let asked = Instant::now();
+        let signalled = Instant::now();
         cluster.leader_among(&others).await.unwrap();
-        let handed_over = asked.elapsed();
+        let transfer_time = signalled.elapsed();
         assert_eq!(cluster.wait_stopped(leader).await.unwrap().code(), Some(0));
         cluster.restart(leader).await.unwrap();
-        ensure!(handed_over < HANDOVER_BOUND, "another leader {handed_over:?} after SIGTERM");
-        Ok(handed_over)
+        ensure!(transfer_time < MAX_TRANSFER_TIME, "a new leader took {transfer_time:?} after SIGTERM");
+        Ok(transfer_time)
     });
-    println!("another leader {} ms after SIGTERM", handed_over.await.unwrap().as_millis());
+    println!("new leader {} ms after SIGTERM", transfer_time.await.unwrap().as_millis());
 
-    // All of them together: whoever leads has nobody to hand over to, and does not wait for it. Unless the machine stands
-    // still before all have heard that they are to stop.
+    // When all nodes stop at once, the leader has no transfer target and must not wait for one. Retry, because the machine may stall before every node has received the signal.
     let at_once = wait::retry(wait::ROUNDS, async |_| {
         let logs = cluster.nodes().iter().map(|node| std::fs::read_to_string(&node.log).unwrap());
         let before: Vec<usize> = logs.map(|log| log.lines().count()).collect();
@@ -268,38 +265,38 @@ async fn nodes_form_one_cluster_once_and_hand_leadership_over_at_a_stop() {
             let errors: Vec<&str> = log.lines().filter(|line| line.contains(" ERROR ")).collect();
             assert!(errors.is_empty(), "n{}: {errors:#?}", i + 1);
             let stop = log.lines().skip(before);
-            waited.extend(stop.filter(|line| line.contains("took leadership")).map(str::to_owned));
+            waited.extend(stop.filter(|line| line.contains("transfer did not complete")).map(str::to_owned));
         }
         cluster.restart_all().await.unwrap();
         ensure!(waited.is_empty(), "{waited:#?}");
         Ok(())
     });
     at_once.await.unwrap();
-    assert_eq!(cluster_ids(&cluster).await.unwrap(), formed, "another cluster after a restart");
+    assert_eq!(cluster_ids(&cluster).await.unwrap(), formed, "the cluster ID changed after a restart");
 }
 
-/// A load balancer may ask before its first check, when a container is back at its address.
+/// When a container restarts at the same address, a load balancer may send requests before its first health check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_waits_for_a_node_that_starts() {
+async fn request_waits_for_starting_node() {
     let flags = vec!["--request-timeout=60s".to_owned()];
     let mut cluster = Cluster::prepare(Options { flags, ..Options::default() }).unwrap();
     cluster.spawn(0).unwrap();
     let first = &cluster.node(0).client;
-    let lives = wait::until(READY_BOUND, "it lives", async || match first.get("livez").await {
+    let liveness = wait::until(READY_TIMEOUT, "the node is live", async || match first.get("livez").await {
         Ok(reply) if reply.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    lives.await.unwrap();
-    let patient = Client::with_timeout(cluster.node(0).http, READY_BOUND).unwrap();
-    let mut asked = tokio::spawn(async move { patient.put_key_reply("early", "x").await });
-    // Without the others there is no cluster, and nothing to be answered.
-    assert!(tokio::time::timeout(Duration::from_millis(300), &mut asked).await.is_err());
+    liveness.await.unwrap();
+    let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();
+    let mut request = tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
+    // The cluster cannot form without the other nodes, so the request stays pending.
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut request).await.is_err());
     cluster.spawn(1).unwrap();
     cluster.spawn(2).unwrap();
-    assert_eq!(asked.await.unwrap().unwrap().status, 201);
+    assert_eq!(request.await.unwrap().unwrap().status, 201);
 }
 
-/// Each node's `cluster_id`, with a look at who it thinks the members are.
+/// Returns each node's `cluster_id`, and checks its member list.
 async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for node in cluster.nodes() {
@@ -314,35 +311,34 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// What a node says when it ends by itself.
-async fn last_words(cluster: &mut Cluster, i: usize) -> Result<String> {
+/// Waits for node `i` to fail, and returns its fatal error message.
+async fn fatal_error(cluster: &mut Cluster, i: usize) -> Result<String> {
     let status = cluster.wait_stopped(i).await?;
     ensure!(status.code() == Some(1), "n{}: {status}", i + 1);
     let log = std::fs::read_to_string(&cluster.node(i).log)?;
-    let line = log.lines().rfind(|line| line.starts_with("hearthd: ")).context("no last line")?;
+    let line = log.lines().rfind(|line| line.starts_with("hearthd: ")).context("no fatal error in the log")?;
     Ok(line.to_owned())
 }
 
-/// It would have forgotten its votes and its log: the founder refuses to found it again, also after a restart, and
-/// does not found itself again.
+/// A node that lost its disk has forgotten its votes and its log. The bootstrap node refuses to bootstrap it again, even after a restart, and does not bootstrap itself again either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_disk_is_refused_and_nothing_is_lost() {
+async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     cluster.wait_converged().await.unwrap();
-    // On n1 and n3 only.
+    // Write the key to n1 and n3 only.
     cluster.kill(1).unwrap();
     cluster.leader_among(&[0, 2]).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "kept", "value", READY_BOUND).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "kept", "value", READY_TIMEOUT).await.unwrap();
     cluster.kill_all().unwrap();
 
-    // With n3, blank, n2 would be a majority that has never heard of the key.
+    // n2 and an empty n3 would form a majority that does not have the key.
     cluster.wipe(2).unwrap();
     for i in 0..3 {
         cluster.spawn(i).unwrap();
     }
-    let refused = last_words(&mut cluster, 2).await.unwrap();
+    let error = fatal_error(&mut cluster, 2).await.unwrap();
     for part in ["n1", "lost its disk", "--rejoin"] {
-        assert!(refused.contains(part), "no {part:?} in {refused}");
+        assert!(error.contains(part), "no {part:?} in {error}");
     }
     cluster.wait_ready().await.unwrap();
     assert_eq!(cluster.node(1).client.key("kept").await.unwrap().as_deref(), Some("value"));
@@ -350,22 +346,22 @@ async fn a_node_that_lost_its_disk_is_refused_and_nothing_is_lost() {
     cluster.kill(0).unwrap();
     cluster.wipe(0).unwrap();
     cluster.spawn(0).unwrap();
-    let refused = last_words(&mut cluster, 0).await.unwrap();
-    assert!(refused.contains("n2") && refused.contains("lost its disk"), "{refused}");
+    let error = fatal_error(&mut cluster, 0).await.unwrap();
+    assert!(error.contains("n2") && error.contains("lost its disk"), "{error}");
 }
 
-/// With fewer than all of three there the founder could not tell this from a lost disk.
+/// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_without_its_disk_forms_no_second_cluster_with_a_node_that_was_never_there() {
+async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     cluster.kill_all().unwrap();
     for i in [0, 2] {
         cluster.wipe(i).unwrap();
         cluster.spawn(i).unwrap();
     }
-    // Both are blank, a majority, and say that they wait; n2 knows better.
+    // The two empty nodes are a majority, but must wait for n2, which knows the existing cluster.
     let log = cluster.node(0).log.clone();
-    wait::until(READY_BOUND, "the founder says that it waits", async || {
+    wait::until(READY_TIMEOUT, "the bootstrap node logs that it is waiting", async || {
         let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
         log.contains("first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ")
             .then_some(())
@@ -375,7 +371,7 @@ async fn a_founder_without_its_disk_forms_no_second_cluster_with_a_node_that_was
     .unwrap();
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     cluster.spawn(1).unwrap();
-    let refused = last_words(&mut cluster, 0).await.unwrap();
+    let message = fatal_error(&mut cluster, 0).await.unwrap();
     // Either n1 queries n2 first or n2 calls n1 first. Both errors give the same remedy.
-    assert!(refused.contains("n2") && refused.contains("--rejoin"), "{refused}");
+    assert!(message.contains("n2") && message.contains("--rejoin"), "{message}");
 }

@@ -3,23 +3,23 @@
 use std::time::{Duration, Instant};
 
 use hearth_testing::cluster::options::Links;
-use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, Misbehaving};
-use hearth_testing::storm::{CONTENDERS, Storm};
+use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
+use hearth_testing::storm::{CONTENDERS, Nemesis};
 use hearth_testing::{Cluster, Options, seed};
 use tokio::time::sleep;
 
 /// The test continues up to this limit until enough kinds of faults have taken effect.
 const DURATION_MAX: Duration = Duration::from_secs(20 * 60);
-const ROUND: Duration = Duration::from_secs(30);
-/// With most kinds of faults a round or two are enough for each to bite.
+const ROUND_DURATION: Duration = Duration::from_secs(30);
+/// Maximum number of fault kinds that may never take effect. Most kinds take effect within a round or two.
 const KINDS_MISSED_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misbehaving_clients_break_no_guarantee() {
     let flags = vec![HEARTBEAT_FLAG.to_owned()];
-    let options = Options { flags, links: Links::Cuttable, authentication: true, ..Options::default() };
+    let options = Options { flags, links: Links::Simulated, authentication: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients = Misbehaving::start(&cluster, "test", &mut seed::random(0));
+    let clients = MisbehavingClients::start(&cluster, "test", &mut seed::random(0));
     clients.wait_for_checks().await.unwrap();
 
     let leader = cluster.leader().await.unwrap();
@@ -38,7 +38,7 @@ async fn misbehaving_clients_break_no_guarantee() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn composed_faults_break_no_guarantee() {
-    run_for_at_least(ROUND).await;
+    run_for_at_least(ROUND_DURATION).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,17 +48,17 @@ async fn soak_composed_faults_break_no_guarantee() {
 }
 
 async fn run_for_at_least(duration: Duration) {
-    let (mut storm, began) = (Storm::start(3, CONTENDERS, seed::random(9)).await.unwrap(), Instant::now());
-    let is_enough = |storm: &Storm| storm.operations() > 0 && storm.never_bit().len() <= KINDS_MISSED_MAX;
-    while began.elapsed() < duration || !is_enough(&storm) && began.elapsed() < DURATION_MAX {
-        match storm.round(ROUND).await {
-            Ok(proven) => println!("{proven}"),
-            Err(error) => panic!("{error:#}\ndata and logs: {}", storm.keep().display()),
+    let (mut nemesis, started) = (Nemesis::start(3, CONTENDERS, seed::random(9)).await.unwrap(), Instant::now());
+    let is_enough = |nemesis: &Nemesis| nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= KINDS_MISSED_MAX;
+    while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
+        match nemesis.run_round(ROUND_DURATION).await {
+            Ok(report) => println!("{report}"),
+            Err(error) => panic!("{error:#}\ndata and logs: {}", nemesis.keep().display()),
         }
     }
-    println!("{} operations; {:?}", storm.operations(), storm.seen());
-    // A round in which every stream broke for good judges none.
-    assert!(storm.operations() > 0, "nothing was proven");
-    let missed = storm.never_bit();
-    assert!(missed.len() <= KINDS_MISSED_MAX, "nothing is proven of these: {missed:?}");
+    println!("{} operations; {:?}", nemesis.operations(), nemesis.fault_counts());
+    // A round in which every stream broke permanently checks no operations.
+    assert!(nemesis.operations() > 0, "no operations were checked");
+    let missed = nemesis.ineffective_kinds();
+    assert!(missed.len() <= KINDS_MISSED_MAX, "these fault kinds never took effect: {missed:?}");
 }

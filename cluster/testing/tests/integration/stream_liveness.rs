@@ -5,16 +5,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hearth_cli::client::Client;
 use hearth_cli::options::{Options, Token};
-use hearth_cli::watch::{Step, WatchOptions};
-use hearth_testing::cluster::options::STEADY;
+use hearth_cli::watch::{WatchUpdate, WatchOptions};
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::{Cluster, membership};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::fixture::{BOUND, FOREVER, ThreeNodes, assert_error, next_event, one_node, until};
+use crate::fixture::{WAIT_TIMEOUT, FOREVER, ThreeNodes, assert_error, next_event, one_node, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_expires_while_the_watch_history_overflows() {
+async fn session_expires_while_watch_history_overflows() {
     let (_cluster, admin) = one_node(&["--watch-history-events=1"]).await;
     let dead = admin.ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
     until("the session expires", async || {
@@ -28,7 +28,7 @@ async fn a_session_expires_while_the_watch_history_overflows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
-    let flags = [&STEADY[..], &["--watch-history-events=4"]].concat();
+    let flags = [&STABLE_LEADER_FLAGS[..], &["--watch-history-events=4"]].concat();
     let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
     let holder = leader.acquire("job").await;
     let (waiter, wait) = follower.enqueue("job", FOREVER).await;
@@ -53,7 +53,7 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
 
 /// One test covers both sides of the limit, because writing the keys is expensive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_oversized_prefix_delete_is_not_proposed_and_watches_survive_the_largest() {
+async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     const KEYS_MAX: usize = 100_000;
     const ATTEMPTS: u64 = 10;
     let (_cluster, admin) = one_node(&[]).await;
@@ -95,16 +95,16 @@ async fn an_oversized_prefix_delete_is_not_proposed_and_watches_survive_the_larg
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partitioned_node_ends_its_streams_and_waits() {
+async fn partitioned_node_closes_streams_and_waits() {
     streams_end_after(async |cluster, node| cluster.partition(&[node]).unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_ends_its_streams_and_waits() {
+async fn removed_node_closes_streams_and_waits() {
     streams_end_after(async |cluster, node| {
         let others = [1, 2].map(|offset| cluster.node((node + offset) % 3));
         membership::remove(&others, &cluster.node(node).name, Some("even-voters")).await.unwrap();
-        membership::wait_removed(cluster.node(node), BOUND).await.unwrap();
+        membership::wait_removed(cluster.node(node), WAIT_TIMEOUT).await.unwrap();
     })
     .await;
 }
@@ -121,7 +121,7 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     let options = Options { token: leader.client.token().map(Token::new), ..Options::default() };
     let client = Client::new(endpoints, options).unwrap();
     let mut resuming = client.watch(WatchOptions::default());
-    assert!(matches!(resuming.next().await.unwrap(), Step::Opened { .. }));
+    assert!(matches!(resuming.next().await.unwrap(), WatchUpdate::Opened { .. }));
 
     let revision = follower.revision().await;
     fault(&cluster, follower_index).await;
@@ -140,12 +140,12 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
 
     let resumed = async {
         loop {
-            if let Step::Event(event) = resuming.next().await.unwrap() {
+            if let WatchUpdate::Event(event) = resuming.next().await.unwrap() {
                 return event;
             }
         }
     };
-    assert_eq!(timeout(BOUND, resumed).await.unwrap().key, "missed");
+    assert_eq!(timeout(WAIT_TIMEOUT, resumed).await.unwrap().key, "missed");
     leader.ok(&format!("DELETE /v1/locks/job?session={holder}"), "").await;
     leader.ok(&format!("PUT /v1/locks/job?session={waiter}"), "").await;
     assert_error(&follower.send(&format!("GET /v1/watch?after={revision}"), &[], "").await, 503, "no_leader");

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hearth_cli::batch::Operation;
 use hearth_cli::client::Client;
-use hearth_cli::locks::Wanted;
+use hearth_cli::locks::LockRequest;
 use hearth_cli::sessions::NewSession;
 use hearth_testing::{Cluster, Options, address, binary, process, wait};
 use rustix::process::{
@@ -20,7 +20,7 @@ use rustix::process::{
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-const BOUND: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts a child and a daemon that ignore SIGTERM, and records all process IDs in `pids`.
 const TREE: &str = r#"
 trap '' TERM
@@ -41,7 +41,7 @@ struct Fixture {
 impl Fixture {
     async fn start() -> Self {
         let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
-        let options = hearth_cli::options::Options { request_timeout: BOUND, ..Default::default() };
+        let options = hearth_cli::options::Options { request_timeout: WAIT_TIMEOUT, ..Default::default() };
         Self { client: Client::new(cluster.endpoints(), options).unwrap(), cluster }
     }
 
@@ -81,7 +81,7 @@ impl Fixture {
         child
     }
 
-    /// Runs `script` on a new controlling terminal, and returns the terminal's keyboard.
+    /// Runs `script` on a new controlling terminal, and returns the child and the terminal's master side.
     #[allow(unsafe_code, reason = "pseudoterminals have no safe interface")]
     fn spawn_on_terminal(&self, script: &str, job: &str) -> (Child, File) {
         let (mut command, mut master, mut slave) = (self.shell(script), 0, 0);
@@ -97,7 +97,7 @@ impl Fixture {
     }
 
     async fn run(&self, script: &str) -> Output {
-        timeout(BOUND, self.shell(script).output()).await.unwrap().unwrap()
+        timeout(WAIT_TIMEOUT, self.shell(script).output()).await.unwrap().unwrap()
     }
 
     /// Waits until a file contains `expected`, and returns its contents.
@@ -106,7 +106,7 @@ impl Fixture {
             let text = fs::read_to_string(self.path(name)).map_err(|error| error.to_string())?;
             if text.contains(expected) { Ok(text) } else { Err(text) }
         };
-        wait::until(BOUND, &format!("{expected:?} in {name}"), read).await.unwrap()
+        wait::until(WAIT_TIMEOUT, &format!("{expected:?} in {name}"), read).await.unwrap()
     }
 
     async fn pids(&self, name: &str) -> Vec<Pid> {
@@ -121,15 +121,15 @@ impl Fixture {
     }
 
     async fn assert_next_holder_is_alone(&self) {
-        assert!(exited(self.spawn("lock job --ttl 5m", NO_OVERLAP)).await.success());
+        assert!(wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP)).await.success());
     }
 
-    /// Takes a permit of the lock `job`, and returns the session.
+    /// Acquires a permit of the lock `job`, and returns the session.
     async fn occupy(&self, permits: u32) -> u64 {
-        let new = NewSession { ttl: BOUND * 10, name: String::new() };
-        let (session, wanted) =
-            (self.client.open_session(&new).await.unwrap(), Wanted { permits, value: None });
-        self.client.take_lock("job", session, &wanted, Duration::ZERO).await.unwrap().unwrap();
+        let new = NewSession { ttl: WAIT_TIMEOUT * 10, name: String::new() };
+        let (session, lock_request) =
+            (self.client.open_session(&new).await.unwrap(), LockRequest { permits, value: None });
+        self.client.acquire_lock("job", session, &lock_request, Duration::ZERO).await.unwrap().unwrap();
         session
     }
 
@@ -137,9 +137,9 @@ impl Fixture {
     async fn waiter(&self) -> u64 {
         let first = async || {
             let lock = self.client.lock("job").await.map_err(|error| error.to_string())?;
-            lock.waiting.first().map(|party| party.session).ok_or(format!("{lock:?}"))
+            lock.waiting.first().map(|entry| entry.session).ok_or(format!("{lock:?}"))
         };
-        wait::until(BOUND, "a waiter", first).await.unwrap()
+        wait::until(WAIT_TIMEOUT, "a waiter", first).await.unwrap()
     }
 }
 
@@ -147,8 +147,8 @@ fn pid(child: &Child) -> Pid {
     Pid::from_raw(child.id().unwrap().cast_signed()).unwrap()
 }
 
-async fn exited(mut child: Child) -> ExitStatus {
-    timeout(BOUND, child.wait()).await.unwrap().unwrap()
+async fn wait_for_exit(mut child: Child) -> ExitStatus {
+    timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap()
 }
 
 #[tokio::test]
@@ -167,44 +167,44 @@ async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
 async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period() {
     let fixture = Fixture::start().await;
     let arguments = "lock job --ttl 5m --grace 100ms";
-    assert_eq!(exited(fixture.spawn(arguments, &format!("{TREE} exit 7"))).await.code(), Some(7));
+    assert_eq!(wait_for_exit(fixture.spawn(arguments, &format!("{TREE} exit 7"))).await.code(), Some(7));
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree(arguments).await;
     kill_process(fixture.pids("supervisor").await[0], Signal::KILL).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(1));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(1));
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree("lock other --ttl 5m --grace 100ms").await;
     kill_process(pid(&holder), Signal::TERM).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(137));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(137));
     fixture.assert_no_process_left().await;
 }
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
-async fn no_descendant_survives_a_suspended_hearth() {
+async fn no_descendant_survives_suspended_hearth() {
     let fixture = Fixture::start().await;
     let holder = fixture.spawn_tree("elect job here --ttl 12s --grace 0").await;
     kill_process(pid(&holder), Signal::STOP).unwrap();
     fixture.assert_next_holder_is_alone().await;
     kill_process(pid(&holder), Signal::CONT).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(75));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(75));
 }
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
-async fn a_long_grace_period_does_not_outlast_the_session() {
+async fn long_grace_period_does_not_outlast_session() {
     let mut fixture = Fixture::start().await;
     let holder = fixture.spawn_tree("lock job --ttl 10s --grace 1h").await;
     fixture.cluster.kill(0).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(75));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(75));
     fixture.assert_no_process_left().await;
 }
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
-async fn no_descendant_survives_a_release_from_outside() {
+async fn no_descendant_survives_external_release() {
     let fixture = Fixture::start().await;
     for (permits, end_session) in [(1, false), (1, true), (2, false)] {
         if permits > 1 {
@@ -213,17 +213,17 @@ async fn no_descendant_survives_a_release_from_outside() {
         let holder = fixture.spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}")).await;
         let session = fixture.client.lock("job").await.unwrap().holders.last().unwrap().session;
         let released = match end_session {
-            true => fixture.client.end_session(session).await,
-            false => fixture.client.leave_lock("job", session).await,
+            true => fixture.client.close_session(session).await,
+            false => fixture.client.release_lock("job", session).await,
         };
         assert!(released.unwrap());
-        assert_eq!(exited(holder).await.code(), Some(75));
+        assert_eq!(wait_for_exit(holder).await.code(), Some(75));
         fixture.assert_no_process_left().await;
     }
 }
 
 #[tokio::test]
-async fn signals_end_a_script_and_its_child() {
+async fn signals_terminate_script_and_its_child() {
     let fixture = Fixture::start().await;
     for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1] {
         fs::write(fixture.path("pids"), "").unwrap();
@@ -231,14 +231,14 @@ async fn signals_end_a_script_and_its_child() {
         let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
         fixture.pids("pids").await;
         kill_process(pid(&holder), signal).unwrap();
-        let status = exited(holder).await;
+        let status = wait_for_exit(holder).await;
         assert_eq!(status.signal().or(status.code().map(|code| code - 128)), Some(signal.as_raw()));
         fixture.assert_no_process_left().await;
     }
 }
 
 #[tokio::test]
-async fn a_command_that_handles_or_ignores_a_signal_keeps_its_lock() {
+async fn command_that_handles_or_ignores_signal_keeps_lock() {
     let fixture = Fixture::start().await;
     let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; echo ready >log; while :; do sleep 1; done";
     let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
@@ -249,26 +249,26 @@ async fn a_command_that_handles_or_ignores_a_signal_keeps_its_lock() {
     fixture.read("log", "reload").await;
     assert_eq!(fixture.client.lock("job").await.unwrap().holders.len(), 1);
     kill_process(pid(&holder), Signal::TERM).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(9));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(9));
     assert_eq!(fixture.client.sessions().await.unwrap(), []);
 }
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the origin of signals")]
-async fn the_command_reads_the_terminal_and_gets_ctrl_c_once() {
+async fn command_reads_terminal_and_receives_ctrl_c_once() {
     let fixture = Fixture::start().await;
     let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; echo $line >log; while :; do sleep 1; done";
     let (holder, mut keyboard) =
         fixture.spawn_on_terminal(r#"exec "$CLI" lock job --ttl 5m -- sh -c "$JOB""#, job);
     keyboard.write_all(b"typed\n").unwrap();
     fixture.read("log", "typed").await;
-    // A duplicate that arrived at once could coalesce with the original.
+    // Suspend `hearth`, because a duplicate signal that arrived immediately could coalesce with the original.
     kill_process(pid(&holder), Signal::STOP).unwrap();
     keyboard.write_all(b"\x03").unwrap();
     fixture.read("log", "interrupt").await;
     kill_process(pid(&holder), Signal::CONT).unwrap();
     kill_process(pid(&holder), Signal::ALARM).unwrap();
-    assert_eq!(exited(holder).await.code(), Some(5));
+    assert_eq!(wait_for_exit(holder).await.code(), Some(5));
     assert_eq!(fixture.read("log", "").await, "typed\ninterrupt\n");
 }
 
@@ -294,22 +294,22 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
         }
         fs::write(fixture.path(&format!("resume-{ttl}")), "").unwrap();
         keyboard.write_all(b"6\n").unwrap();
-        assert_eq!(exited(shell).await.code(), Some(if expires { 75 } else { 6 }));
+        assert_eq!(wait_for_exit(shell).await.code(), Some(if expires { 75 } else { 6 }));
     }
 }
 
 #[tokio::test]
-async fn a_slow_first_endpoint_does_not_stop_the_command() {
+async fn slow_first_endpoint_does_not_stop_command() {
     let fixture = Fixture::start().await;
     // Each endpoint that never responds costs two seconds. Together they use up three quarters of the TTL.
     let silent = [(); 4].map(|()| address::listener().unwrap());
     let endpoints = silent.each_ref().map(|listener| listener.local_addr().unwrap().to_string()).join(",");
     let holder = fixture.spawn(&format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"), "sleep 3");
-    assert!(exited(holder).await.success());
+    assert!(wait_for_exit(holder).await.success());
 }
 
 #[tokio::test]
-async fn a_standby_outlasts_an_outage_and_the_loss_of_its_session() {
+async fn standby_survives_outage_and_session_loss() {
     let mut fixture = Fixture::start().await;
     let holder = fixture.occupy(1).await;
     let standby = fixture.spawn("elect job standby --ttl 8s", "true");
@@ -317,11 +317,11 @@ async fn a_standby_outlasts_an_outage_and_the_loss_of_its_session() {
     fixture.cluster.kill(0).unwrap();
     fixture.read("stderr", "still waiting").await;
     fixture.cluster.restart(0).await.unwrap();
-    fixture.client.end_session(fixture.waiter().await).await.unwrap();
-    fixture.client.leave_lock("job", fixture.waiter().await).await.unwrap();
+    fixture.client.close_session(fixture.waiter().await).await.unwrap();
+    fixture.client.release_lock("job", fixture.waiter().await).await.unwrap();
     fixture.waiter().await;
-    fixture.client.end_session(holder).await.unwrap();
-    assert!(exited(standby).await.success());
+    fixture.client.close_session(holder).await.unwrap();
+    assert!(wait_for_exit(standby).await.success());
 }
 
 #[tokio::test]
@@ -337,7 +337,7 @@ async fn exit_codes_and_messages() {
         ("b --quiet -- sh -c 'kill -KILL $$'", 137, ""),
         ("c --quiet -- /", 126, "cannot run"),
         ("d --quiet -- ./missing", 127, "cannot run"),
-        ("e --wait 0 --endpoints 127.0.0.1:1 -- true", 1, "no endpoint answered"),
+        ("e --wait 0 --endpoints 127.0.0.1:1 -- true", 1, "no endpoint is reachable"),
     ] {
         let output = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
@@ -347,7 +347,7 @@ async fn exit_codes_and_messages() {
 }
 
 #[tokio::test]
-async fn a_waiter_names_its_process_and_host_and_dies_of_sigint() {
+async fn waiter_reports_process_and_host_and_exits_on_sigint() {
     let fixture = Fixture::start().await;
     fixture.occupy(1).await;
     let script = format!(r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#, "é".repeat(200));
@@ -357,7 +357,7 @@ async fn a_waiter_names_its_process_and_host_and_dies_of_sigint() {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     assert!(name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())), "{name}");
     kill_process(pid(&waiter), Signal::INT).unwrap();
-    assert_eq!(exited(waiter).await.signal(), Some(libc::SIGINT));
+    assert_eq!(wait_for_exit(waiter).await.signal(), Some(libc::SIGINT));
 }
 
 #[tokio::test]
@@ -411,6 +411,6 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
 async fn descendants_may_finish_after_a_normal_exit() {
     let fixture = Fixture::start().await;
     let holder = fixture.spawn("lock job --ttl 10m --grace 1m", "(sleep 1; echo $$ >flushed) & exit 0");
-    assert!(exited(holder).await.success());
+    assert!(wait_for_exit(holder).await.success());
     assert_eq!(fixture.pids("flushed").await.len(), 1);
 }

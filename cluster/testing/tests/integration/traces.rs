@@ -1,28 +1,28 @@
-//! Traces: spans of one request from all nodes that it went through, as a collector gets them.
+//! Tracing: a collector receives the spans of a request from every node that handled it.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_testing::cluster::options::STEADY;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::collector::{Collector, Span};
 use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
-const BOUND: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const OPENMETRICS: (&str, &str) =
     ("accept", "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2");
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
-    let mut flags = STEADY.map(str::to_owned).to_vec();
+    let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     flags.extend([collector.flag(), format!("--trace-percent={percent}")]);
     Cluster::start(Options { nodes, flags, ..Options::default() }).await
 }
 
 /// Waits for spans with exactly these names.
 async fn spans(collector: &Collector, trace: &str, names: &[&str]) -> Result<Vec<Span>> {
-    wait::until(BOUND, "all spans of a trace", async || {
+    wait::until(WAIT_TIMEOUT, "all spans of a trace", async || {
         let spans = collector.spans(Some(trace));
         let mut found: Vec<&str> = spans.iter().map(|span| span.name.as_str()).collect();
         found.sort_unstable();
@@ -32,7 +32,7 @@ async fn spans(collector: &Collector, trace: &str, names: &[&str]) -> Result<Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_followed_from_the_node_that_took_it_to_the_leaders_disk_and_back() {
+async fn traces_write_from_follower_to_leader_disk() {
     let collector = Collector::start().await.unwrap();
     let mut cluster = start(3, &collector, "0").await.unwrap();
     let leader = cluster.leader().await.unwrap();
@@ -40,8 +40,8 @@ async fn a_write_is_followed_from_the_node_that_took_it_to_the_leaders_disk_and_
     let name = |i: usize| cluster.node(i).name.clone();
     let client = &cluster.node(follower).client;
 
-    let silent = client.request(Method::PUT, "v1/kv/secret-key", &[], "0").await.unwrap();
-    assert_eq!(silent.header("traceresponse"), "");
+    let untraced = client.request(Method::PUT, "v1/kv/secret-key", &[], "0").await.unwrap();
+    assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE}-b7ad6b7169203331-01");
     let headers = [("traceparent", traceparent.as_str()), ("x-request-id", "r-1")];
     let written = client.request(Method::PUT, "v1/kv/secret-key", &headers, "1").await.unwrap();
@@ -49,25 +49,25 @@ async fn a_write_is_followed_from_the_node_that_took_it_to_the_leaders_disk_and_
     assert!(written.header("traceresponse").starts_with(&format!("00-{TRACE}-")), "{:?}", written.headers);
 
     let route = "PUT /v1/kv/{*key}";
-    let names = [route, "apply", "forward", "fsync", "propose", "replicate", "respond", "wait for a round"];
+    let names = [route, "apply", "forward", "fsync", "propose", "replicate", "respond", "wait for batch"];
     let spans = spans(&collector, TRACE, &names).await.unwrap();
     let span = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
-    for (part, whole, node, kind) in [
+    for (child, parent, node, kind) in [
         ("forward", route, follower, SpanKind::Client),
         ("respond", route, follower, SpanKind::Internal),
         ("propose", "forward", leader, SpanKind::Server),
-        ("wait for a round", "propose", leader, SpanKind::Internal),
+        ("wait for batch", "propose", leader, SpanKind::Internal),
         ("replicate", "propose", leader, SpanKind::Internal),
         ("apply", "propose", leader, SpanKind::Internal),
         ("fsync", "propose", leader, SpanKind::Internal),
     ] {
-        let (part, whole) = (span(part), span(whole));
-        assert_eq!(part.parent_id, whole.id, "{part:?} is not a part of {whole:?}");
-        assert_eq!((&part.node, part.kind), (&name(node), kind), "{part:?}");
-        // One machine, one clock. The disk of the leader may be the last of all.
-        assert!(part.time_ns.0 <= part.time_ns.1, "{part:?}");
-        assert!(part.time_ns.0 >= whole.time_ns.0, "{part:?} begins before {whole:?}");
-        assert!(part.time_ns.1 <= whole.time_ns.1 || part.name == "fsync", "{part:?} ends behind {whole:?}");
+        let (child, parent) = (span(child), span(parent));
+        assert_eq!(child.parent_id, parent.id, "{child:?} is not a child of {parent:?}");
+        assert_eq!((&child.node, child.kind), (&name(node), kind), "{child:?}");
+        // All nodes share one clock. The leader's fsync may finish after its parent span.
+        assert!(child.time_ns.0 <= child.time_ns.1, "{child:?}");
+        assert!(child.time_ns.0 >= parent.time_ns.0, "{child:?} starts before {parent:?}");
+        assert!(child.time_ns.1 <= parent.time_ns.1 || child.name == "fsync", "{child:?} ends after {parent:?}");
     }
     let request = span(route);
     assert_eq!(request.parent_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
@@ -77,7 +77,7 @@ async fn a_write_is_followed_from_the_node_that_took_it_to_the_leaders_disk_and_
     let revision = written.json().unwrap()["revision"].to_string();
     assert_eq!(span("propose").attributes["hearth.log_index"], revision);
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
-    // At 0 % only what a client asks for.
+    // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
 
     let metrics = client.request(Method::GET, "metrics", &[OPENMETRICS], "").await.unwrap();
@@ -93,24 +93,24 @@ async fn a_write_is_followed_from_the_node_that_took_it_to_the_leaders_disk_and_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_sends_what_it_has() {
+async fn flushes_spans_on_shutdown() {
     let collector = Collector::start().await.unwrap();
     let mut cluster = start(1, &collector, "100").await.unwrap();
     let client = cluster.node(0).client.clone();
-    let made_up = Method::from_bytes(b"MADEUP").unwrap();
-    assert_eq!(client.request(made_up, "v1/kv/nothing", &[], "").await.unwrap().status, 405);
+    let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
+    assert_eq!(client.request(unknown_method, "v1/kv/nothing", &[], "").await.unwrap().status, 405);
     let headers = [("x-request-id", "the-last")];
     let read = client.request(Method::GET, "v1/kv/nothing", &headers, "").await.unwrap();
     assert_eq!(read.status, 404);
     assert!(cluster.terminate(0).await.unwrap().success());
     let spans = collector.spans(None);
-    // Clients could make up any number of names.
+    // Unknown methods share one span name, because clients could invent any number of them.
     assert!(spans.iter().any(|span| span.name == "other /v1/kv/{*key}"), "{spans:?}");
     assert!(!format!("{spans:?}").contains("MADEUP"), "{spans:?}");
     let last =
         spans.iter().find(|span| span.attributes.get("hearth.request_id").is_some_and(|id| id == "the-last"));
     let last = last.expect("the span of the last request");
     assert!(!last.has_failed && last.parent_id.is_empty(), "{last:?}");
-    let parts = spans.iter().filter(|span| span.parent_id == last.id).map(|span| span.name.as_str());
-    assert_eq!(parts.collect::<Vec<_>>(), ["read index", "respond"]);
+    let children = spans.iter().filter(|span| span.parent_id == last.id).map(|span| span.name.as_str());
+    assert_eq!(children.collect::<Vec<_>>(), ["read index", "respond"]);
 }

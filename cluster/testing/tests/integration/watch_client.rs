@@ -1,5 +1,4 @@
-//! The typed client's watch: through nodes that are killed, stopped and hang, it gives each change once and
-//! in order.
+//! The typed client's watch delivers each change exactly once and in order while nodes are killed, stopped or paused.
 
 use std::time::Duration;
 
@@ -11,32 +10,32 @@ use hearth_cli::idempotency::IdempotencyKey;
 use hearth_cli::kv::{Delete, Put};
 use hearth_cli::options::Options as ClientOptions;
 use hearth_cli::txn::{Op, Txn};
-use hearth_cli::watch::{Change, Event, Step, WatchOptions};
+use hearth_cli::watch::{Change, Event, WatchUpdate, WatchOptions};
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::{JoinHandle, JoinSet};
 
 const WRITERS: usize = 3;
-/// Writes of each writer in a round.
+/// Number of writes per writer in each round.
 const WRITES: usize = 60;
-/// What is done, one after the other, to the node that is watched.
-const ROUNDS: [Away; 6] = [Away::Killed, Away::Hangs, Away::Stopped, Away::Killed, Away::Hangs, Away::Killed];
-/// The last write: whoever sees it has seen all.
-const END: &str = "w/end";
-const BOUND: Duration = Duration::from_secs(120);
+/// The sequence of faults applied to the node that serves the watch.
+const ROUNDS: [Outage; 6] = [Outage::Killed, Outage::Paused, Outage::Stopped, Outage::Killed, Outage::Paused, Outage::Killed];
+/// The key of the final write. A watcher that sees it has seen every change.
+const END_KEY: &str = "w/end";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy)]
-enum Away {
+enum Outage {
     Killed,
     Stopped,
-    Hangs,
+    Paused,
 }
 
-/// A change as a writer was told that it made it, or as the watch told of it.
+/// A change, as acknowledged to a writer or delivered by the watch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Told {
+struct ChangeRecord {
     revision: u64,
-    /// Which of its revision, from 0.
+    /// Zero-based position within the revision.
     position: usize,
     key: String,
     /// `None` for a delete.
@@ -44,84 +43,83 @@ struct Told {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_gives_each_change_once_while_its_nodes_go() {
+async fn watch_delivers_each_change_once_across_node_failures() {
     let flags = ["--watch-heartbeat-interval=200ms".to_owned()].to_vec();
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    let (tell, watched) = channel(None);
-    let watcher = watch(client(&cluster).unwrap(), tell);
+    let (endpoint_sender, watched) = channel(None);
+    let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
     let node = wait_watched(&cluster, &watched).await.unwrap();
     println!("watching on {}", cluster.node(node).name);
 
     let (mut written, mut number) = (Vec::new(), 0);
-    for away in ROUNDS {
+    for outage in ROUNDS {
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
             writers.spawn(write(client(&cluster).unwrap(), writer, number));
         }
         number += WRITES;
         let node = wait_watched(&cluster, &watched).await.unwrap();
-        println!("{away:?}: {}", cluster.node(node).name);
-        match away {
-            Away::Killed => cluster.kill(node).unwrap(),
-            Away::Stopped => assert!(cluster.terminate(node).await.unwrap().success()),
-            Away::Hangs => cluster.pause(node).unwrap(),
+        println!("{outage:?}: {}", cluster.node(node).name);
+        match outage {
+            Outage::Killed => cluster.kill(node).unwrap(),
+            Outage::Stopped => assert!(cluster.terminate(node).await.unwrap().success()),
+            Outage::Paused => cluster.pause(node).unwrap(),
         }
         while let Some(writes) = writers.join_next().await {
             written.extend(writes.unwrap().unwrap());
         }
-        match away {
-            Away::Hangs => {
+        match outage {
+            Outage::Paused => {
                 let hung = Endpoint::from(cluster.node(node).http);
-                let left = async || match watched.borrow().as_ref() {
-                    Some(endpoint) if *endpoint == hung => Err("on it still".to_owned()),
+                let has_moved = async || match watched.borrow().as_ref() {
+                    Some(endpoint) if *endpoint == hung => Err("still on the paused node".to_owned()),
                     _ => Ok(()),
                 };
-                wait::until(BOUND, "the watch leaves the node that hangs", left).await.unwrap();
+                wait::until(WAIT_TIMEOUT, "the watch leaves the paused node", has_moved).await.unwrap();
                 cluster.resume(node).unwrap();
             }
-            Away::Killed | Away::Stopped => cluster.restart(node).await.unwrap(),
+            Outage::Killed | Outage::Stopped => cluster.restart(node).await.unwrap(),
         }
     }
-    let last = client(&cluster).unwrap().kv_put(END, "", &Put::default()).await.unwrap();
-    written.push(Told { revision: last.revision, position: 0, key: END.into(), value: Some(String::new()) });
+    let last = client(&cluster).unwrap().kv_put(END_KEY, "", &Put::default()).await.unwrap();
+    written.push(ChangeRecord { revision: last.revision, position: 0, key: END_KEY.into(), value: Some(String::new()) });
     written.sort();
-    let (told, lost) = watcher.await.unwrap().unwrap();
-    println!("{} changes, the stream was lost {lost} times", told.len());
-    if let Some(at) = (0..written.len().max(told.len())).find(|at| written.get(*at) != told.get(*at)) {
-        panic!("change {at}: written {:?}, told {:?}", written.get(at), told.get(at));
+    let (received, disconnects) = watcher.await.unwrap().unwrap();
+    println!("{} changes, {disconnects} disconnects", received.len());
+    if let Some(at) = (0..written.len().max(received.len())).find(|at| written.get(*at) != received.get(*at)) {
+        panic!("change {at}: written {:?}, received {:?}", written.get(at), received.get(at));
     }
-    assert!(lost >= ROUNDS.len(), "the watched node went {} times, noticed {lost}", ROUNDS.len());
+    assert!(disconnects >= ROUNDS.len(), "the watched node failed {} times, but the watch detected only {disconnects}", ROUNDS.len());
 }
 
-/// One whose reads and writes outlast the loss of a node.
+/// Returns a client whose request timeout outlasts the failure of a node.
 fn client(cluster: &Cluster) -> Result<Client> {
     let options = ClientOptions { request_timeout: Duration::from_secs(30), ..ClientOptions::default() };
     Ok(Client::new(cluster.endpoints(), options)?)
 }
 
-/// Watches until [`END`], and tells who sends the stream. Gives the changes, and how often the stream was
-/// lost.
-fn watch(client: Client, watched: Sender<Option<Endpoint>>) -> JoinHandle<Result<(Vec<Told>, usize), Error>> {
+/// Watches until [`END_KEY`], and publishes the endpoint that serves the stream. Returns the changes and the number of disconnects.
+fn watch(client: Client, watched: Sender<Option<Endpoint>>) -> JoinHandle<Result<(Vec<ChangeRecord>, usize), Error>> {
     tokio::spawn(async move {
         let mut watch = client.watch(WatchOptions {
             prefix: "w/".into(),
-            silence_max: Duration::from_secs(1),
+            idle_timeout: Duration::from_secs(1),
             ..WatchOptions::default()
         });
-        let (mut told, mut lost) = (Vec::new(), 0);
+        let (mut received, mut disconnects) = (Vec::new(), 0);
         loop {
             match watch.next().await? {
-                Step::Opened { endpoint, .. } => drop(watched.send_replace(Some(endpoint))),
-                Step::Lost { endpoint, reason } => {
-                    println!("lost {endpoint}: {reason}");
+                WatchUpdate::Opened { endpoint, .. } => drop(watched.send_replace(Some(endpoint))),
+                WatchUpdate::Disconnected { endpoint, reason } => {
+                    println!("lost the connection to {endpoint}: {reason}");
                     watched.send_replace(None);
-                    lost += 1;
+                    disconnects += 1;
                 }
-                Step::Event(event) => {
-                    let change = told_of(event, told.last());
-                    told.push(change);
-                    if told.last().is_some_and(|last| last.key == END) {
-                        return Ok((told, lost));
+                WatchUpdate::Event(event) => {
+                    let change = record_from_event(event, received.last());
+                    received.push(change);
+                    if received.last().is_some_and(|last| last.key == END_KEY) {
+                        return Ok((received, disconnects));
                     }
                 }
             }
@@ -129,58 +127,57 @@ fn watch(client: Client, watched: Sender<Option<Endpoint>>) -> JoinHandle<Result
     })
 }
 
-fn told_of(event: Event, before: Option<&Told>) -> Told {
-    let position = before.filter(|told| told.revision == event.revision).map_or(0, |told| told.position + 1);
+fn record_from_event(event: Event, previous: Option<&ChangeRecord>) -> ChangeRecord {
+    let position = previous.filter(|record| record.revision == event.revision).map_or(0, |record| record.position + 1);
     let value = match event.change {
         Change::Put(set) => set.value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
         Change::Delete | Change::Expire => None,
     };
-    Told { revision: event.revision, position, key: event.key, value }
+    ChangeRecord { revision: event.revision, position, key: event.key, value }
 }
 
-/// The index of the node that sends the stream, once one does.
+/// Waits until a node serves the stream, and returns its index.
 async fn wait_watched(cluster: &Cluster, watched: &Receiver<Option<Endpoint>>) -> Result<usize> {
     let endpoint =
-        wait::until(BOUND, "a stream", async || watched.borrow().clone().ok_or_else(|| "none".to_owned()));
+        wait::until(WAIT_TIMEOUT, "a stream", async || watched.borrow().clone().ok_or_else(|| "none".to_owned()));
     let endpoint = endpoint.await?;
-    cluster.endpoints().iter().position(|own| *own == endpoint).context("no such node")
+    cluster.endpoints().iter().position(|candidate| *candidate == endpoint).context("no such node")
 }
 
-/// Puts, deletes and transactions on keys of the writer's own, numbered from `first`; gives what they
-/// changed. Each has an idempotency key, so that what the client was told is what happened.
-async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Told>> {
+/// Sends puts, deletes and transactions on the writer's own keys, numbered from `first`, and returns the resulting changes. Each write has an idempotency key, so its response reflects exactly what was applied.
+async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<ChangeRecord>> {
     let mut written = Vec::new();
     for number in first..first + WRITES {
-        let once: IdempotencyKey = format!("{writer}-{number}").parse()?;
+        let request_key: IdempotencyKey = format!("{writer}-{number}").parse()?;
         let key = format!("w/{writer}/{}", number % 5);
         let value = number.to_string();
         if number % 10 == 9 {
             let second = format!("w/{writer}/t");
             let txn = Txn::new().then(Op::put(&key, value.clone())).then(Op::put(&second, value.clone()));
-            let done = client.txn(&txn.then(Op::put("other", "x")), Some(&once)).await?;
+            let response = client.txn(&txn.then(Op::put("other", "x")), Some(&request_key)).await?;
             for (position, key) in [key, second].into_iter().enumerate() {
-                written.push(Told { revision: done.revision, position, key, value: Some(value.clone()) });
+                written.push(ChangeRecord { revision: response.revision, position, key, value: Some(value.clone()) });
             }
         } else if number % 10 == 8 {
-            // A revision of its own, but without an answer that tells it: the key is put first and alone.
-            let put = Put { idempotency_key: Some(once), ..Put::default() };
-            let done = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(Told { revision: done.revision, position: 0, key: key.clone(), value: Some(value) });
+            // Put the key first, then delete it in a transaction, because a plain delete does not return its revision.
+            let put = Put { idempotency_key: Some(request_key), ..Put::default() };
+            let response = client.kv_put(&key, value.clone(), &put).await?;
+            written.push(ChangeRecord { revision: response.revision, position: 0, key: key.clone(), value: Some(value) });
             let txn = Txn::new().then(Op::delete(&key));
-            let once = format!("{writer}-{number}-delete").parse()?;
-            let done = client.txn(&txn, Some(&once)).await?;
-            written.push(Told { revision: done.revision, position: 0, key, value: None });
+            let request_key = format!("{writer}-{number}-delete").parse()?;
+            let response = client.txn(&txn, Some(&request_key)).await?;
+            written.push(ChangeRecord { revision: response.revision, position: 0, key, value: None });
         } else {
-            let put = Put { idempotency_key: Some(once), ..Put::default() };
-            let done = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(Told { revision: done.revision, position: 0, key, value: Some(value) });
+            let put = Put { idempotency_key: Some(request_key), ..Put::default() };
+            let response = client.kv_put(&key, value.clone(), &put).await?;
+            written.push(ChangeRecord { revision: response.revision, position: 0, key, value: Some(value) });
         }
     }
     Ok(written)
 }
 
 #[tokio::test]
-async fn a_watch_that_comes_too_late_is_told_so() {
+async fn watch_from_compacted_revision_fails() {
     let flags = ["--watch-history-events=10".to_owned()].to_vec();
     let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let client = client(&cluster).unwrap();
@@ -190,13 +187,13 @@ async fn a_watch_that_comes_too_late_is_told_so() {
         first = if number == 0 { written.revision } else { first };
     }
     assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
-    // Each node has a history of its own, and one that is behind would still move its oldest revision.
+    // Each node has its own history, and a lagging node would still advance its oldest revision.
     cluster.wait_converged().await.unwrap();
     let options = WatchOptions { after: Some(first.to_string()), ..WatchOptions::default() };
     let error = client.watch(options).next().await.unwrap_err();
     let Error::Compacted { oldest: Some(oldest), .. } = error else { panic!("{error:?}") };
     assert!(oldest > first, "{oldest} is not after {first}");
-    // From there on it works.
+    // Watching from the oldest revision succeeds.
     let options = WatchOptions { after: Some(oldest.to_string()), ..WatchOptions::default() };
     let event = client.watch(options).next_event().await.unwrap();
     assert!(event.revision > oldest, "{event:?}");

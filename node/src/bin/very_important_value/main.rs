@@ -1,13 +1,10 @@
 //! `very_important_value [LOCK]`: waits for a lock file, then exits with a random status 0..=99.
 //!
-//! The lock file is the first argument, else what the variable `VERY_IMPORTANT_LOCK` names, else
-//! `/tmp/very_important_value.lock`. While it is missing the program looks again after a second, three
-//! times at most. See `hearth_node::compute::very_important_value`.
+//! The lock file is the first argument, or else the value of `VERY_IMPORTANT_LOCK`, or else `/tmp/very_important_value.lock`. While it is missing, the program retries after one second, at most three times. See `hearth_node::compute::very_important_value`.
 //!
-//! What it costs is its start, thousands of times a second: so where it can it does without everything that a
-//! start consists of, see [`start`].
+//! The program runs thousands of times per second and its cost is dominated by process startup, so it skips runtime initialization where possible. See [`start`].
 #![cfg_attr(freestanding, no_main)]
-// Else loops over bytes may become calls of the C library, which is not there.
+// Otherwise byte loops may be compiled to calls into libc, which is not linked.
 #![cfg_attr(freestanding, no_builtins)]
 
 #[cfg(freestanding)]

@@ -1,28 +1,26 @@
-//! The inner loop of [`Draws::sum`](crate::compute::cpu::draws::Draws::sum), once for each instruction set.
+//! The inner loop of [`Sampler::sum`](crate::compute::cpu::draws::Sampler::sum), implemented for each instruction set.
 //!
-//! Every kernel makes the same steps with the same lanes and gives the same numbers: which one runs is seen
-//! only in the time that it takes. Before a vector kernel is used it has to prove that on this very
-//! processor, so that a mistake in a kernel that few machines run cannot become wrong answers there.
+//! All kernels produce identical results from the same lanes and differ only in speed. A vector kernel is checked against the portable kernel on the current CPU before use, so that a bug in a rarely used kernel cannot cause wrong results.
 
 use std::fmt;
 use std::sync::OnceLock;
 
-use crate::compute::cpu::lanes::{Block, DRAW_MAX, LANES, Lanes, Run, STEP_VALUES, STEPS_MAX, next};
+use crate::compute::cpu::lanes::{Block, SAMPLE_MAX, LANES, Lanes, KernelFn, STEP_VALUES, STEPS_MAX, next};
 #[cfg(target_arch = "x86_64")]
 use crate::compute::cpu::vector;
 
-/// An instruction set that this processor has.
+/// An implementation of the inner loop for an instruction set that this CPU supports.
 #[derive(Clone, Copy)]
 pub struct Kernel {
     name: &'static str,
-    run: Run,
+    run: KernelFn,
 }
 
 impl Kernel {
-    /// Runs on any processor: eight bytes at once in ordinary registers.
+    /// The kernel for any CPU. It processes eight bytes at a time in general-purpose registers.
     pub const PORTABLE: Self = Self { name: "portable", run: portable };
 
-    /// All that this processor has, the fastest first, portable last.
+    /// Returns all kernels this CPU supports, fastest first and portable last.
     pub fn available() -> Vec<Self> {
         let kernels = [
             #[cfg(target_arch = "x86_64")]
@@ -34,32 +32,32 @@ impl Kernel {
         kernels.into_iter().flatten().collect()
     }
 
-    /// The fastest one that agrees with the portable one.
+    /// Returns the fastest kernel whose output matches the portable kernel's.
     pub fn fastest() -> Self {
         static FASTEST: OnceLock<Kernel> = OnceLock::new();
         let choose = || {
             let mut kernels = Self::available().into_iter();
-            kernels.find(|kernel| kernel.agrees()).unwrap_or(Self::PORTABLE)
+            kernels.find(|kernel| kernel.matches_portable()).unwrap_or(Self::PORTABLE)
         };
         *FASTEST.get_or_init(choose)
     }
 
-    /// `AVX-512`, `AVX2` or `portable`.
+    /// Returns `AVX-512`, `AVX2` or `portable`.
     pub fn name(self) -> &'static str {
         self.name
     }
 
-    /// Makes up to [`STEPS_MAX`] steps.
-    pub(super) fn block(self, lanes: &mut Lanes, steps: u32) -> Block {
+    /// Runs up to [`STEPS_MAX`] steps.
+    pub(super) fn run_block(self, lanes: &mut Lanes, steps: u32) -> Block {
         debug_assert!(steps <= STEPS_MAX);
         let block = (self.run)(lanes, steps);
         debug_assert!(block.rejected <= steps * STEP_VALUES);
         block
     }
 
-    /// Whether it gives what the portable one gives, sums and states, for some numbers of steps.
-    fn agrees(self) -> bool {
-        // Any state will do that has ones and zeros everywhere.
+    /// Returns whether this kernel produces the same sums and states as the portable kernel for several step counts.
+    fn matches_portable(self) -> bool {
+        // Any state with well-mixed bits will do.
         let mut seed = 0x243f_6a88_85a3_08d3_u64;
         let mut lanes = Lanes(std::array::from_fn(|_| {
             std::array::from_fn(|_| {
@@ -67,12 +65,12 @@ impl Kernel {
                 seed ^ (seed >> 29)
             })
         }));
-        let mut same = lanes.clone();
+        let mut reference = lanes.clone();
         let agrees = [1, 2, 63, STEPS_MAX].into_iter().all(|steps| {
-            self.block(&mut lanes, steps) == Self::PORTABLE.block(&mut same, steps) && lanes == same
+            self.run_block(&mut lanes, steps) == Self::PORTABLE.run_block(&mut reference, steps) && lanes == reference
         });
         if !agrees {
-            tracing::error!(kernel = self.name, "this kernel of /cpu is wrong on this processor; not used");
+            tracing::error!(kernel = self.name, "this /cpu kernel produces wrong results on this CPU and is disabled");
         }
         agrees
     }
@@ -84,18 +82,17 @@ impl fmt::Debug for Kernel {
     }
 }
 
-/// Lane by lane, so that the state stays in registers; the eight bytes of a word are handled at once (L.
-/// Lamport, "Multiple byte processing with full-word instructions", CACM 18(8), 1975).
+/// Processes one lane at a time so that its state stays in registers, and handles the eight bytes of a word at once (L. Lamport, "Multiple byte processing with full-word instructions", CACM 18(8), 1975).
 fn portable(lanes: &mut Lanes, steps: u32) -> Block {
     let mut block = Block { sum: 0, rejected: 0 };
     for lane in 0..LANES {
         let mut words = lanes.0.map(|row| row[lane]);
-        let mut left = steps;
-        while left > 0 {
-            let words_now = left.min(WORDS_MAX);
-            left -= words_now;
+        let mut remaining = steps;
+        while remaining > 0 {
+            let batch_words = remaining.min(WORDS_MAX);
+            remaining -= batch_words;
             let (mut pairs, mut rejected) = (0, 0);
-            for _ in 0..words_now {
+            for _ in 0..batch_words {
                 let (kept, above) = accept(next(&mut words));
                 pairs += (kept & EVEN_BYTES) + (kept >> 8 & EVEN_BYTES);
                 rejected += above;
@@ -110,43 +107,42 @@ fn portable(lanes: &mut Lanes, steps: u32) -> Block {
     block
 }
 
-/// How many words are summed before the sums in parts of a word are added up.
+/// Maximum number of words to accumulate before the packed partial sums are reduced.
 const WORDS_MAX: u32 = 31;
 
-/// How many values a word holds.
+/// Number of values in a word.
 const WORD_BYTES: u32 = 8;
 
 /// Every other byte of a word: the low bytes of its 16-bit quarters.
 const EVEN_BYTES: u64 = 0x00ff_00ff_00ff_00ff;
 
-/// One in each byte of a word.
+/// A 1 in each byte of a word.
 const ONES: u64 = 0x0101_0101_0101_0101;
 
 const _: () = {
     // The sum of all quarters fits into a quarter, and the number of rejected values into a byte.
-    assert!(WORDS_MAX * WORD_BYTES * DRAW_MAX as u32 <= u16::MAX as u32);
+    assert!(WORDS_MAX * WORD_BYTES * SAMPLE_MAX as u32 <= u16::MAX as u32);
     assert!(WORDS_MAX * WORD_BYTES <= u8::MAX as u32);
 };
 
-/// Takes the low seven bits of each byte; returns the values, with 0 for those above [`DRAW_MAX`], and a 1 in
-/// each byte whose value was above.
+/// Takes the low seven bits of each byte. Returns the values, with those above [`SAMPLE_MAX`] zeroed, and a word with a 1 in each rejected byte.
 #[inline(always)]
 fn accept(word: u64) -> (u64, u64) {
     let values = word & (0x7f * ONES);
     // Adding 27 carries values above 100 into the top bit of their byte, and no further.
-    let top = (values + (127 - DRAW_MAX as u64) * ONES) & (0x80 * ONES);
+    let top = (values + (127 - SAMPLE_MAX as u64) * ONES) & (0x80 * ONES);
     let above = top >> 7;
     // 0x80 - 0x01 = 0x7f: a mask for the seven bits of each rejected value.
     (values & !(top - above), above)
 }
 
-/// The sum of the four 16-bit quarters, which must fit into one: the product gathers it in the highest.
+/// Returns the sum of the four 16-bit quarters, which must fit in 16 bits. The multiplication accumulates it in the highest quarter.
 #[allow(clippy::cast_possible_truncation, reason = "the shift leaves 16 bits")]
 fn add_quarters(word: u64) -> u32 {
     (word.wrapping_mul(0x0001_0001_0001_0001) >> 48) as u32
 }
 
-/// The sum of the eight bytes, which must fit into one.
+/// Returns the sum of the eight bytes, which must fit in one byte.
 #[allow(clippy::cast_possible_truncation, reason = "the shift leaves 8 bits")]
 fn add_bytes(word: u64) -> u32 {
     (word.wrapping_mul(ONES) >> 56) as u32

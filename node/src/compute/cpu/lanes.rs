@@ -1,34 +1,34 @@
-//! Eight generators side by side, and what some steps of them come to: what all kernels work on.
+//! The state of eight parallel generators and the result type, shared by all kernels.
 
-/// The largest integer: draws are uniform on `0..=DRAW_MAX`.
-pub const DRAW_MAX: u8 = 100;
+/// Maximum sample value. Samples are uniform on `0..=SAMPLE_MAX`.
+pub const SAMPLE_MAX: u8 = 100;
 
-/// Generators side by side: xoshiro256++, see [`draws`](crate::compute::cpu::draws).
+/// Number of parallel xoshiro256++ generators. See [`Sampler`](crate::compute::cpu::draws::Sampler).
 pub(super) const LANES: usize = 8;
 
-/// Values, rejected ones included, that a step gives.
+/// Number of values per step, including rejected values.
 pub(super) const STEP_VALUES: u32 = 64;
 
-/// Steps that a kernel makes at once: it counts rejected values in bytes.
+/// Maximum number of steps per kernel call, because kernels count rejected values in bytes.
 pub(super) const STEPS_MAX: u32 = 255;
 
 const _: () = {
     assert!(STEP_VALUES as usize == LANES * size_of::<u64>());
     assert!(STEPS_MAX <= u8::MAX as u32);
-    // Seven bits hold every value, and two values that are kept fit into a byte together.
-    assert!(DRAW_MAX <= 127 && DRAW_MAX as u32 * 2 <= u8::MAX as u32);
+    // Every value fits in seven bits, and the sum of two accepted values fits in a byte.
+    assert!(SAMPLE_MAX <= 127 && SAMPLE_MAX as u32 * 2 <= u8::MAX as u32);
 };
 
 /// The state of the generators: word `w` of lane `l` is `0[w][l]`, so that a vector holds the same word of
 /// several lanes.
 ///
-/// Invariant: no lane is all zeros, from which xoshiro would never leave.
+/// Invariant: no lane is all zeros, which is a fixed point of xoshiro.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[repr(align(64))]
 pub(super) struct Lanes(pub(super) [[u64; LANES]; 4]);
 
 impl Lanes {
-    /// Lanes from a source of random words.
+    /// Seeds the lanes from a source of random words.
     pub(super) fn from_words<E>(mut word: impl FnMut() -> Result<u64, E>) -> Result<Self, E> {
         let mut lanes = [[0; LANES]; 4];
         for lane in 0..LANES {
@@ -44,7 +44,7 @@ impl Lanes {
         Ok(Self(lanes))
     }
 
-    /// Steps every lane and gives the eight results.
+    /// Advances every lane and returns the eight results.
     pub(super) fn step(&mut self) -> [u64; LANES] {
         std::array::from_fn(|lane| {
             let mut words = self.0.map(|row| row[lane]);
@@ -57,7 +57,7 @@ impl Lanes {
     }
 }
 
-/// One step of xoshiro256++, from the authors' reference code (prng.di.unimi.it/xoshiro256plusplus.c).
+/// Runs one step of xoshiro256++, following the authors' reference code (prng.di.unimi.it/xoshiro256plusplus.c).
 #[inline(always)]
 pub(super) fn next(s: &mut [u64; 4]) -> u64 {
     let result = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);
@@ -71,14 +71,14 @@ pub(super) fn next(s: &mut [u64; 4]) -> u64 {
     result
 }
 
-/// What a kernel found in some steps.
+/// The result of running a kernel for a number of steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Block {
-    /// Of the values that are kept.
+    /// Sum of the accepted values.
     pub(super) sum: u32,
-    /// How many values are not.
+    /// Number of rejected values.
     pub(super) rejected: u32,
 }
 
-/// Makes so many steps, at most [`STEPS_MAX`].
-pub(super) type Run = fn(&mut Lanes, u32) -> Block;
+/// A kernel function. It runs the given number of steps, at most [`STEPS_MAX`].
+pub(super) type KernelFn = fn(&mut Lanes, u32) -> Block;

@@ -1,11 +1,6 @@
-//! `/cpu`: the sum of 100,000 random integers, really drawn for each answer.
+//! `/cpu`: the sum of 100,000 random integers, freshly sampled for each response.
 //!
-//! While the node has nothing better to do, a sum is computed where it was asked for: it takes 6 µs, half of
-//! what its request takes, and handing it to another thread and back would cost almost as much. When the store is
-//! being written to ([`Urgency::InSpareTime`]), on a processor without vectors, or for many sums at once, threads of
-//! their own compute, which are nicer than the asynchronous ones. Then it is the order of the two that counts: while
-//! callers wait for sums, the asynchronous threads have little to do, and consensus finds them free. For that, results
-//! out of the pool come that way too.
+//! Normally a sum is computed inline on the requesting thread. It takes 6 µs, half the cost of the request, and a handoff to another thread would cost almost as much. Dedicated worker threads with a lower priority than the async threads are used instead while the store is handling writes ([`CpuPriority::Background`]), on CPUs without vector instructions, and for batches. Callers then wait on the workers, which leaves the async threads free for consensus. For the same reason, precomputed results also go through the workers in that case.
 
 pub mod draws;
 pub mod kernel;
@@ -21,96 +16,90 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::compute::cpu::draws::Draws;
-use crate::compute::pool::{Answer, ComputeMetrics, Pool, PoolConfig, Source};
-use crate::compute::workers::{Refused, Workers, be_nice};
+use crate::compute::cpu::draws::Sampler;
+use crate::compute::pool::{ComputeResult, ComputeMetrics, Pool, PoolConfig, Source};
+use crate::compute::workers::{JobError, Workers, lower_priority};
 use crate::compute::{NICENESS, PRODUCER_NICENESS, PRODUCER_TICK};
 
-/// Sums that a producer computes at once, in half a millisecond.
+/// Number of sums the producer computes per batch, which takes half a millisecond.
 const BATCH: usize = 64;
 
-/// Sums for callers that a thread takes on at once, for as much work as a batch of a producer at most.
-const JOBS_AT_ONCE: usize = 16;
+/// Maximum number of jobs a worker takes at once. They amount to at most one producer batch of work.
+const WORKER_BATCH_JOBS: usize = 16;
 
-/// Sums that take longer are not computed on the asynchronous threads.
-const AT_ONCE_MAX: Duration = Duration::from_micros(20);
+/// Maximum duration of a sum that may be computed on the async threads.
+const INLINE_DURATION_MAX: Duration = Duration::from_micros(20);
 
-/// How long a thread rests after each batch of sums in spare time. What comes of a sum, its answer and the next
-/// request of who got it, is work of the asynchronous threads, before which nothing makes way: without a pause they
-/// take it up one after the other, until the scheduler's tick ends that after 4 ms. And while a nice thread has
-/// work, Linux does not look whether threads wait for another processor; when the thread rests, it does.
-const SPARE_TIME_REST: Duration = Duration::from_millis(2);
+/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async threads (the response and the client's next request), and nothing preempts them: without a pause they process it back to back until the 4 ms scheduler tick. Linux also does not pull waiting threads from other CPUs while a low-priority thread is runnable, but does when that thread sleeps.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
 
-/// What a refused caller is asked to wait: the queue is worked off in much less, and HTTP's `Retry-After`
-/// counts whole seconds.
+/// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has a resolution of one second.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Limits of `/cpu`.
 #[derive(Debug, Clone)]
 pub struct CpuConfig {
-    /// `compute.cpu.threads`: how many threads compute, at least 1. More than there are cores gain nothing.
+    /// `compute.cpu.threads`: number of worker threads, at least 1. More threads than cores bring no benefit.
     pub threads: usize,
-    /// `compute.cpu.waiting_max`: how many sums may wait; further callers are refused. A core computes about
-    /// 100,000 a second.
+    /// `compute.cpu.waiting_max`: maximum number of queued sums. Further requests are rejected. One core computes about 100,000 sums per second.
     pub waiting_max: usize,
-    /// `compute.cpu.pool` and its bounds.
+    /// `compute.cpu.pool` and its limits.
     pub pool: PoolConfig,
 }
 
-/// Whether there is something more important than a sum.
+/// The scheduling priority of a sum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
-    /// No: the sum is computed on the thread that asks, if that is quick.
-    AtOnce,
-    /// Yes: the sum is computed when nothing else wants the processor, and not one after the other.
-    InSpareTime,
+pub enum CpuPriority {
+    /// The sum is computed on the calling thread if this CPU is fast enough.
+    Immediate,
+    /// The sum is computed only when the CPU is otherwise idle, with pauses between batches.
+    Background,
 }
 
-impl Urgency {
-    fn rest(self) -> Duration {
+impl CpuPriority {
+    fn pause(self) -> Duration {
         match self {
-            Self::AtOnce => Duration::ZERO,
-            Self::InSpareTime => SPARE_TIME_REST,
+            Self::Immediate => Duration::ZERO,
+            Self::Background => BACKGROUND_PAUSE,
         }
     }
 }
 
-/// Why there is no sum.
+/// An error computing a sum.
 #[derive(Debug, thiserror::Error)]
 pub enum CpuError {
-    /// As many callers wait as may.
-    #[error("too many callers wait for a sum; try again in {retry_after:?}")]
+    /// The queue is full.
+    #[error("the /cpu queue is full; retry in {retry_after:?}")]
     Overloaded {
-        /// When the queue will have been worked off.
+        /// Time after which the queue will have drained.
         retry_after: Duration,
     },
-    /// The computing thread ended.
-    #[error("the computing thread ended")]
-    Lost,
+    /// The worker thread exited.
+    #[error("the compute worker thread exited")]
+    WorkerExited,
 }
 
-/// Why [`Cpu`] cannot be made.
+/// An error creating a [`Cpu`].
 #[derive(Debug, thiserror::Error)]
 pub enum CpuSetupError {
-    /// A configuration key has a value that cannot be used.
-    #[error("{0} is zero")]
+    /// The named setting is zero.
+    #[error("{0} must be greater than zero")]
     Zero(&'static str),
-    /// The operating system gave no randomness to seed the generators.
-    #[error("no randomness: {0}")]
+    /// The operating system provided no randomness to seed the generators.
+    #[error("cannot seed the random number generators: {0}")]
     Randomness(#[source] rand::rngs::SysError),
-    /// The operating system started no threads.
-    #[error("cannot start the computing threads: {0}")]
+    /// The threads could not be spawned.
+    #[error("cannot start the compute worker threads: {0}")]
     Threads(#[source] io::Error),
 }
 
 /// Computes sums for callers.
 pub struct Cpu {
-    /// Each thread has its own generators, so that none waits for another.
-    workers: Arc<Workers<Draws>>,
+    /// Each worker has its own generators, so workers never contend.
+    workers: Arc<Workers<Sampler>>,
     pool: Arc<Pool<u32>>,
-    /// For the asynchronous threads: one for each, so that one is free whenever one of them looks. None when sums
-    /// are slow on this processor. Std mutexes: held for one sum, never across an await, and never waited for.
-    at_once: Vec<Mutex<Draws>>,
+    /// Samplers for inline use, one per async thread so that one is always free. Empty if sums are slow on this CPU. The std mutexes are held for one sum, never across an await, and are never waited on.
+    inline_samplers: Vec<Mutex<Sampler>>,
 }
 
 impl Cpu {
@@ -125,90 +114,89 @@ impl Cpu {
         if config.waiting_max == 0 {
             return Err(CpuSetupError::Zero("compute.cpu.waiting_max"));
         }
-        let draws: Result<Vec<_>, _> = (0..config.threads).map(|_| Draws::from_system()).collect();
+        let draws: Result<Vec<_>, _> = (0..config.threads).map(|_| Sampler::from_system()).collect();
         let draws = draws.map_err(CpuSetupError::Randomness)?;
-        let workers = Workers::start("cpu", NICENESS, config.waiting_max, JOBS_AT_ONCE, draws)
+        let workers = Workers::start("cpu", NICENESS, config.waiting_max, WORKER_BATCH_JOBS, draws)
             .map_err(CpuSetupError::Threads)?;
         let (workers, pool) = (Arc::new(workers), Arc::new(Pool::new(config.pool, metrics.endpoint("cpu"))));
         if config.pool.size > 0 {
-            let draws = Draws::from_system().map_err(CpuSetupError::Randomness)?;
+            let draws = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
             let (workers, pool) = (workers.clone(), pool.clone());
             let producer = thread::Builder::new().name("cpu-ahead".to_owned());
             producer.spawn(move || produce(&pool, &workers, draws)).map_err(CpuSetupError::Threads)?;
         }
-        Ok(Self { workers, pool, at_once: at_once()? })
+        Ok(Self { workers, pool, inline_samplers: create_inline_samplers()? })
     }
 
-    /// A sum drawn for this call, or ahead for nobody else. Refused at once when the queue is full; dropping
-    /// the future leaves it.
+    /// Returns a sum that is computed for this call, or precomputed and used only once. Fails immediately if the queue is full. Dropping the future removes the request from the queue.
     ///
     /// # Errors
     /// See [`CpuError`].
-    pub async fn answer(&self, urgency: Urgency) -> Result<Answer<u32>, CpuError> {
-        if urgency == Urgency::AtOnce
-            && let Some(answer) = self.answer_at_once()
+    pub async fn sum(&self, priority: CpuPriority) -> Result<ComputeResult<u32>, CpuError> {
+        if priority == CpuPriority::Immediate
+            && let Some(result) = self.try_sum_inline()
         {
-            return Ok(answer);
+            return Ok(result);
         }
         let pool = Arc::clone(&self.pool);
-        let answer = move |draws: &mut Draws| match pool.take() {
-            Some(value) => Answer { value, source: Source::Pool },
-            None => Answer { value: draws.sum(), source: Source::Live },
+        let result = move |sampler: &mut Sampler| match pool.take() {
+            Some(value) => ComputeResult { value, source: Source::Pool },
+            None => ComputeResult { value: sampler.sum(), source: Source::Live },
         };
-        let answer = self.workers.run(1, urgency.rest(), answer).await.map_err(error)?;
-        if answer.source == Source::Live {
+        let result = self.workers.run(1, priority.pause(), result).await.map_err(to_cpu_error)?;
+        if result.source == Source::Live {
             self.pool.count_live();
         }
-        Ok(answer)
+        Ok(result)
     }
 
-    /// Without another thread. Never waits.
-    fn answer_at_once(&self) -> Option<Answer<u32>> {
+    /// Returns a sum without using a worker thread. Never blocks.
+    fn try_sum_inline(&self) -> Option<ComputeResult<u32>> {
         if let Some(value) = self.pool.take() {
-            return Some(Answer { value, source: Source::Pool });
+            return Some(ComputeResult { value, source: Source::Pool });
         }
-        for draws in &self.at_once {
-            let mut draws = match draws.try_lock() {
-                Ok(draws) => draws,
+        for sampler in &self.inline_samplers {
+            let mut sampler = match sampler.try_lock() {
+                Ok(sampler) => sampler,
                 Err(TryLockError::WouldBlock) => continue,
-                // Whatever state a sum is left in, the next one begins with it.
+                // Any generator state left by a panic is a valid starting point.
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             };
             self.pool.count_live();
-            return Some(Answer { value: draws.sum(), source: Source::Live });
+            return Some(ComputeResult { value: sampler.sum(), source: Source::Live });
         }
         None
     }
 
-    /// So many sums drawn for this call. The pool is not asked: it is for those who want one, at once.
+    /// Computes `count` sums for this call. The pool is reserved for single-sum requests and is not used.
     ///
     /// # Errors
     /// See [`CpuError`].
-    pub async fn answers(&self, count: usize, urgency: Urgency) -> Result<Answer<Vec<u32>>, CpuError> {
-        let sums = move |draws: &mut Draws| (0..count).map(|_| draws.sum()).collect();
-        let value = self.workers.run(count, urgency.rest(), sums).await.map_err(error)?;
+    pub async fn sums(&self, count: usize, priority: CpuPriority) -> Result<ComputeResult<Vec<u32>>, CpuError> {
+        let sums = move |sampler: &mut Sampler| (0..count).map(|_| sampler.sum()).collect();
+        let value = self.workers.run(count, priority.pause(), sums).await.map_err(to_cpu_error)?;
         self.pool.count_live();
-        Ok(Answer { value, source: Source::Live })
+        Ok(ComputeResult { value, source: Source::Live })
     }
 }
 
-/// What computes at once, if that is quick here.
-fn at_once() -> Result<Vec<Mutex<Draws>>, CpuSetupError> {
-    let mut draws = Draws::from_system().map_err(CpuSetupError::Randomness)?;
+/// Creates the samplers for inline use, or none if this CPU is too slow.
+fn create_inline_samplers() -> Result<Vec<Mutex<Sampler>>, CpuSetupError> {
+    let mut sampler = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
     let sum = || {
-        let begun = Instant::now();
-        std::hint::black_box(draws.sum());
-        begun.elapsed()
+        let started = Instant::now();
+        std::hint::black_box(sampler.sum());
+        started.elapsed()
     };
-    // The quickest of some: the others were disturbed.
-    let took = std::iter::repeat_with(sum).take(10).min().unwrap_or_default();
-    if took > AT_ONCE_MAX {
+    // Use the fastest of several runs to exclude noise.
+    let fastest = std::iter::repeat_with(sum).take(10).min().unwrap_or_default();
+    if fastest > INLINE_DURATION_MAX {
         return Ok(Vec::new());
     }
-    // As many as Tokio has threads.
+    // One per Tokio worker thread.
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
-    let draws = (0..threads).map(|_| Draws::from_system().map(Mutex::new));
-    draws.collect::<Result<_, _>>().map_err(CpuSetupError::Randomness)
+    let sampler = (0..threads).map(|_| Sampler::from_system().map(Mutex::new));
+    sampler.collect::<Result<_, _>>().map_err(CpuSetupError::Randomness)
 }
 
 impl Drop for Cpu {
@@ -217,32 +205,32 @@ impl Drop for Cpu {
     }
 }
 
-fn error(refused: Refused) -> CpuError {
-    match refused {
-        Refused::Full => CpuError::Overloaded { retry_after: RETRY_AFTER },
-        Refused::Lost => CpuError::Lost,
+fn to_cpu_error(rejection: JobError) -> CpuError {
+    match rejection {
+        JobError::Full => CpuError::Overloaded { retry_after: RETRY_AFTER },
+        JobError::Lost => CpuError::WorkerExited,
     }
 }
 
-/// Keeps the pool full, in small portions, while nobody waits for a sum, until it is closed.
-fn produce(pool: &Pool<u32>, workers: &Workers<Draws>, mut draws: Draws) {
-    be_nice(PRODUCER_NICENESS);
+/// Refills the pool in small batches while the workers are idle, until the pool is closed.
+fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
+    lower_priority(PRODUCER_NICENESS);
     loop {
         let missing = pool.missing();
         let pause = if missing > 0 && workers.is_idle() {
-            let begun = thread_time();
-            pool.fill((0..missing.min(BATCH)).map(|_| draws.sum()).collect::<Vec<_>>());
-            pool.config().rest_after(thread_time().saturating_sub(begun))
+            let started = thread_time();
+            pool.fill((0..missing.min(BATCH)).map(|_| sampler.sum()).collect::<Vec<_>>());
+            pool.config().pause_after(thread_time().saturating_sub(started))
         } else {
             PRODUCER_TICK
         };
-        if !pool.rest(pause) {
+        if !pool.sleep(pause) {
             return;
         }
     }
 }
 
-/// How much of a processor this thread has used.
+/// Returns the CPU time this thread has used.
 fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
@@ -258,66 +246,66 @@ mod tests {
         Cpu::new(&CpuConfig { threads: 2, waiting_max: 10, pool }, &metrics).unwrap()
     }
 
-    /// Within ten standard deviations, of 9,220.
+    /// Returns whether `sum` is within ten standard deviations (9,220 each) of the mean.
     fn plausible(sum: u32) -> bool {
         sum.abs_diff(5_000_000) < 92_200
     }
 
     #[tokio::test]
-    async fn answers_differ_and_are_plausible() {
+    async fn sums_differ_and_are_plausible() {
         let cpu = cpu(PoolConfig::OFF);
-        let (one, two) = tokio::join!(cpu.answer(Urgency::AtOnce), cpu.answer(Urgency::InSpareTime));
+        let (one, two) = tokio::join!(cpu.sum(CpuPriority::Immediate), cpu.sum(CpuPriority::Background));
         let (one, two) = (one.unwrap(), two.unwrap());
         // Equal sums have a probability of 1 in 30,000.
         assert!(plausible(one.value) && plausible(two.value), "{one:?} {two:?}");
-        let three = cpu.answer(Urgency::AtOnce).await.unwrap();
+        let three = cpu.sum(CpuPriority::Immediate).await.unwrap();
         assert!(one != two || two != three);
         assert_eq!(three.source, Source::Live);
     }
 
     #[tokio::test]
-    async fn a_sum_in_spare_time_leaves_the_asynchronous_thread() {
+    async fn background_sum_runs_on_worker_thread() {
         let mut cpu = cpu(PoolConfig::OFF);
         let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
-        let ready = |cpu: &Cpu, urgency, context: &mut _| {
-            let mut answer = Box::pin(cpu.answer(urgency));
-            answer.as_mut().poll(context).is_ready()
+        let ready = |cpu: &Cpu, priority, context: &mut _| {
+            let mut future = Box::pin(cpu.sum(priority));
+            future.as_mut().poll(context).is_ready()
         };
-        // As on a processor without vectors: nothing is quick enough.
-        cpu.at_once.clear();
-        assert!(!ready(&cpu, Urgency::AtOnce, &mut no_waker));
-        cpu.at_once.push(Mutex::new(Draws::from_system().unwrap()));
-        assert!(ready(&cpu, Urgency::AtOnce, &mut no_waker));
-        assert!(!ready(&cpu, Urgency::InSpareTime, &mut no_waker));
-        // Never waits for another one: that is what the threads are for.
-        let held = cpu.at_once[0].lock().unwrap();
-        assert!(!ready(&cpu, Urgency::AtOnce, &mut no_waker));
+        // Simulate a CPU without vector instructions, which is too slow for inline sums.
+        cpu.inline_samplers.clear();
+        assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
+        cpu.inline_samplers.push(Mutex::new(Sampler::from_system().unwrap()));
+        assert!(ready(&cpu, CpuPriority::Immediate, &mut no_waker));
+        assert!(!ready(&cpu, CpuPriority::Background, &mut no_waker));
+        // A busy inline sampler is never waited for: the sum goes to a worker.
+        let held = cpu.inline_samplers[0].lock().unwrap();
+        assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
         drop(held);
     }
 
     #[tokio::test]
-    async fn many_answers_at_once() {
-        let answer = cpu(PoolConfig::OFF).answers(1000, Urgency::AtOnce).await.unwrap();
-        assert_eq!((answer.value.len(), answer.source), (1000, Source::Live));
-        assert!(answer.value.iter().all(|sum| plausible(*sum)), "{:?}", answer.value);
-        let mut distinct = answer.value.clone();
+    async fn computes_batch_of_sums() {
+        let batch = cpu(PoolConfig::OFF).sums(1000, CpuPriority::Immediate).await.unwrap();
+        assert_eq!((batch.value.len(), batch.source), (1000, Source::Live));
+        assert!(batch.value.iter().all(|sum| plausible(*sum)), "{:?}", batch.value);
+        let mut distinct = batch.value.clone();
         distinct.sort_unstable();
         distinct.dedup();
-        // 1,000 draws from about 40,000 likely values have some 15 equal pairs.
+        // 1,000 samples from about 40,000 likely values contain about 15 equal pairs.
         assert!(distinct.len() > 900, "{}", distinct.len());
     }
 
     #[tokio::test]
-    async fn the_pool_is_filled_drained_and_filled_again() {
+    async fn pool_refills_after_draining() {
         let size = 100;
         let cpu = cpu(PoolConfig { size, age_max: Duration::from_secs(3600), cpu_percent: 100 });
         for _ in 0..3 {
             while cpu.pool.missing() > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            for urgency in [Urgency::AtOnce, Urgency::InSpareTime] {
-                // The producer may hold the lock just now; then the answer is live.
-                while cpu.answer(urgency).await.unwrap().source == Source::Live {}
+            for priority in [CpuPriority::Immediate, CpuPriority::Background] {
+                // If the producer holds the lock at this moment, the result is computed live.
+                while cpu.sum(priority).await.unwrap().source == Source::Live {}
             }
             while cpu.pool.take().is_some() {}
         }

@@ -1,38 +1,37 @@
-//! The kernels for AVX2 and AVX-512, and the one place that may call them.
+//! The AVX2 and AVX-512 kernels.
 //!
-//! `unsafe` is here because a function for an instruction set may only run on a processor that has it. It is
-//! confined to the two functions that look first, and hands nothing out that could be called otherwise.
+//! Calling a function compiled for an instruction set is `unsafe`, because the CPU must support it. Such calls are confined to the two functions that detect the CPU features first, and the kernels are not reachable in any other way.
 #![allow(unsafe_code, reason = "instruction sets are checked at run time")]
 
 use std::arch::is_x86_feature_detected;
 use std::arch::x86_64::*;
 
-use crate::compute::cpu::lanes::{Block, DRAW_MAX, LANES, Lanes, Run};
+use crate::compute::cpu::lanes::{Block, SAMPLE_MAX, LANES, Lanes, KernelFn};
 
-/// The kernel for AVX-512, if this processor has the two parts of it that the kernel needs.
-pub(super) fn avx512() -> Option<Run> {
-    let run: Run = |lanes, steps| {
-        // SAFETY: this closure is handed out only where the features that the function needs were found.
+/// Returns the AVX-512 kernel if this CPU supports AVX-512F and AVX-512BW.
+pub(super) fn avx512() -> Option<KernelFn> {
+    let run: KernelFn = |lanes, steps| {
+        // SAFETY: this closure is returned only if the required CPU features were detected.
         unsafe { avx512_block(lanes, steps) }
     };
     (is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512bw")).then_some(run)
 }
 
-/// The kernel for AVX2, if this processor has it.
-pub(super) fn avx2() -> Option<Run> {
-    let run: Run = |lanes, steps| {
-        // SAFETY: this closure is handed out only where the feature that the function needs was found.
+/// Returns the AVX2 kernel if this CPU supports AVX2.
+pub(super) fn avx2() -> Option<KernelFn> {
+    let run: KernelFn = |lanes, steps| {
+        // SAFETY: this closure is returned only if the required CPU feature was detected.
         unsafe { avx2_block(lanes, steps) }
     };
     is_x86_feature_detected!("avx2").then_some(run)
 }
 
-/// 128 - 1: the seven bits of a value.
+/// Mask for the seven bits of a value.
 const VALUE_BITS: i8 = 0x7f;
 #[allow(clippy::cast_possible_wrap, reason = "values have seven bits")]
-const MAX: i8 = DRAW_MAX as i8;
+const MAX: i8 = SAMPLE_MAX as i8;
 
-/// All eight lanes in one vector.
+/// Processes all eight lanes in one vector.
 #[target_feature(enable = "avx512f,avx512bw")]
 fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     let load = |row: &[u64; LANES]| {
@@ -59,26 +58,25 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
         sums = _mm512_add_epi64(sums, _mm512_sad_epu8(_mm512_maskz_mov_epi8(keep, values), zero));
     }
     for (row, vector) in lanes.0.iter_mut().zip([s0, s1, s2, s3]) {
-        // SAFETY: the row is 64 bytes, as the vector, and the store does not ask for alignment.
+        // SAFETY: the row and the vector are both 64 bytes, and the store needs no alignment.
         unsafe { _mm512_storeu_si512(row.as_mut_ptr().cast(), vector) };
     }
-    Block { sum: add_up(&[_mm512_reduce_add_epi64(sums)]), rejected: steps * 64 - kept }
+    Block { sum: sum_parts(&[_mm512_reduce_add_epi64(sums)]), rejected: steps * 64 - kept }
 }
 
-/// Four lanes in each of two vectors: what one waits for, the other works in.
+/// Processes four lanes in each of two vectors, so that work on one hides the latency of the other.
 #[target_feature(enable = "avx2")]
 fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
     let mut state: [[__m256i; 4]; 2] = std::array::from_fn(|half| {
         lanes.0.each_ref().map(|row| {
-            // SAFETY: the row is 64 bytes, of which each half takes 32, and the load does not ask for
-            // alignment.
+            // SAFETY: the row is 64 bytes, each half reads 32 of them, and the load needs no alignment.
             unsafe { _mm256_loadu_si256(row.as_ptr().add(half * 4).cast()) }
         })
     });
     let zero = _mm256_setzero_si256();
     let (bits, max) = (_mm256_set1_epi8(VALUE_BITS), _mm256_set1_epi8(MAX));
     let mut sums = zero;
-    // Each byte counts the rejected values of its place: at most STEPS_MAX.
+    // Each byte counts the rejected values at its position, at most STEPS_MAX.
     let mut rejected = [zero; 2];
     for _ in 0..steps {
         let mut kept = [zero; 2];
@@ -102,22 +100,22 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
             *rejected = _mm256_sub_epi8(*rejected, above);
             *kept = _mm256_andnot_si256(above, values);
         }
-        // Two kept values fit into a byte together.
+        // The sum of two accepted values fits in a byte.
         sums = _mm256_add_epi64(sums, _mm256_sad_epu8(_mm256_add_epi8(kept[0], kept[1]), zero));
     }
     for (half, state) in state.into_iter().enumerate() {
         for (row, vector) in lanes.0.iter_mut().zip(state) {
-            // SAFETY: as for the load.
+            // SAFETY: the row is 64 bytes, each half writes 32 of them, and the store needs no alignment.
             unsafe { _mm256_storeu_si256(row.as_mut_ptr().add(half * 4).cast(), vector) };
         }
     }
     let rejected = rejected.map(|counts| _mm256_sad_epu8(counts, zero));
-    Block { sum: quarters(sums), rejected: quarters(_mm256_add_epi64(rejected[0], rejected[1])) }
+    Block { sum: horizontal_sum(sums), rejected: horizontal_sum(_mm256_add_epi64(rejected[0], rejected[1])) }
 }
 
 #[target_feature(enable = "avx2")]
-fn quarters(sums: __m256i) -> u32 {
-    add_up(&[
+fn horizontal_sum(sums: __m256i) -> u32 {
+    sum_parts(&[
         _mm256_extract_epi64::<0>(sums),
         _mm256_extract_epi64::<1>(sums),
         _mm256_extract_epi64::<2>(sums),
@@ -125,8 +123,8 @@ fn quarters(sums: __m256i) -> u32 {
     ])
 }
 
-/// The sum of a block's partial sums: at most 255 steps of 64 values of at most 127.
-#[allow(clippy::cast_possible_truncation, reason = "it is below 2^21")]
-fn add_up(parts: &[i64]) -> u32 {
+/// Adds a block's partial sums, which cover at most 255 steps of 64 values, each at most 127.
+#[allow(clippy::cast_possible_truncation, reason = "the sum is below 2^21")]
+fn sum_parts(parts: &[i64]) -> u32 {
     parts.iter().sum::<i64>().cast_unsigned() as u32
 }

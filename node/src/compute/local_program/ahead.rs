@@ -1,8 +1,6 @@
-//! Runs programs while there is nothing better to do, and keeps their exit statuses for callers to come.
+//! Runs the program while the node is idle and pools the exit statuses for future requests.
 //!
-//! A start is due when the pool lacks a result that no program on its way will bring, and when what the last
-//! programs used of the processor has been rested from. A program that fails brings nothing, and is not tried
-//! again for a while: a caller's own run will tell the caller why.
+//! A run starts when the pool lacks more results than there are runs in flight, and the pause that limits CPU use has elapsed. A failed run adds nothing to the pool and delays the next attempt. Clients see the error from their own runs.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,58 +12,58 @@ use tracing::debug;
 
 use crate::compute::PRODUCER_TICK;
 use crate::compute::local_program::error::LocalProgramError;
-use crate::compute::local_program::runs::{Exit, Purpose, Shared, Slot};
+use crate::compute::local_program::runs::{Exit, RunPurpose, RunnerState, Slot};
 
-/// What a run is taken to use of a processor until the first one has told.
-const USED_AT_FIRST: Duration = Duration::from_millis(2);
+/// Assumed CPU time of a run until the first run has been measured.
+const INITIAL_CPU_ESTIMATE: Duration = Duration::from_millis(2);
 
-/// Starting a program takes this much, which is not in what the program itself has used.
-const USED_BY_START: Duration = Duration::from_micros(100);
+/// CPU time needed to spawn a program, which is not included in the program's own usage.
+const SPAWN_CPU_TIME: Duration = Duration::from_micros(100);
 
-/// How long after a failure nothing is started.
+/// Delay before the next run after a failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps the pool full until the owners are gone; then what runs ahead is killed.
-pub(super) async fn produce(shared: Arc<Shared>, owners: Weak<()>) {
-    let mut on_their_way = JoinSet::new();
-    let mut rested = Instant::now();
-    let mut used = USED_AT_FIRST;
+/// Keeps the pool full until all owners are dropped, then kills the runs in flight.
+pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
+    let mut in_flight = JoinSet::new();
+    let mut next_start = Instant::now();
+    let mut cpu_time = INITIAL_CPU_ESTIMATE;
     while owners.strong_count() > 0 {
-        while let Some(ended) = on_their_way.try_join_next() {
-            match ended {
-                Ok(Ok(took)) => used = took + USED_BY_START,
+        while let Some(result) = in_flight.try_join_next() {
+            match result {
+                Ok(Ok(measured)) => cpu_time = measured + SPAWN_CPU_TIME,
                 Ok(Err(error)) => {
-                    debug!(%error, "a local program that ran ahead brought nothing");
-                    rested = Instant::now() + FAILURE_PAUSE;
+                    debug!(%error, "failed to precompute a local program result");
+                    next_start = Instant::now() + FAILURE_PAUSE;
                 }
-                // Aborted or panicked: as if it had not been started.
+                // Ignore a task that was aborted or panicked.
                 Err(_) => {}
             }
         }
         let due =
-            shared.pool.missing() > on_their_way.len() && on_their_way.len() < shared.config.ahead_max();
+            shared.pool.missing() > in_flight.len() && in_flight.len() < shared.config.precompute_max();
         let now = Instant::now();
-        if due && now >= rested {
-            match shared.turn_ahead() {
+        if due && now >= next_start {
+            match shared.try_acquire_precompute_slot() {
                 Some(slot) => {
-                    on_their_way.spawn(run(shared.clone(), slot));
-                    rested = now + used + shared.pool.config().rest_after(used);
+                    in_flight.spawn(run(shared.clone(), slot));
+                    next_start = now + cpu_time + shared.pool.config().pause_after(cpu_time);
                 }
-                None => rested = now + PRODUCER_TICK,
+                None => next_start = now + PRODUCER_TICK,
             }
         }
-        let next = if due { rested } else { Instant::now() + PRODUCER_TICK };
-        // At least once in a tick, for what has ended and what has expired.
+        let next = if due { next_start } else { Instant::now() + PRODUCER_TICK };
+        // Wake at least once per tick to handle finished runs and expired results.
         sleep_until(next.min(Instant::now() + PRODUCER_TICK)).await;
     }
 }
 
-/// Runs one program to its end, and puts its exit status into the pool. Returns the processor time it took.
-async fn run(shared: Arc<Shared>, slot: Slot) -> Result<Duration, LocalProgramError> {
-    let (reply, answer) = oneshot::channel();
-    Arc::clone(&shared).watch(slot, Purpose::Ahead, reply).await;
-    let lost = |_| Err(LocalProgramError::lost("the node is stopping"));
-    let Exit { status, used } = answer.await.unwrap_or_else(lost)?;
+/// Runs the program once and adds its exit status to the pool. Returns the CPU time it used.
+async fn run(shared: Arc<RunnerState>, slot: Slot) -> Result<Duration, LocalProgramError> {
+    let (reply, response) = oneshot::channel();
+    Arc::clone(&shared).supervise(slot, RunPurpose::Precompute, reply).await;
+    let lost = |_| Err(LocalProgramError::lost("the node is shutting down"));
+    let Exit { status, cpu_time: used } = response.await.unwrap_or_else(lost)?;
     shared.pool.fill([status]);
     Ok(used)
 }

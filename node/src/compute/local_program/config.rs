@@ -1,4 +1,4 @@
-//! What `/local_program` runs, and its limits.
+//! The program that `/local_program` runs, and its limits.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,97 +8,93 @@ use crate::compute::pool::PoolConfig;
 /// The program and its limits. Nothing here comes from a request.
 #[derive(Debug, Clone)]
 pub struct LocalProgramConfig {
-    /// `compute.local_program.path`: the executable, an absolute path. No shell and no search path are
-    /// involved.
+    /// `compute.local_program.path`: absolute path of the executable. No shell or search path is used.
     pub program: PathBuf,
-    /// `compute.local_program.args`: its arguments, without its own name.
+    /// `compute.local_program.args`: the arguments, excluding the program name.
     pub args: Vec<String>,
-    /// `compute.local_program.env`: its whole environment, names and values.
+    /// `compute.local_program.env`: the complete environment, as names and values.
     pub env: Vec<(String, String)>,
-    /// `compute.local_program.working_dir`: where it runs, an absolute path.
+    /// `compute.local_program.working_dir`: absolute path of the working directory.
     pub working_dir: PathBuf,
-    /// `compute.local_program.timeout`: how long it may run before its group is killed. Waiting for a place
-    /// does not count.
+    /// `compute.local_program.timeout`: maximum run time before the process group is killed, excluding time spent in the queue.
     pub timeout: Duration,
-    /// `compute.local_program.running_max`: how many run at once, at least 1.
+    /// `compute.local_program.running_max`: maximum number of concurrent runs, at least 1.
     pub running_max: usize,
-    /// `compute.local_program.waiting_max`: how many callers may wait for a place; further ones are refused.
+    /// `compute.local_program.waiting_max`: maximum number of queued requests. Further requests are rejected.
     pub waiting_max: usize,
-    /// `compute.local_program.output_bytes_max`: how much of its output is kept for the log, at least 1. The
-    /// rest is read and discarded; a program that writes 1024 times as much is killed.
+    /// `compute.local_program.output_bytes_max`: maximum output retained for the log, at least 1. The rest is read and discarded. A program that writes 1024 times this much is killed.
     pub output_bytes_max: usize,
-    /// `compute.local_program.memory_bytes_max`: how much memory each of its processes may have to write in.
+    /// `compute.local_program.memory_bytes_max`: maximum writable memory per process.
     pub memory_bytes_max: u64,
-    /// `compute.local_program.files_max`: how many descriptors each of its processes may have open.
+    /// `compute.local_program.files_max`: maximum number of open file descriptors per process.
     pub files_max: u64,
-    /// `compute.local_program.file_bytes_max`: how large a file it may write.
+    /// `compute.local_program.file_bytes_max`: maximum size of a file that the program writes.
     pub file_bytes_max: u64,
-    /// `compute.local_program.pool` and its bounds.
+    /// `compute.local_program.pool` and its limits.
     pub pool: PoolConfig,
 }
 
 impl LocalProgramConfig {
-    /// The default of `timeout`.
+    /// The default `timeout`.
     pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-    /// Places for running and waiting callers together that a semaphore can hold: far beyond any use.
-    const PLACES_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
+    /// Maximum total of running and queued requests that a semaphore supports, far above any practical value.
+    const PERMITS_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
-    /// How many programs run at once to fill the pool: half of the places for callers stay free whatever
-    /// happens, and half of the rest is enough.
-    pub fn ahead_max(&self) -> usize {
+    /// Returns the maximum number of concurrent runs that fill the pool. Half of the run permits are always reserved for requests, and half of the rest is enough.
+    pub fn precompute_max(&self) -> usize {
         (self.running_max / 4).min(self.pool.size)
     }
 
-    /// Checks everything that does not depend on the file system: the program may be installed later.
+    /// Validates everything that does not depend on the file system, because the program may be installed later.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
-        absolute("compute.local_program.path", &self.program)?;
-        absolute("compute.local_program.working_dir", &self.working_dir)?;
+        check_absolute("compute.local_program.path", &self.program)?;
+        check_absolute("compute.local_program.working_dir", &self.working_dir)?;
         for arg in &self.args {
             if arg.contains('\0') {
-                return Err(ConfigError::new("compute.local_program.args", "an argument holds a zero byte"));
+                return Err(ConfigError::new("compute.local_program.args", "an argument contains a NUL byte"));
             }
         }
         for (name, value) in &self.env {
             if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-                let reason = format!("{name:?} is not a name, or its value holds a zero byte");
+                let reason = format!("{name:?} is not a valid variable name, or its value contains a NUL byte");
                 return Err(ConfigError::new("compute.local_program.env", reason));
             }
         }
         if self.timeout.is_zero() {
-            return Err(ConfigError::new("compute.local_program.timeout", "is zero"));
+            return Err(ConfigError::new("compute.local_program.timeout", "must be greater than zero"));
         }
         if self.running_max == 0 {
-            return Err(ConfigError::new("compute.local_program.running_max", "is zero"));
+            return Err(ConfigError::new("compute.local_program.running_max", "must be greater than zero"));
         }
-        if self.running_max.saturating_add(self.waiting_max) > Self::PLACES_MAX {
-            return Err(ConfigError::new("compute.local_program.waiting_max", "is absurdly large"));
+        if self.running_max.saturating_add(self.waiting_max) > Self::PERMITS_MAX {
+            return Err(ConfigError::new("compute.local_program.waiting_max", "is too large"));
         }
-        if self.pool.size > 0 && self.ahead_max() == 0 {
-            let reason = format!("needs running_max to be at least 4, it is {}", self.running_max);
+        if self.pool.size > 0 && self.precompute_max() == 0 {
+            let reason = format!("requires running_max to be at least 4, but it is {}", self.running_max);
             return Err(ConfigError::new("compute.local_program.pool", reason));
         }
         if self.output_bytes_max == 0 {
-            return Err(ConfigError::new("compute.local_program.output_bytes_max", "is zero"));
+            return Err(ConfigError::new("compute.local_program.output_bytes_max", "must be greater than zero"));
         }
         Ok(())
     }
 }
 
-fn absolute(key: &'static str, path: &Path) -> Result<(), ConfigError> {
+fn check_absolute(key: &'static str, path: &Path) -> Result<(), ConfigError> {
     if path.is_absolute() && !path.as_os_str().as_encoded_bytes().contains(&0) {
         return Ok(());
     }
     Err(ConfigError::new(key, format!("{} is not an absolute path", path.display())))
 }
 
-/// A key whose value cannot be used.
+/// An invalid setting.
 #[derive(Debug, thiserror::Error)]
 #[error("{key}: {reason}")]
 pub struct ConfigError {
-    /// The key to correct.
+    /// The name of the setting.
     pub key: &'static str,
-    /// What is wrong with its value.
+    /// The reason why its value is invalid.
     pub reason: String,
 }
 

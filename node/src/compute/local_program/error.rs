@@ -1,4 +1,4 @@
-//! Why there is no exit status, and why there is no program to run.
+//! Errors in setting up and running the local program.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,83 +8,83 @@ use rustix::io::Errno;
 
 use crate::compute::local_program::config::{ConfigError, LocalProgramConfig};
 
-/// Why there is no exit status.
+/// An error that prevented a run from producing an exit status.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalProgramError {
-    /// As many programs run and as many callers wait as are allowed.
-    #[error("too many programs are running and waiting; try again in {retry_after:?}")]
+    /// The limits on running programs and queued requests have both been reached.
+    #[error("too many programs are running or queued; retry in {retry_after:?}")]
     Overloaded {
-        /// When a place should be free, judging by how long programs took lately; at least 1 s.
+        /// Estimated time until capacity is available, based on recent run times. At least 1 s.
         retry_after: Duration,
     },
-    /// The executable, or the interpreter that its first line names, does not exist.
+    /// The executable, or the interpreter in its shebang line, does not exist.
     #[error("{path} does not exist, or its interpreter does not: {source}", path = path.display())]
     Missing {
         /// The configured executable.
         path: PathBuf,
-        /// What the operating system answered.
+        /// The operating system error.
         source: io::Error,
     },
-    /// The executable may not be executed, or is not one.
+    /// The file lacks execute permission or is not an executable.
     #[error("{path} cannot be executed: {source}", path = path.display())]
     NotExecutable {
         /// The configured executable.
         path: PathBuf,
-        /// What the operating system answered.
+        /// The operating system error.
         source: io::Error,
     },
     /// The working directory does not exist or cannot be entered.
-    #[error("the working directory {path} cannot be entered: {source}", path = path.display())]
+    #[error("cannot enter the working directory {path}: {source}", path = path.display())]
     WorkingDir {
         /// The configured directory.
         path: PathBuf,
-        /// What the operating system answered.
+        /// The operating system error.
         source: io::Error,
     },
-    /// The operating system could not start a process or watch it: out of processes, memory or descriptors.
+    /// The process could not be spawned or monitored for lack of processes, memory or file descriptors.
     #[error("the program could not be started: {0}")]
     Spawn(#[source] io::Error),
-    /// The program was ended by a signal that we did not send.
-    #[error("the program was ended by signal {signal}")]
+    /// The program was terminated by a signal that the node did not send.
+    #[error("the program was terminated by signal {signal}")]
     Signal {
-        /// The number of the signal, as in signal(7).
+        /// The signal number, as in signal(7).
         signal: i32,
     },
-    /// The program took too long and was killed.
+    /// The program timed out and was killed.
     #[error("the program was killed after {after:?}")]
     Timeout {
         /// The configured limit.
         after: Duration,
     },
-    /// The program wrote without end and was killed.
+    /// The program exceeded the output limit and was killed.
     #[error("the program was killed because it wrote more than {bytes} bytes")]
-    Flood {
+    OutputLimit {
         /// The limit: 1024 times the configured `output_bytes_max`.
         bytes: u64,
     },
-    /// The program's fate is unknown: this process is stopping, or something else collected the exit status.
+    /// The outcome is unknown, because this process is shutting down or something else reaped the program.
     #[error("the program's exit status was lost: {0}")]
     Lost(#[source] io::Error),
 }
 
-/// Why a [`super::LocalProgram`] cannot be made.
+/// An error creating a [`super::LocalProgram`].
 #[derive(Debug, thiserror::Error)]
 pub enum LocalProgramSetupError {
-    /// A configuration key has a value that cannot be used.
+    /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The metrics are registered already.
-    #[error("metrics of the local program: {0}")]
+    /// The metrics are already registered.
+    #[error("cannot register the local program metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-    /// The operating system started no threads.
-    #[error("cannot start the threads that start programs: {0}")]
+    /// The threads could not be spawned.
+    #[error("cannot start the spawner threads: {0}")]
     Threads(#[from] io::Error),
 }
 
 impl LocalProgramError {
-    /// Sorts an error of starting the program by what an operator has to look at.
-    pub(super) fn starting(config: &LocalProgramConfig, source: io::Error) -> Self {
-        // One error stands for all the steps of starting. Looking at `dir/.` needs what entering `dir` needs.
+    /// Classifies a spawn error by what the operator needs to fix.
+    pub(super) fn from_spawn_error(config: &LocalProgramConfig, source: io::Error) -> Self {
+        // Spawning reports a single error for all of its steps. A stat of `dir/.` needs the same permissions as entering `dir`.
         if let Err(source) = std::fs::metadata(config.working_dir.join(".")) {
             return Self::WorkingDir { path: config.working_dir.clone(), source };
         }
@@ -98,7 +98,7 @@ impl LocalProgramError {
         }
     }
 
-    /// The program's fate is unknown, for this reason.
+    /// Creates an error for a run whose outcome is unknown.
     pub(super) fn lost(reason: &'static str) -> Self {
         Self::Lost(io::Error::other(reason))
     }

@@ -1,25 +1,25 @@
-//! How many programs run, and how they ended.
+//! Metrics for running programs and their outcomes.
 
 use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
 
-/// How a call ended: the label `outcome`.
+/// The outcome of a request, used as the `outcome` label.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Outcome {
-    /// The program exited, with whatever status.
+    /// The program exited, with any status.
     Ok,
-    /// A signal that we did not send ended it.
+    /// The program was terminated by a signal that the node did not send.
     Signal,
-    /// It was killed because its time was up.
+    /// The program timed out and was killed.
     Timeout,
-    /// It was killed because it wrote without end.
-    Flood,
-    /// It could not be started.
+    /// The program exceeded the output limit and was killed.
+    OutputLimit,
+    /// The program could not be started.
     SpawnError,
-    /// The call was refused.
+    /// The request was rejected.
     Overloaded,
-    /// The caller went away while it waited or while the program ran.
+    /// The caller cancelled the request while it was queued or running.
     Cancelled,
     /// The exit status was lost.
     Lost,
@@ -30,7 +30,7 @@ impl Outcome {
         Self::Ok,
         Self::Signal,
         Self::Timeout,
-        Self::Flood,
+        Self::OutputLimit,
         Self::SpawnError,
         Self::Overloaded,
         Self::Cancelled,
@@ -42,7 +42,7 @@ impl Outcome {
             Self::Ok => "ok",
             Self::Signal => "signal",
             Self::Timeout => "timeout",
-            Self::Flood => "flood",
+            Self::OutputLimit => "flood",
             Self::SpawnError => "spawn_error",
             Self::Overloaded => "overloaded",
             Self::Cancelled => "cancelled",
@@ -63,28 +63,28 @@ impl Metrics {
     pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let running = IntGauge::new(
             "hearth_local_program_running",
-            "Local programs that were started and are not yet reaped.",
+            "Number of local programs that have been started and not yet reaped.",
         )?;
         let waiting = IntGauge::new(
             "hearth_local_program_waiting",
-            "Callers that wait until a program may be started for them: what compute.local_program.waiting_max bounds.",
+            "Number of requests queued for a local program run. Limited by compute.local_program.waiting_max.",
         )?;
         let duration_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "hearth_local_program_duration_seconds",
-                "Time from starting a local program until it exited or was to be killed.",
+                "Time from starting a local program until it exited or the node decided to kill it.",
             )
             .buckets(prometheus::exponential_buckets(0.001, 2.0, 15)?),
         )?;
         let exits = IntCounterVec::new(
             Opts::new(
                 "hearth_local_program_exits_total",
-                "Runs of the local program, for callers and ahead of them, and refused calls, by how they ended.",
+                "Number of local program runs, including precomputed runs and rejected requests, by outcome.",
             ),
             &["outcome"],
         )?;
         for outcome in Outcome::ALL {
-            // Present from the start, so that rates begin at zero.
+            // Create every series up front so that rates start from zero.
             exits.with_label_values(&[outcome.label()]);
         }
         registry.register(Box::new(running.clone()))?;
@@ -98,46 +98,46 @@ impl Metrics {
         self.exits.with_label_values(&[outcome.label()]).inc();
     }
 
-    pub(super) fn note_duration(&self, took: Duration) {
-        self.duration_seconds.observe(took.as_secs_f64());
+    pub(super) fn record_duration(&self, elapsed: Duration) {
+        self.duration_seconds.observe(elapsed.as_secs_f64());
     }
 
-    /// Counts a running program until the value is dropped.
-    pub(super) fn running(&self) -> Running {
+    /// Counts a running program until the guard is dropped.
+    pub(super) fn running(&self) -> RunningGuard {
         self.running.inc();
-        Running(self.running.clone())
+        RunningGuard(self.running.clone())
     }
 
-    /// Counts a waiting caller until the value is dropped, and as cancelled if that is before it is served.
-    pub(super) fn waiting(&self) -> WaitingCaller<'_> {
+    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless it was served.
+    pub(super) fn waiting(&self) -> WaitingGuard<'_> {
         self.waiting.inc();
-        WaitingCaller { metrics: self, served: false }
+        WaitingGuard { metrics: self, served: false }
     }
 }
 
-/// A program in `hearth_local_program_running`.
-pub(super) struct Running(IntGauge);
+/// A guard that counts a program in `hearth_local_program_running`.
+pub(super) struct RunningGuard(IntGauge);
 
-impl Drop for Running {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// A caller that waits for its turn.
-pub(super) struct WaitingCaller<'a> {
+/// A guard that counts a queued request.
+pub(super) struct WaitingGuard<'a> {
     metrics: &'a Metrics,
     served: bool,
 }
 
-impl WaitingCaller<'_> {
-    /// The wait is over.
-    pub(super) fn served(mut self) {
+impl WaitingGuard<'_> {
+    /// Records that the request has left the queue to run.
+    pub(super) fn mark_served(mut self) {
         self.served = true;
     }
 }
 
-impl Drop for WaitingCaller<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.metrics.waiting.dec();
         if !self.served {

@@ -1,21 +1,15 @@
-//! `/local_program`: runs one fixed executable and answers its exit status.
+//! `/local_program`: runs a fixed executable and returns its exit status.
 //!
-//! A caller takes a place (or is refused), waits for its turn, and then a task of its own watches the
-//! program for its whole life: until it exits, its time is up, it floods its output, or the caller has gone
-//! away. The task, not the caller, owns the program, so that a dropped future leaves nothing behind.
+//! A request takes an admission permit (or is rejected) and waits for a run permit. A dedicated task then supervises the program until it exits, times out or exceeds the output limit, or the request is cancelled. The task owns the program, so dropping the request's future leaks nothing.
 //!
 //! Invariants:
-//! - No shell, no search path, nothing from a request: the same program, arguments and environment always.
-//! - At most `running_max` programs exist, those that are being killed and zombies included; at most
-//!   `waiting_max` callers wait. What a program leaves behind in its group is killed with it, and waited for by
-//!   [`crate::orphans`] where that falls to this process.
-//! - The program's process group is killed and the program reaped before its place is given away.
-//! - An answer does not wait for what the program left behind, even when that holds its output open.
-//! - Programs that run ahead of callers are nicer, and at least half of the turns are left to callers.
+//! - The program, arguments and environment are fixed. No shell, search path or request data is involved.
+//! - At most `running_max` programs exist, including zombies and programs being killed, and at most `waiting_max` requests are queued. Processes left in a program's group are killed with it, and reaped by [`crate::orphans`] if they are reparented to this process.
+//! - The process group is killed and the program reaped before its permits are released.
+//! - The response does not wait for leftover processes, even if they hold the output pipe open.
+//! - Precomputed runs have a lower priority, and leave at least half of the run permits to requests.
 //!
-//! Known shortcomings: a program that moves to another process group or session escapes the kill; and when
-//! this process is killed by SIGKILL, running programs go on until they end by themselves. Linux only, 5.3
-//! or later (`pidfd_open`).
+//! Known limitations: a program that moves to another process group or session escapes the kill. If this process is killed by SIGKILL, running programs continue until they exit. Requires Linux 5.3 or later (`pidfd_open`).
 
 mod ahead;
 pub mod config;
@@ -36,28 +30,26 @@ use tracing::warn;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::{LocalProgramError, LocalProgramSetupError};
 use crate::compute::local_program::metrics::{Metrics, Outcome};
-use crate::compute::local_program::runs::{Exit, Purpose, Shared, Slot};
-use crate::compute::pool::{Answer, ComputeMetrics, Pool, Source};
+use crate::compute::local_program::runs::{Exit, RunPurpose, RunnerState, Slot};
+use crate::compute::pool::{ComputeResult, ComputeMetrics, Pool, Source};
 use crate::compute::workers::Workers;
 use crate::compute::{NICENESS, PRODUCER_NICENESS};
 
-/// How many threads start programs: for half of its time a start waits for the new process.
-const STARTERS_PER_CORE: usize = 2;
+/// Number of spawner threads per core. A spawn spends half of its time waiting for the new process.
+const SPAWNERS_PER_CORE: usize = 2;
 
-/// Runs the configured program for callers; clones share the limits.
+/// Runs the configured program on request. Clones share the limits.
 #[derive(Clone)]
 pub struct LocalProgram {
-    shared: Arc<Shared>,
-    /// Held by the clones only: when it is gone, nothing runs ahead any more.
+    shared: Arc<RunnerState>,
+    /// Held only by clones of this handle. Precomputation stops when the last clone is dropped.
     _owner: Arc<()>,
 }
 
 impl LocalProgram {
-    /// Checks the configuration and registers the metrics `hearth_local_program_…`. Whether the program exists is seen at
-    /// each run.
+    /// Validates the configuration and registers the `hearth_local_program_…` metrics. The program's existence is checked on each run.
     ///
-    /// With a pool it has to be called within a Tokio runtime, where the producer runs until the last clone
-    /// is dropped.
+    /// If a pool is configured, this must be called within a Tokio runtime, where the producer runs until the last clone is dropped.
     ///
     /// # Errors
     /// See [`LocalProgramSetupError`].
@@ -69,61 +61,60 @@ impl LocalProgram {
         config.check()?;
         // Descriptors inherited from a supervisor may lack close-on-exec.
         if let Err(error) = crate::sys::mark_close_on_exec() {
-            warn!(%error, "cannot keep inherited descriptors from local programs");
+            warn!(%error, "cannot set close-on-exec on inherited file descriptors; local programs may inherit them");
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let starters = config.running_max.min(STARTERS_PER_CORE * cores);
-        let start_ahead =
-            |ahead_max| Workers::start("program-ahead", PRODUCER_NICENESS, ahead_max, 1, vec![()]);
-        let ahead_max = config.ahead_max();
-        let shared = Shared {
+        let spawner_count = config.running_max.min(SPAWNERS_PER_CORE * cores);
+        let start_precompute_spawner =
+            |precompute_limit| Workers::start("program-ahead", PRODUCER_NICENESS, precompute_limit, 1, vec![()]);
+        let precompute_limit = config.precompute_max();
+        let shared = RunnerState {
             metrics: Metrics::new(registry)?,
-            places: Arc::new(Semaphore::new(config.running_max + config.waiting_max)),
-            turns: Arc::new(Semaphore::new(config.running_max)),
-            recent_ms: AtomicU64::new(0),
-            starters: Workers::start("local-program", NICENESS, config.running_max, 1, vec![(); starters])?,
-            starter_ahead: (ahead_max > 0).then(|| start_ahead(ahead_max)).transpose()?,
+            admission_permits: Arc::new(Semaphore::new(config.running_max + config.waiting_max)),
+            run_permits: Arc::new(Semaphore::new(config.running_max)),
+            average_run_ms: AtomicU64::new(0),
+            spawners: Workers::start("local-program", NICENESS, config.running_max, 1, vec![(); spawner_count])?,
+            precompute_spawner: (precompute_limit > 0).then(|| start_precompute_spawner(precompute_limit)).transpose()?,
             pool: Pool::new(config.pool, metrics.endpoint("local_program")),
             config,
         };
         let (shared, owner) = (Arc::new(shared), Arc::new(()));
-        if ahead_max > 0 {
+        if precompute_limit > 0 {
             tokio::spawn(ahead::produce(shared.clone(), Arc::downgrade(&owner)));
         }
         Ok(Self { shared, _owner: owner })
     }
 
-    /// The exit status of a run that nobody else gets: from the pool, or of a run now.
+    /// Returns an exit status from the pool or from a new run. Each status is returned only once.
     ///
-    /// Refused at once when all places are taken, else waits for a turn. Dropping the future gives the place
-    /// back, and kills the program if it runs. Needs a Tokio runtime with I/O and time.
+    /// Fails immediately if the queue is full, and otherwise waits for a run permit. Dropping the future releases the permits and kills the program if it is running. Requires a Tokio runtime with I/O and time enabled.
     ///
     /// # Errors
     /// See [`LocalProgramError`].
-    pub async fn run(&self) -> Result<Answer<u8>, LocalProgramError> {
+    pub async fn run(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
         let shared = &self.shared;
         if let Some(value) = shared.pool.take() {
-            return Ok(Answer { value, source: Source::Pool });
+            return Ok(ComputeResult { value, source: Source::Pool });
         }
         let value = self.run_now().await?.status;
         shared.pool.count_live();
-        Ok(Answer { value, source: Source::Live })
+        Ok(ComputeResult { value, source: Source::Live })
     }
 
     async fn run_now(&self) -> Result<Exit, LocalProgramError> {
         let shared = &self.shared;
-        let Ok(place) = shared.places.clone().try_acquire_owned() else {
+        let Ok(admission) = shared.admission_permits.clone().try_acquire_owned() else {
             shared.metrics.count(Outcome::Overloaded);
             return Err(LocalProgramError::Overloaded { retry_after: shared.retry_after() });
         };
         let waiting = shared.metrics.waiting();
-        let turn = shared.turns.clone().acquire_owned().await;
-        waiting.served();
-        let Ok(turn) = turn else { return Err(LocalProgramError::lost("the queue is closed")) };
-        let (answer, answered) = oneshot::channel();
-        let slot = Slot { _place: Some(place), _turn: turn };
-        tokio::spawn(shared.clone().watch(slot, Purpose::Call, answer));
-        answered.await.unwrap_or_else(|_| Err(LocalProgramError::lost("the node is stopping")))
+        let run_permit = shared.run_permits.clone().acquire_owned().await;
+        waiting.mark_served();
+        let Ok(run_permit) = run_permit else { return Err(LocalProgramError::lost("the queue is closed")) };
+        let (reply, response) = oneshot::channel();
+        let slot = Slot { _admission_permit: Some(admission), _run_permit: run_permit };
+        tokio::spawn(shared.clone().supervise(slot, RunPurpose::Request, reply));
+        response.await.unwrap_or_else(|_| Err(LocalProgramError::lost("the node is shutting down")))
     }
 }
 

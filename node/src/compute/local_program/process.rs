@@ -1,4 +1,4 @@
-//! One running program: started in a process group of its own, killed as a group, always reaped.
+//! A running program. It is started in its own process group, killed as a group and always reaped.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,55 +18,44 @@ use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::output::Output;
 use crate::sys;
 
-/// How long a dropped [`Group`] blocks for the death of what it killed. SIGKILL takes effect in
-/// microseconds, except on a process that hangs in the kernel, and that must not hang us.
+/// Maximum time that dropping a [`Group`] blocks for the killed program to exit. SIGKILL takes effect in microseconds unless the process is stuck in the kernel, which must not hang the node.
 const DROP_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// The process group of a program of ours.
+/// The process group of a spawned program.
 ///
 /// Invariants:
-/// - Until `reaped`, the program is our child, at worst a zombie: its process id, which is also the id of its
-///   group, cannot belong to anybody else. So a kill hits the right group.
-/// - Whatever happens to this value, the group is killed and the program reaped.
+/// - Until `reaped` is set, the program is a child of this process, possibly a zombie. Its PID, which is also the group ID, therefore cannot be reused, and a kill always reaches the right group.
+/// - The group is always killed and the program reaped, at the latest on drop.
 struct Group {
-    /// Of the program and of its group.
+    /// The PID of the program, which is also its group ID.
     id: Pid,
-    /// Becomes readable when the program has exited, whoever else still holds its output open. Absent when the
-    /// kernel gave none.
+    /// Becomes readable when the program exits, even if other processes hold its output open. `None` if the kernel provided no such descriptor.
     exit_fd: Option<Arc<OwnedFd>>,
-    /// Whether the exit status was collected.
+    /// True once the exit status has been collected.
     reaped: bool,
 }
 
-/// A program that has just been started, and that the runtime does not watch yet.
-pub(super) struct Started {
+/// A newly spawned program that is not yet registered with the runtime.
+pub(super) struct SpawnedProcess {
     group: Group,
     /// Standard output and standard error in one stream.
     output: OwnedFd,
 }
 
-impl Started {
+impl SpawnedProcess {
     /// Starts the program.
     ///
-    /// Blocks until the new process has executed the program, about 0.1 ms of work: the standard library uses
-    /// `posix_spawn` as long as nothing is asked for that it cannot do (a closure to run in the child, another
-    /// user, another root), and glibc's `posix_spawn` shares the memory until then as `vfork` does, so that
-    /// its cost does not grow with the memory of this process as that of `fork` does. The group, the directory,
-    /// the environment and the descriptors are among what it can do. All descriptors of this process are
-    /// close-on-exec, the ones made here included.
+    /// Blocks until the new process has called `exec`, about 0.1 ms. The standard library uses `posix_spawn` unless an unsupported option is requested (a pre-exec closure, another user, another root). glibc's `posix_spawn` shares memory with the child like `vfork`, so unlike `fork` its cost does not grow with the size of this process. It supports setting the group, directory, environment and descriptors. All descriptors of this process are close-on-exec, including those created here.
     ///
-    /// Resource limits are not: on Linux they are set from here, when the program has been executed but has barely
-    /// begun. What it forks within those microseconds would keep the node's limits; a launcher between us
-    /// and the program would close that gap, and cost as much as the program itself.
+    /// `posix_spawn` cannot set resource limits, so on Linux the parent sets them just after the `exec`. A process forked within those microseconds would keep the node's limits. An intermediate launcher would close that gap, but would cost as much as the program itself.
     ///
-    /// Nothing here takes a lock of the runtime: the thread that does this is nice, and may lose its processor
-    /// while it holds one.
+    /// This takes no runtime locks, because the calling thread has a low priority and could be preempted while holding one.
     ///
     /// # Errors
-    /// [`LocalProgramError::Lost`] once the program has begun; it is killed then. All others mean that it never did.
+    /// Returns [`LocalProgramError::Lost`] if the program was started, and kills it. Any other error means that it never started.
     pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
         let (group, output) =
-            Self::spawn(config).map_err(|error| LocalProgramError::starting(config, error))?;
+            Self::spawn(config).map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
         Self { group, output }.prepare(config).map_err(LocalProgramError::Lost)
     }
 
@@ -84,29 +73,29 @@ impl Started {
             .stderr(writer);
         sys::limit_before_spawn(&mut command, &limits(config));
         let child = command.spawn()?;
-        // Our copies of the writing end are closed with the command.
+        // Dropping the command closes this process's copies of the write end.
         Ok((Group { id: Pid::from_child(&child), exit_fd: None, reaped: false }, output.into()))
     }
 
-    /// Sets the limits of the program, and gets what tells its end.
+    /// Sets the program's resource limits and opens its exit notifier.
     fn prepare(mut self, config: &LocalProgramConfig) -> io::Result<Self> {
         sys::limit_after_spawn(self.group.id, &limits(config))?;
         self.group.exit_fd = Some(Arc::new(sys::exit_notifier(self.group.id)?));
         Ok(self)
     }
 
-    /// Has the runtime watch the program, and what it writes, of which `kept_bytes_max` are kept.
+    /// Registers the program and its output with the runtime. At most `kept_bytes_max` bytes of output are retained.
     ///
     /// Must be called within a Tokio runtime.
-    pub(super) fn watch(self, kept_bytes_max: usize) -> io::Result<(Process, Output)> {
+    pub(super) fn register(self, kept_bytes_max: usize) -> io::Result<(Process, Output)> {
         let Self { group, output } = self;
-        let exit_fd = group.exit_fd.clone().ok_or_else(|| io::Error::other("there is no exit notifier"))?;
+        let exit_fd = group.exit_fd.clone().ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
         let output = Output::new(pipe::Receiver::from_owned_fd(output)?, kept_bytes_max);
-        Ok((Process { exited: watch(exit_fd)?, group }, output))
+        Ok((Process { exited: register_exit_fd(exit_fd)?, group }, output))
     }
 }
 
-/// A running program; see [`Group`] for what holds.
+/// A running program. See [`Group`] for the invariants.
 pub(super) struct Process {
     /// Readable when the program has exited.
     exited: AsyncFd<Arc<OwnedFd>>,
@@ -114,14 +103,14 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// The id of the program and of its group.
+    /// Returns the PID of the program, which is also its group ID.
     pub(super) fn id(&self) -> Pid {
         self.group.id
     }
 
-    /// Waits until the program has exited; it stays a zombie until [`Process::reap`]. Cancel safe.
+    /// Waits until the program has exited. It remains a zombie until [`Process::reap`]. Cancel safe.
     pub(super) async fn exited(&self) -> io::Result<()> {
-        // Readiness is never cleared: a process that has exited stays so.
+        // Readiness is never cleared, because exiting is final.
         self.exited.readable().await.map(|_| ())
     }
 
@@ -130,8 +119,8 @@ impl Process {
         self.group.kill();
     }
 
-    /// Waits until the program has exited, kills what it left behind in its group, and collects its status.
-    pub(super) async fn reap(mut self) -> io::Result<Ended> {
+    /// Waits until the program has exited, kills the rest of its group, and collects its status.
+    pub(super) async fn reap(mut self) -> io::Result<ProcessExit> {
         self.exited().await?;
         self.kill();
         self.group.collect()
@@ -140,49 +129,49 @@ impl Process {
 
 impl Group {
     fn kill(&self) {
-        assert!(!self.reaped, "the id may be somebody else's");
-        // The only possible failure is that nobody is left.
+        assert!(!self.reaped, "the PID may have been reused");
+        // This can only fail if the group is already empty.
         let _ = kill_process_group(self.id, Signal::KILL);
     }
 
     /// Collects the status of the program, which has exited.
-    fn collect(&mut self) -> io::Result<Ended> {
-        // An error means that somebody else collected it: the id is no longer ours in either case.
+    fn collect(&mut self) -> io::Result<ProcessExit> {
+        // An error means that something else reaped the program. The PID may be reused in either case.
         self.reaped = true;
-        wait(self.id)?.ok_or_else(|| io::Error::other("a program that has exited has no status"))
+        wait(self.id)?.ok_or_else(|| io::Error::other("the program exited but has no exit status"))
     }
 }
 
-/// What is known of a program that has ended.
+/// The status and resource usage of a program that has terminated.
 #[derive(Debug)]
-pub(super) struct Ended {
-    /// How it ended.
+pub(super) struct ProcessExit {
+    /// The wait status.
     pub(super) status: ExitStatus,
-    /// The processor time that it used, and that of those children which it has waited for.
-    pub(super) used: Duration,
+    /// CPU time used by the program and by the children it waited for.
+    pub(super) cpu_time: Duration,
 }
 
-/// Reaps a child if it has exited. Neither the standard library nor rustix tells what a child has used.
-fn wait(id: Pid) -> io::Result<Option<Ended>> {
+/// Reaps a child if it has exited. Neither the standard library nor rustix reports a child's resource usage.
+fn wait(id: Pid) -> io::Result<Option<ProcessExit>> {
     let mut status = 0;
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
-    // SAFETY: both pointers are to values of ours that live until the call returns.
+    // SAFETY: both pointers refer to locals that outlive the call.
     let reaped = unsafe { libc::wait4(id.as_raw_pid(), &raw mut status, libc::WNOHANG, usage.as_mut_ptr()) };
     match reaped {
         0 => return Ok(None),
         -1 => return Err(io::Error::last_os_error()),
         _ => {}
     }
-    #[allow(unsafe_code, reason = "the kernel has written it")]
-    // SAFETY: it was zeroed, which is a valid value, and the kernel has filled it in since.
+    #[allow(unsafe_code, reason = "the kernel has initialized the struct")]
+    // SAFETY: the struct was zeroed, which is a valid value, and the kernel has since filled it in.
     let usage = unsafe { usage.assume_init() };
     let time = |time: libc::timeval| {
         let seconds = Duration::from_secs(u64::try_from(time.tv_sec).unwrap_or_default());
         seconds + Duration::from_micros(u64::try_from(time.tv_usec).unwrap_or_default())
     };
     let used = time(usage.ru_utime) + time(usage.ru_stime);
-    Ok(Some(Ended { status: ExitStatus::from_raw(status), used }))
+    Ok(Some(ProcessExit { status: ExitStatus::from_raw(status), cpu_time: used }))
 }
 
 /// Returns the resource limits of the program. Its children inherit them.
@@ -196,8 +185,7 @@ fn limits(config: &LocalProgramConfig) -> [(Resource, u64); 4] {
 }
 
 impl Drop for Group {
-    /// Reached with a running program only when it could not be watched, when the runtime stops, or when its
-    /// driver has failed.
+    /// The program is still running here only if it could not be registered, the runtime is shutting down, or the runtime's driver has failed.
     fn drop(&mut self) {
         if self.reaped {
             return;
@@ -211,10 +199,9 @@ impl Drop for Group {
     }
 }
 
-fn watch(exit_fd: Arc<OwnedFd>) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
+fn register_exit_fd(exit_fd: Arc<OwnedFd>) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
     #[allow(unsafe_code, reason = "the safe constructors are deprecated")]
-    // SAFETY: an OwnedFd is open and stays the same descriptor for as long as the AsyncFd shares it; nothing
-    // here reaches into the AsyncFd to replace it.
+    // SAFETY: an OwnedFd stays open and refers to the same descriptor for as long as the AsyncFd shares it, and nothing replaces the AsyncFd's inner value.
     let registered = unsafe { AsyncFd::register_with_interest(exit_fd, Interest::READABLE) };
     registered.map_err(io::Error::from)
 }

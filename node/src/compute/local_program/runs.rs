@@ -1,4 +1,4 @@
-//! The program's runs, each from its turn until it is reaped, and what they share.
+//! Supervision of each run, from acquiring a run permit until the program is reaped, and the state that runs share.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -15,70 +15,70 @@ use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::metrics::{Metrics, Outcome};
 use crate::compute::local_program::output::Output;
-use crate::compute::local_program::process::{Ended, Process, Started};
+use crate::compute::local_program::process::{ProcessExit, Process, SpawnedProcess};
 use crate::compute::pool::Pool;
 use crate::compute::workers::Workers;
 
-/// The least that a refused caller is asked to wait: HTTP's `Retry-After` counts whole seconds.
+/// Minimum retry delay suggested to a rejected caller. `Retry-After` has a resolution of one second.
 const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 
-/// What callers and watching tasks share.
-pub(super) struct Shared {
+/// State shared by requests and supervisor tasks.
+pub(super) struct RunnerState {
     pub(super) config: LocalProgramConfig,
     pub(super) metrics: Metrics,
-    /// Places for running programs and waiting callers together: who gets none is refused.
-    pub(super) places: Arc<Semaphore>,
-    /// Turns: who has one may start a program. First come, first served.
-    pub(super) turns: Arc<Semaphore>,
-    /// How long programs took lately, in milliseconds: a moving average.
-    pub(super) recent_ms: AtomicU64,
-    /// Starts programs for callers.
-    pub(super) starters: Workers<()>,
-    /// Starts programs ahead of callers; absent without a pool.
-    pub(super) starter_ahead: Option<Workers<()>>,
-    /// Statuses of programs that ran ahead.
+    /// Admission permits, covering both running and queued requests. A request that gets no permit is rejected.
+    pub(super) admission_permits: Arc<Semaphore>,
+    /// Permits to start a program, granted in FIFO order.
+    pub(super) run_permits: Arc<Semaphore>,
+    /// Moving average of recent run times, in milliseconds.
+    pub(super) average_run_ms: AtomicU64,
+    /// Threads that spawn programs for requests.
+    pub(super) spawners: Workers<()>,
+    /// The thread that spawns programs to fill the pool. `None` without a pool.
+    pub(super) precompute_spawner: Option<Workers<()>>,
+    /// Precomputed exit statuses.
     pub(super) pool: Pool<u8>,
 }
 
-/// A caller's place, if it is for a caller, and a turn; given back when the program is reaped.
+/// A run permit and, for a request, its admission permit. Both are released when the program is reaped.
 pub(super) struct Slot {
-    pub(super) _place: Option<OwnedSemaphorePermit>,
-    pub(super) _turn: OwnedSemaphorePermit,
+    pub(super) _admission_permit: Option<OwnedSemaphorePermit>,
+    pub(super) _run_permit: OwnedSemaphorePermit,
 }
 
-/// Whom a program runs for.
+/// The reason for a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// A caller waits.
-    Call,
-    /// The pool is filled.
-    Ahead,
+pub(super) enum RunPurpose {
+    /// The run serves a waiting request.
+    Request,
+    /// The run fills the pool.
+    Precompute,
 }
 
-/// An exit status, and the processor time that it took.
+/// The exit status and CPU time of a run.
 pub(super) struct Exit {
     pub(super) status: u8,
-    pub(super) used: Duration,
+    pub(super) cpu_time: Duration,
 }
 
-/// Where the answer goes.
+/// The channel that receives the result of a run.
 pub(super) type Reply = oneshot::Sender<Result<Exit, LocalProgramError>>;
 
-/// How watching a program ended.
-enum End {
-    /// It exited, or was ended by a signal that we did not send.
+/// The reason why supervision of a program stopped.
+enum StopReason {
+    /// The program exited, or was terminated by a signal that the node did not send.
     Exited,
-    /// It took longer than the limit.
+    /// The program exceeded its timeout.
     TimedOut,
-    /// It wrote more than this many bytes.
-    Flooded(u64),
-    /// Nobody waits for the answer any more.
-    Abandoned,
+    /// The program wrote more than this many bytes.
+    OutputLimit(u64),
+    /// The request was cancelled.
+    Cancelled,
 }
 
-impl Shared {
-    /// Starts the program and stays with it until it is reaped.
-    pub(super) async fn watch(self: Arc<Self>, slot: Slot, purpose: Purpose, mut answer: Reply) {
+impl RunnerState {
+    /// Starts the program and supervises it until it is reaped.
+    pub(super) async fn supervise(self: Arc<Self>, slot: Slot, purpose: RunPurpose, mut reply: Reply) {
         let running = self.metrics.running();
         let start = Instant::now();
         let (process, mut output) = match self.start(purpose).await {
@@ -86,114 +86,114 @@ impl Shared {
             Err(error) => {
                 self.metrics.count(Outcome::SpawnError);
                 drop((running, slot));
-                let _ = answer.send(Err(error));
+                let _ = reply.send(Err(error));
                 return;
             }
         };
         let id = process.id();
-        let end = end_of(&process, &mut output, start + self.config.timeout, &mut answer).await;
-        let took = start.elapsed();
-        self.metrics.note_duration(took);
-        self.note_duration(took);
-        let error = match end {
-            End::Exited => {
-                let result = self.judge(process.reap().await, id, output);
-                // First the place, then the answer: who asks again at once is not refused.
+        let reason = wait_for_stop(&process, &mut output, start + self.config.timeout, &mut reply).await;
+        let elapsed = start.elapsed();
+        self.metrics.record_duration(elapsed);
+        self.update_average(elapsed);
+        let error = match reason {
+            StopReason::Exited => {
+                let result = self.interpret_exit(process.reap().await, id, output);
+                // Release the permits before replying, so that an immediate follow-up request is not rejected.
                 drop((running, slot));
-                let _ = answer.send(result);
+                let _ = reply.send(result);
                 return;
             }
-            End::TimedOut => {
+            StopReason::TimedOut => {
                 self.metrics.count(Outcome::Timeout);
                 LocalProgramError::Timeout { after: self.config.timeout }
             }
-            End::Flooded(bytes) => {
-                self.metrics.count(Outcome::Flood);
-                LocalProgramError::Flood { bytes }
+            StopReason::OutputLimit(bytes) => {
+                self.metrics.count(Outcome::OutputLimit);
+                LocalProgramError::OutputLimit { bytes }
             }
-            End::Abandoned => {
+            StopReason::Cancelled => {
                 self.metrics.count(Outcome::Cancelled);
-                LocalProgramError::lost("nobody waits for it")
+                LocalProgramError::lost("the request was cancelled")
             }
         };
         process.kill();
         debug!(%error, process = id.as_raw_pid(), output = output.text(), "killed the local program");
-        // First the answer, then the place: dying can take its time, and the limit holds meanwhile.
-        let _ = answer.send(Err(error));
+        // Reply before releasing the permits: the program may be slow to die, and counts against the limit until then.
+        let _ = reply.send(Err(error));
         if let Err(error) = process.reap().await {
             warn!(%error, process = id.as_raw_pid(), "cannot reap the local program");
         }
         drop((running, slot));
     }
 
-    /// A turn for a program that runs ahead, unless callers have half of the turns already.
-    pub(super) fn turn_ahead(&self) -> Option<Slot> {
-        if self.turns.available_permits() <= self.config.running_max / 2 {
+    /// Acquires a run permit for precomputation, unless half of the permits are already in use.
+    pub(super) fn try_acquire_precompute_slot(&self) -> Option<Slot> {
+        if self.run_permits.available_permits() <= self.config.running_max / 2 {
             return None;
         }
-        let turn = Arc::clone(&self.turns).try_acquire_owned().ok()?;
-        Some(Slot { _place: None, _turn: turn })
+        let run_permit = Arc::clone(&self.run_permits).try_acquire_owned().ok()?;
+        Some(Slot { _admission_permit: None, _run_permit: run_permit })
     }
 
     /// Starts the program, on a thread that may block.
-    async fn start(self: &Arc<Self>, purpose: Purpose) -> Result<(Process, Output), LocalProgramError> {
+    async fn start(self: &Arc<Self>, purpose: RunPurpose) -> Result<(Process, Output), LocalProgramError> {
         let shared = self.clone();
-        let start = move |_: &mut ()| Started::start(&shared.config);
-        let starters = match (purpose, &self.starter_ahead) {
-            (Purpose::Ahead, Some(ahead)) => ahead,
-            _ => &self.starters,
+        let start = move |_: &mut ()| SpawnedProcess::start(&shared.config);
+        let workers = match (purpose, &self.precompute_spawner) {
+            (RunPurpose::Precompute, Some(spawner)) => spawner,
+            _ => &self.spawners,
         };
-        // Never full: the queue has room for as many as there are turns.
-        let started = starters
+        // The queue is never full, because its capacity equals the number of run permits.
+        let started = workers
             .run(1, Duration::ZERO, start)
             .await
-            .map_err(|_| LocalProgramError::lost("the starter ended"))?;
-        started?.watch(self.config.output_bytes_max).map_err(LocalProgramError::Lost)
+            .map_err(|_| LocalProgramError::lost("the spawner thread exited"))?;
+        started?.register(self.config.output_bytes_max).map_err(LocalProgramError::Lost)
     }
 
-    /// What an exited program's status means for the caller.
-    fn judge(&self, ended: io::Result<Ended>, id: Pid, output: Output) -> Result<Exit, LocalProgramError> {
-        let Ended { status, used } = ended.map_err(|error| {
+    /// Converts the wait status of a program into the caller's result.
+    fn interpret_exit(&self, exit: io::Result<ProcessExit>, id: Pid, output: Output) -> Result<Exit, LocalProgramError> {
+        let ProcessExit { status, cpu_time: used } = exit.map_err(|error| {
             self.metrics.count(Outcome::Lost);
             LocalProgramError::Lost(error)
         })?;
-        // An exit status has eight bits; without one it was a signal.
+        // An exit code has eight bits. A program without an exit code was terminated by a signal.
         if let Some(status) = status.code().and_then(|code| u8::try_from(code).ok()) {
             self.metrics.count(Outcome::Ok);
-            return Ok(Exit { status, used });
+            return Ok(Exit { status, cpu_time: used });
         }
         self.metrics.count(Outcome::Signal);
         let signal = status.signal().unwrap_or_default();
-        debug!(signal, process = id.as_raw_pid(), output = output.text(), "a signal ended the local program");
+        debug!(signal, process = id.as_raw_pid(), output = output.text(), "the local program was terminated by a signal");
         Err(LocalProgramError::Signal { signal })
     }
 
-    /// Feeds the moving average: an eighth of the new, seven eighths of the old.
-    fn note_duration(&self, took: Duration) {
-        let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX / 8);
-        let old_ms = self.recent_ms.load(Ordering::Relaxed);
-        // Two at once may overwrite each other: it is an estimate.
-        self.recent_ms.store(old_ms - old_ms / 8 + took_ms / 8, Ordering::Relaxed);
+    /// Updates the moving average, giving the new sample a weight of one eighth.
+    fn update_average(&self, elapsed: Duration) {
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX / 8);
+        let old_ms = self.average_run_ms.load(Ordering::Relaxed);
+        // Concurrent updates may overwrite each other, which is acceptable for an estimate.
+        self.average_run_ms.store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
     }
 
-    /// When the callers that wait now should have been served.
+    /// Estimates the time until the currently queued requests have been served.
     pub(super) fn retry_after(&self) -> Duration {
         let rounds = self.config.waiting_max / self.config.running_max + 1;
-        let recent = Duration::from_millis(self.recent_ms.load(Ordering::Relaxed));
+        let recent = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
         let queue = recent.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
         queue.min(self.config.timeout).max(RETRY_AFTER_MIN)
     }
 }
 
-/// Waits for whatever ends a program first. It is still there afterwards: alive, or a zombie.
-async fn end_of(process: &Process, output: &mut Output, deadline: Instant, answer: &mut Reply) -> End {
+/// Waits for the first event that ends a run. The program is not reaped: it is still alive or a zombie.
+async fn wait_for_stop(process: &Process, output: &mut Output, deadline: Instant, reply: &mut Reply) -> StopReason {
     tokio::select! {
-        // In this order: a program that exits just in time has an exit status.
+        // Poll in this order, so that a program that exits just in time reports its exit status.
         biased;
-        // An error means that the runtime stops; reaping will say so.
-        _ = process.exited() => End::Exited,
-        () = answer.closed() => End::Abandoned,
-        bytes = output.flood() => End::Flooded(bytes),
-        () = sleep_until(deadline) => End::TimedOut,
+        // An error means that the runtime is shutting down, which reaping will report.
+        _ = process.exited() => StopReason::Exited,
+        () = reply.closed() => StopReason::Cancelled,
+        bytes = output.read_until_limit() => StopReason::OutputLimit(bytes),
+        () = sleep_until(deadline) => StopReason::TimedOut,
     }
 }

@@ -1,4 +1,4 @@
-//! `/age`: lists of ages by name, with the paths and bodies of the service that Hearth replaces.
+//! `/age`: age lists keyed by name. Paths and bodies are compatible with the service that Hearth replaces.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,11 +20,11 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema,
 
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{JSON_BYTES_MAX, Received, Whole, json_text, receive};
+use crate::http::request::body::{JSON_BYTES_MAX, ReceivedBody, JsonInteger, strip_bom, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::conditions::{self, OfRead, ReadConditions, Reading, WriteConditions, etag};
+use crate::http::request::conditions::{self, ReadPreconditions, ReadConditions, PreconditionResult, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 
@@ -34,30 +34,30 @@ errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFa
 errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
-/// What an append did.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Appended {
+/// The result of appending an age.
+#[derive(Debug, Serialize, ToSchema)] #[schema(as = Appended)]
+pub(crate) struct AppendResponse {
     name: String,
     #[schema(minimum = 0, maximum = 150)]
     age: u8,
-    /// The list's revision.
+    /// The list's revision after the append.
     #[schema(minimum = 1)]
     revision: u64,
 }
 
-/// What to append; other fields are ignored.
-#[derive(ToSchema)]
-#[allow(dead_code, reason = "says what is accepted; the parser names the wrong field, which serde would not")]
-pub(crate) struct Append {
-    /// 1 to 256 bytes.
+/// The name and the age to append. Other fields are ignored.
+#[derive(ToSchema)] #[schema(as = Append)]
+#[allow(dead_code, reason = "only documents the schema; a custom parser is used because serde would not name the invalid field")]
+pub(crate) struct AppendRequest {
+    /// The name of the list, 1 to 256 bytes.
     #[schema(min_length = 1, max_length = 256)]
     name: String,
-    /// An integer from 0 to 150, or a string with its digits.
+    /// An integer from 0 to 150, given as a number or a string of digits.
     #[schema(schema_with = age_schema)]
     age: u8,
 }
 
-/// A number, or its digits as text.
+/// Returns the schema of an age: an integer or a string of digits.
 fn age_schema() -> Schema {
     let number =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(AGE_YEARS_MAX));
@@ -66,7 +66,7 @@ fn age_schema() -> Schema {
     OneOfBuilder::new().item(number).item(digits).build().into()
 }
 
-/// The answer of a read, as the document describes it: `[[name, age], …]`.
+/// The OpenAPI schema of a list response: `[[name, age], …]`.
 struct Ages;
 
 impl utoipa::PartialSchema for Ages {
@@ -74,7 +74,7 @@ impl utoipa::PartialSchema for Ages {
         let name = ObjectBuilder::new().schema_type(Type::String);
         let age =
             ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(AGE_YEARS_MAX));
-        // A tuple: but utoipa writes those in the form of JSON Schema's draft 7, which 3.1 is not.
+        // This is really a tuple, but utoipa emits tuples in JSON Schema draft 7 form, which is invalid in OpenAPI 3.1.
         let either = OneOfBuilder::new().item(name).item(age);
         let pair = ArrayBuilder::new().items(either).min_items(Some(2)).max_items(Some(2));
         ArrayBuilder::new().items(pair).into()
@@ -122,31 +122,31 @@ impl AgeRows {
 
 /// Append an age
 ///
-/// The list of a name only grows at its end.
+/// Appends an age to the end of the list for a name.
 #[utoipa::path(
     put, path = "/age", tag = "ages", operation_id = "age_append",
     params(WriteHeaders),
-    request_body(content = Append),
-    responses((status = 200, description = "Appended", body = Appended), AppendErrors),
+    request_body(content = AppendRequest),
+    responses((status = 200, description = "The age was appended", body = AppendResponse), AppendErrors),
 )]
 pub(crate) async fn append(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    let Received { bytes, reservation } = receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
+    reject_query(&uri)?;
+    let ReceivedBody { bytes, reservation } = receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse(&bytes)?;
     caller.check([("name", name.as_str())])?;
     let op = Op::AgeAppend { name: name.clone(), age };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     drop(reservation);
-    Ok((headers, Json(Appended { name, age, revision: written.revision })).into_response())
+    Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
 }
 
-/// Read the ages of a name
+/// List the ages for a name
 ///
-/// Pairs of the name and an age, in the order of the appends; none for an unknown name.
+/// Returns `[name, age]` pairs in the order they were appended. The result is empty for an unknown name.
 #[utoipa::path(
     get, path = "/age/{name}", tag = "ages", operation_id = "age_list",
     params(
@@ -154,9 +154,9 @@ pub(crate) async fn append(
         ReadQuery, ReadConditions,
     ),
     responses(
-        (status = 200, description = "The list", body = Ages,
-            headers(("etag" = String, description = "The list's revision in quotes, when there is one"))),
-        (status = 304, description = "If-None-Match has its revision",
+        (status = 200, description = "The age list", body = Ages,
+            headers(("etag" = String, description = "The list's revision in quotes, if the list exists"))),
+        (status = 304, description = "Not modified: If-None-Match matches the list's revision",
             headers(("etag" = String, description = "The list's revision in quotes"))),
         ListErrors,
     ),
@@ -167,17 +167,17 @@ pub(crate) async fn list(
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
     let consistency = Consistency::from_query(&uri)?;
-    let conditions = OfRead::new(&headers)?;
+    let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
     let (view, mut headers) = view(&caller, consistency).await?;
     let list = view.ages.get(name.as_str());
     if let Some(list) = list {
         headers.insert(ETAG, etag(list.revision()));
     }
-    match conditions.reading(list.map(AgeList::revision)) {
-        Reading::Send => {}
-        Reading::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
-        Reading::Failed => return Err(precondition_failed(&name, list.map(AgeList::revision), headers)),
+    match conditions.evaluate(list.map(AgeList::revision)) {
+        PreconditionResult::Send => {}
+        PreconditionResult::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
+        PreconditionResult::Failed => return Err(precondition_failed(&name, list.map(AgeList::revision), headers)),
     }
     let json = [(CONTENT_TYPE, "application/json")];
     let Some(list) = list.cloned() else { return Ok((headers, json, "[]").into_response()) };
@@ -197,24 +197,24 @@ pub(crate) async fn list(
     Ok((headers, json, Body::from_stream(chunks)).into_response())
 }
 
-/// Remove the ages of a name
+/// Delete the ages for a name
 ///
-/// The whole list; also when there is none.
+/// Deletes the entire list. Also succeeds if the list does not exist.
 #[utoipa::path(
     delete, path = "/age/{name}", tag = "ages", operation_id = "age_delete",
     params(
         ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded", min_length = 1, max_length = 256),
         WriteConditions, WriteHeaders,
     ),
-    responses((status = 204, description = "It is gone"), DeleteErrors),
+    responses((status = 204, description = "The list was deleted or did not exist"), DeleteErrors),
 )]
 pub(crate) async fn delete(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
-    no_query(&uri)?;
-    let only_if = conditions::of_write(&headers)?;
+    reject_query(&uri)?;
+    let only_if = conditions::write_preconditions(&headers)?;
     let op = match only_if.is_empty() {
         true => Op::AgeDelete { name: name.clone() },
         false => Op::AgeDeleteIf { name: name.clone(), only_if },
@@ -223,7 +223,7 @@ pub(crate) async fn delete(
     match written.reply {
         Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),
-        _ => Err(Problem::unexpected()),
+        _ => Err(Problem::unexpected_response()),
     }
 }
 
@@ -231,14 +231,14 @@ fn precondition_failed(name: &str, current: Option<u64>, mut headers: HeaderMap)
     let detail = match current {
         Some(revision) => {
             headers.insert(ETAG, etag(revision));
-            format!("name: the list of {name:?} has revision {revision}")
+            format!("name: the list for {name:?} has revision {revision}")
         }
-        None => format!("name: {name:?} has no list"),
+        None => format!("name: no list exists for {name:?}"),
     };
     Problem::new(Code::PreconditionFailed, detail).with_headers(headers)
 }
 
-/// What is in a JSON object. A name that is there twice is refused: which one counts, nobody can know.
+/// The fields of a JSON object. Duplicate field names are rejected because they are ambiguous.
 struct Fields(BTreeMap<String, Value>);
 
 impl<'de> Deserialize<'de> for Fields {
@@ -257,7 +257,7 @@ impl<'de> Visitor<'de> for Fields {
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((name, value)) = map.next_entry::<String, Value>()? {
             if self.0.contains_key(&name) {
-                return Err(A::Error::custom(format_args!("{name} is there twice")));
+                return Err(A::Error::custom(format_args!("duplicate field `{name}`")));
             }
             self.0.insert(name, value);
         }
@@ -265,23 +265,23 @@ impl<'de> Visitor<'de> for Fields {
     }
 }
 
-/// The name and the age in a body. An age may also be a string of digits, as it always could.
+/// Parses the name and age from a request body. For backward compatibility, the age may be a string of digits.
 fn parse(body: &[u8]) -> Result<(String, u8), Problem> {
     let invalid_body = |detail: String| Problem::new(Code::InvalidBody, detail);
-    let Fields(mut fields) = serde_json::from_slice(json_text(body)?).map_err(|error| {
+    let Fields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
         invalid_body(if error.is_data() {
             format!("body: {error}")
         } else {
-            format!("body: not JSON: {error}")
+            format!("body: invalid JSON: {error}")
         })
     })?;
     let name = match fields.remove("name") {
-        Some(Value::String(name)) => path::checked_name("name", name)?,
+        Some(Value::String(name)) => path::validate_name("name", name)?,
         Some(_) => return Err(Problem::new(Code::InvalidName, "name: must be a string")),
         None => return Err(Problem::new(Code::InvalidName, "name: missing")),
     };
     let age = match fields.remove("age") {
-        Some(Value::Number(number)) => Whole::<u64>::try_from(number).ok().map(|whole| whole.0),
+        Some(Value::Number(number)) => JsonInteger::<u64>::try_from(number).ok().map(|whole| whole.0),
         Some(Value::String(digits)) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             digits.parse().ok()
         }
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies() {
+    fn parses_valid_bodies_and_rejects_invalid_ones() {
         let long = format!(r#"{{"name":"{}","age":1}}"#, "n".repeat(257));
         let cases = [
             (r#"{"name":"Lukas","age":31}"#, Ok(("Lukas", 31))),
@@ -323,12 +323,12 @@ mod tests {
             (r#"{"name":"n"}"#, Err("age: missing")),
             (r#"{"age":1}"#, Err("name: missing")),
             (r#"{"name":1,"age":1}"#, Err("name: must be a string")),
-            (r#"{"name":"","age":1}"#, Err("name: 0 bytes, not 1 to 256")),
-            (&long, Err("name: 257 bytes, not 1 to 256")),
+            (r#"{"name":"","age":1}"#, Err("name: 0 bytes; must be 1 to 256")),
+            (&long, Err("name: 257 bytes; must be 1 to 256")),
             (r#"["n",1]"#, Err("expected a JSON object with name and age")),
-            (r#"{"name":"a","age":1,"n\u0061me":"b"}"#, Err("body: name is there twice")),
-            (r#"{"name":"#, Err("body: not JSON")),
-            ("", Err("body: not JSON")),
+            (r#"{"name":"a","age":1,"n\u0061me":"b"}"#, Err("body: duplicate field `name`")),
+            (r#"{"name":"#, Err("body: invalid JSON")),
+            ("", Err("body: invalid JSON")),
         ];
         for (body, expected) in cases {
             match (parse(body.as_bytes()), expected) {
@@ -336,31 +336,31 @@ mod tests {
                 (Err(problem), Err(expected)) => {
                     assert!(format!("{problem:?}").contains(expected), "{problem:?}")
                 }
-                (got, _) => panic!("{body}: {got:?}"),
+                (actual, _) => panic!("{body}: {actual:?}"),
             }
         }
     }
 
     proptest! {
-        /// No bytes make it panic, and what it takes is within its bounds.
+        /// Arbitrary bytes never cause a panic, and any accepted value is within the limits.
         #[test]
-        fn any_bytes(body in vec(any::<u8>(), 0..200)) {
+        fn handles_arbitrary_bytes(body in vec(any::<u8>(), 0..200)) {
             if let Ok((name, age)) = parse(&body) {
                 prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
             }
         }
 
-        /// Anything shaped like JSON neither.
+        /// JSON-like input never causes a panic, and any accepted value is within the limits.
         #[test]
-        fn any_json(body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}") {
+        fn handles_arbitrary_json(body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}") {
             if let Ok((name, age)) = parse(body.as_bytes()) {
                 prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
             }
         }
 
-        /// Every name and age there may be come out as they went in.
+        /// Every valid name and age is parsed unchanged.
         #[test]
-        fn accepted_is_kept(name in "\\PC{1,64}", age in 0..=AGE_YEARS_MAX, as_text: bool) {
+        fn valid_input_round_trips(name in "\\PC{1,64}", age in 0..=AGE_YEARS_MAX, as_text: bool) {
             let given = if as_text { json!(age.to_string()) } else { json!(age) };
             let body = json!({"name": name, "age": given}).to_string();
             prop_assert_eq!(parse(body.as_bytes()).unwrap(), (name, age));

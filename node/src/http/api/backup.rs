@@ -1,4 +1,4 @@
-//! `/v1/backup`: a copy of the whole store, written as its client takes it.
+//! `/v1/backup`: a copy of the entire store, streamed at the pace at which the client reads it.
 
 use std::io;
 use std::pin::Pin;
@@ -23,14 +23,12 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
 /// Back up the store
 ///
-/// A consistent copy of everything but the members: keys with their revisions and times to live, ages, and the answers
-/// under idempotency keys. `hearth backup restore` makes a new cluster of it. The last line is a checksum: an answer
-/// without it is incomplete.
+/// Streams a consistent copy of all data except the membership: keys with their revisions and TTLs, age lists, and the responses cached for idempotency keys. Use `hearth backup restore` to create a new cluster from it. The last line is a checksum. A response without it is incomplete.
 #[utoipa::path(
     get, path = "/v1/backup", tag = "cluster", operation_id = "backup",
     params(ReadQuery),
     responses(
-        (status = 200, description = "The backup; `head -2` shows what it holds",
+        (status = 200, description = "The backup file. `head -2` shows a summary of its contents",
             body = String, content_type = "application/octet-stream"),
         BackupErrors,
     ),
@@ -38,23 +36,23 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let consistency = Consistency::from_query(&uri)?;
     let store = caller.store().await?;
-    let place = store.enter_backup()?;
+    let permit = store.enter_backup()?;
     let (view, mut headers) = view(&caller, consistency).await?;
-    let (writer, pieces) = ChunkWriter::new();
-    let written = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
+    let (writer, chunks) = ChunkWriter::new();
+    let write_task = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    Ok((headers, Body::new(Answer { pieces, written, _place: place })).into_response())
+    Ok((headers, Body::new(BackupBody { chunks, write_task, _permit: permit })).into_response())
 }
 
-/// The body. It breaks off, and is not ended, when the backup could not be written.
-struct Answer {
-    pieces: mpsc::Receiver<Bytes>,
-    /// Resolves behind the last piece; `None` when it has.
-    written: Option<BoxFuture<'static, io::Result<()>>>,
-    _place: OwnedSemaphorePermit,
+/// The response body. If writing the backup fails, the body is aborted instead of being ended normally.
+struct BackupBody {
+    chunks: mpsc::Receiver<Bytes>,
+    /// Resolves after the last chunk. `None` once it has resolved.
+    write_task: Option<BoxFuture<'static, io::Result<()>>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for BackupBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -62,14 +60,14 @@ impl HttpBody for Answer {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if let Some(piece) = ready!(self.pieces.poll_recv(cx)) {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        if let Some(chunk) = ready!(self.chunks.poll_recv(cx)) {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
-        let Some(written) = &mut self.written else { return Poll::Ready(None) };
-        let result = ready!(written.as_mut().poll(cx));
-        self.written = None;
+        let Some(write_task) = &mut self.write_task else { return Poll::Ready(None) };
+        let result = ready!(write_task.as_mut().poll(cx));
+        self.write_task = None;
         Poll::Ready(result.err().map(|error| {
-            tracing::error!(%error, "a backup was not written");
+            tracing::error!(%error, "failed to write a backup");
             Err(error)
         }))
     }

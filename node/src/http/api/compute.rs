@@ -1,4 +1,4 @@
-//! `/cpu` and `/local_program`: they never touch the store, and work without a leader.
+//! `/cpu` and `/local_program`. These endpoints do not use the store, and work without a leader.
 
 use std::sync::Arc;
 
@@ -11,32 +11,32 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use crate::compute::pool::Answer;
+use crate::compute::pool::ComputeResult;
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 
-/// Where the answer came from: `pool` or `live`.
+/// The source of the result: `pool` or `live`.
 const HEARTH_SOURCE: HeaderName = HeaderName::from_static("hearth-source");
 
-/// Sums that one request may ask for: some 7 ms of work.
+/// Maximum number of sums per request, which is about 7 ms of work.
 const COUNT_MAX: usize = 1000;
 
 errors!(CpuErrors: InvalidParameter, Overloaded, Internal);
 errors!(LocalProgramErrors: InvalidParameter, Overloaded, ProgramNotStarted, ProgramFailed, ProgramTimeout);
 
-/// The query of `/cpu`, as [`count`] reads it.
+/// The query parameters of `/cpu`, parsed by [`count`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct CpuQuery {
-    /// How many sums; they come in an array then, also when it is one.
+    /// Number of sums to return. If set, the response is an array, even for a count of 1.
     #[param(minimum = 1, maximum = 1000)]
     count: Option<u16>,
 }
 
-/// The answer of `/cpu`, as the document describes it: a sum, or several.
+/// The OpenAPI schema of the `/cpu` response: one sum or an array of sums.
 struct Sums;
 
 impl PartialSchema for Sums {
@@ -50,62 +50,62 @@ impl PartialSchema for Sums {
 
 impl ToSchema for Sums {}
 
-/// Sum of random integers
+/// Compute a sum of random integers
 ///
-/// 100,000 of them, each uniform on 0 to 100. Every sum is drawn anew and answered once.
+/// Returns the sum of 100,000 integers, each sampled uniformly from 0 to 100. Every sum is sampled independently and returned only once.
 #[utoipa::path(
     get, path = "/cpu", tag = "compute", operation_id = "cpu",
     params(CpuQuery),
     responses(
-        (status = 200, description = "The sum, or with `count` as many in an array", body = Sums, content_type = "application/json",
-            headers(("hearth-source" = String, description = "`pool` when it was made ahead, else `live`"))),
+        (status = 200, description = "The sum, or an array of sums if `count` is set", body = Sums, content_type = "application/json",
+            headers(("hearth-source" = String, description = "`pool` if the result was precomputed, otherwise `live`"))),
         CpuErrors,
     ),
 )]
 pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    match count(&uri)? {
-        None => Ok(answer(app.compute.cpu.answer(app.urgency()).await?)),
-        Some(count) => Ok(answer(app.compute.cpu.answers(count, app.urgency()).await?)),
+    match parse_count(&uri)? {
+        None => Ok(json_response(app.compute.cpu.sum(app.urgency()).await?)),
+        Some(count) => Ok(json_response(app.compute.cpu.sums(count, app.urgency()).await?)),
     }
 }
 
-/// Exit status of the configured program
+/// Run the configured program
 ///
-/// A program that ran and gave no status may have done anything: the outcome is `unknown` then.
+/// Returns the program's exit status. If the program started but returned no exit status, it may have had side effects, and the error's outcome is `unknown`.
 #[utoipa::path(
     get, path = "/local_program", tag = "compute", operation_id = "local_program",
     responses(
         (status = 200, description = "The exit status", body = u8, content_type = "application/json",
-            headers(("hearth-source" = String, description = "`pool` when it was made ahead, else `live`"))),
+            headers(("hearth-source" = String, description = "`pool` if the result was precomputed, otherwise `live`"))),
         LocalProgramErrors,
     ),
 )]
 pub(crate) async fn local_program(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    Ok(answer(app.compute.local_program.run().await?))
+    reject_query(&uri)?;
+    Ok(json_response(app.compute.local_program.run().await?))
 }
 
-fn answer<T: Serialize>(answer: Answer<T>) -> Response {
-    let source = HeaderValue::from_static(answer.source.as_str());
-    ([(HEARTH_SOURCE, source)], Json(answer.value)).into_response()
+fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
+    let source = HeaderValue::from_static(result.source.as_str());
+    ([(HEARTH_SOURCE, source)], Json(result.value)).into_response()
 }
 
-/// `?count=`, once, and nothing else.
-fn count(uri: &Uri) -> Result<Option<usize>, Problem> {
-    let wrong = |detail: String| Err(Problem::new(Code::InvalidParameter, detail));
+/// Parses the optional `count` parameter, and rejects duplicate and unknown parameters.
+fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
+    let reject = |detail: String| Err(Problem::new(Code::InvalidParameter, detail));
     let mut count = None;
     for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let ("count", text) = pair.split_once('=').unwrap_or((pair, "")) else {
-            return wrong(format!("{pair}: only count is known here"));
+            return reject(format!("{pair}: unknown parameter; only count is supported"));
         };
         let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
         let number =
             digits.and_then(|text| text.parse().ok()).filter(|number| (1..=COUNT_MAX).contains(number));
         let Some(number) = number else {
-            return wrong(format!("count: {text:?} is not a number from 1 to {COUNT_MAX}"));
+            return reject(format!("count: {text:?} is not a number from 1 to {COUNT_MAX}"));
         };
         if count.replace(number).is_some() {
-            return wrong("count: more than once".to_owned());
+            return reject("count: specified more than once".to_owned());
         }
     }
     Ok(count)
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts() {
+    fn parses_count_parameter() {
         let cases = [
             ("/cpu", Ok(None)),
             ("/cpu?", Ok(None)),
@@ -127,16 +127,16 @@ mod tests {
             ("/cpu?count=-1", Err("count: ")),
             ("/cpu?count=", Err("count: ")),
             ("/cpu?count", Err("count: ")),
-            ("/cpu?count=1&count=1", Err("count: more than once")),
-            ("/cpu?cuont=3", Err("cuont=3: only count is known here")),
+            ("/cpu?count=1&count=1", Err("count: specified more than once")),
+            ("/cpu?cuont=3", Err("cuont=3: unknown parameter; only count is supported")),
         ];
         for (uri, expected) in cases {
-            match (count(&uri.parse().unwrap()), expected) {
-                (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{uri}"),
+            match (parse_count(&uri.parse().unwrap()), expected) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
                 (Err(problem), Err(expected)) => {
                     assert!(format!("{problem:?}").contains(expected), "{uri}: {problem:?}")
                 }
-                (got, _) => panic!("{uri}: {got:?}"),
+                (actual, _) => panic!("{uri}: {actual:?}"),
             }
         }
     }

@@ -1,7 +1,6 @@
-//! `/`: a page for whoever opens a node's address in a browser.
+//! `/`: the web console, served when a node's address is opened in a browser.
 //!
-//! It asks the same API with the same tokens as everybody else, and may do no more. What it shows is text, never markup: keys
-//! and values are strangers'.
+//! The console uses the same API and tokens as any other client, and has no extra permissions. Keys and values are untrusted, so it always renders them as text, never as markup.
 
 use axum::http::Uri;
 use axum::response::Response;
@@ -9,21 +8,21 @@ use axum::response::Response;
 use crate::http::api::docs::html;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 
 const PAGE: &str = include_str!("console.html");
 
 errors!(PageErrors: InvalidParameter);
 
-/// The console
+/// Open the web console
 ///
-/// Members, keys, ages, locks and sessions, as a page that works without a connection to anything but this node.
+/// A page that shows members, keys, ages, locks and sessions. It loads no external resources.
 #[utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
-    responses((status = 200, description = "A page", body = String, content_type = "text/html"), PageErrors),
+    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html"), PageErrors),
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     Ok(html(PAGE))
 }
 
@@ -32,7 +31,7 @@ mod tests {
     use super::PAGE;
 
     #[test]
-    fn the_page_loads_nothing_from_elsewhere_and_takes_nothing_for_markup() {
+    fn page_loads_no_external_resources_and_injects_no_markup() {
         for word in
             ["http://", "https://", "src=", "@import", "url(", "innerHTML", "insertAdjacentHTML", "eval("]
         {

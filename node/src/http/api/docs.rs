@@ -1,4 +1,4 @@
-//! `/openapi.json`, and `/docs`: a page that shows it without anything from elsewhere.
+//! `/openapi.json`, and `/docs`, a self-contained page that renders it.
 
 use std::sync::Arc;
 
@@ -10,40 +10,40 @@ use axum::response::{IntoResponse, Response};
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 
 const PAGE: &str = include_str!("docs.html");
-/// The page runs its own script and asks this node; nothing else is loaded from anywhere.
+/// The content security policy of built-in pages. It allows only inline scripts and styles, and requests to this node.
 const PAGE_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
 
 errors!(DocsErrors: InvalidParameter);
 
-/// The OpenAPI document
+/// Get the OpenAPI document
 #[utoipa::path(
     get, path = "/openapi.json", tag = "documentation", operation_id = "openapi",
     responses((status = 200, description = "This document", body = Object), DocsErrors),
 )]
 pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    let json = app.document.get().cloned().unwrap_or_default();
+    reject_query(&uri)?;
+    let json = app.openapi_document.get().cloned().unwrap_or_default();
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }
 
-/// The documentation as a page
+/// Open the API documentation
 ///
-/// Works without a connection to anything but this node.
+/// A page that renders the OpenAPI document. It loads no external resources.
 #[utoipa::path(
     get, path = "/docs", tag = "documentation", operation_id = "docs",
-    responses((status = 200, description = "A page", body = String, content_type = "text/html"), DocsErrors),
+    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html"), DocsErrors),
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     Ok(html(PAGE))
 }
 
-/// A page of this node's own.
+/// Returns a built-in HTML page with its security headers.
 pub(crate) fn html(page: &'static str) -> Response {
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_loads_nothing_from_elsewhere() {
+    fn page_loads_no_external_resources() {
         for word in ["http://", "https://", "src=", "@import", "url("] {
             assert!(!PAGE.contains(word), "{word} in docs.html");
         }

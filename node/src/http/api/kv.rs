@@ -1,4 +1,4 @@
-//! `/v1/kv/{key}`: values of any bytes under keys of UTF-8.
+//! `/v1/kv/{key}`: reads, writes and deletes a single key. Keys are UTF-8, and values are arbitrary bytes.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -13,29 +13,27 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{Received, receive};
+use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::conditions::{self, OfRead, ReadConditions, Reading, WriteConditions, etag};
+use crate::http::request::conditions::{self, ReadPreconditions, ReadConditions, PreconditionResult, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::parameters::{Parameters, invalid, no_query};
+use crate::http::request::parameters::{Parameters, invalid, reject_query};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, session};
 
-/// The media type of a value that was put without one.
+/// The media type of a value that was written without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
-/// What a browser lets a value do that it is led to: nothing. Whoever may write a key could else put a page into it that
-/// acts as one of this node's own.
+/// Sandboxes a value that is opened in a browser. Otherwise anyone who can write a key could store a page that runs with this node's origin.
 const VALUE_POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; sandbox");
-/// Pages of other sites cannot use a value as a script, an image or a style, and so learn nothing of it. The two headers
-/// beside this one do not keep Chromium 156 from running a value of a script's type for whoever names it in `<script>`.
+/// Prevents other sites from loading a value as a script, image or stylesheet, which could leak its contents. The CSP and `nosniff` headers alone do not stop Chromium 156 from running a value with a script media type in a `<script>` tag.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
-/// Until a key goes away by itself, in the form of `?ttl=`.
+/// Time until the key expires, in the format of `?ttl=`.
 const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
-/// The session with which a key goes away.
+/// The session that the key is attached to.
 const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session");
 /// A value up to this size counts as part of the fixed cost of a request, like its headers.
 const UNCHARGED_BYTES_MAX: usize = 4096;
-/// The longest time to live: a hundred years.
+/// Maximum TTL: 100 years.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
 errors!(GetErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed, KeyTooLong, Overloaded, NoLeader);
@@ -45,60 +43,59 @@ errors!(PutErrors: InvalidKey, InvalidParameter, InvalidHeader, InvalidBody, Pre
 errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed, LockLost, KeyTooLong,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
-/// The query of a put.
+/// The query parameters of a put.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct PutQuery {
-    /// Like `30s` or `1h30m`: the key goes away by itself after that time, 1 ms to 100 years. Without it the key stays,
-    /// also if it had a time before.
+    /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted, the key does not expire, and any previous TTL is cleared.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
-    /// A session: the key goes away with it. Not together with `ttl`.
+    /// The session to attach the key to. The key is deleted when the session ends. Cannot be combined with `ttl`.
     #[param(minimum = 1)]
     session: Option<u64>,
 }
 
-/// Whole numbers with their units, like `1h30m`: more than 0, and at most 100 years together.
+/// A duration of integers with units, such as `1h30m`. The total must be greater than 0 and at most 100 years.
 #[derive(ToSchema)]
 #[schema(
     pattern = "^(0+(ms|s|m|h|d|w|y))*0*[1-9][0-9]{0,11}(ms|s|m|h|d|w|y)((0*[1-9][0-9]{0,11}|0+)(ms|s|m|h|d|w|y))*$"
 )]
-#[allow(dead_code, reason = "says what is accepted; `checked_ttl` refuses everything else")]
+#[allow(dead_code, reason = "documents the format; `checked_ttl` rejects everything else")]
 pub(crate) struct TimeToLive(String);
 
-/// What a put did.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Put {
+/// The result of a put.
+#[derive(Debug, Serialize, ToSchema)] #[schema(as = Put)]
+pub(crate) struct PutResponse {
     key: String,
     /// The key's revision, which is also its ETag.
     #[schema(minimum = 1)]
     revision: u64,
-    /// Whether the key was not there before.
+    /// Whether the put created the key.
     created: bool,
 }
 
 /// Read a key
 ///
-/// The value as it was put, with its Content-Type, and its revision as ETag.
+/// Returns the value with its stored Content-Type. The ETag is the key's revision.
 #[utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_get",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 1024),
+        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
         ReadQuery, ReadConditions,
     ),
     responses(
         (status = 200, description = "The value", body = serde_json::Value, content_type = "*/*",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
-                ("hearth-expires-in" = String, description = "Until the key goes away by itself, like `1500ms`; absent when it stays"),
-                ("hearth-session" = u64, description = "The session with which the key goes away; absent when it is in none"),
+                ("hearth-expires-in" = String, description = "Time until the key expires, such as `1500ms`. Absent if the key has no TTL"),
+                ("hearth-session" = u64, description = "The session that the key is attached to. Absent if there is none"),
             )),
-        (status = 304, description = "If-None-Match has its revision",
+        (status = 304, description = "The key's revision matches If-None-Match",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
-                ("hearth-expires-in" = String, description = "Until the key goes away by itself, like `1500ms`; absent when it stays"),
-                ("hearth-session" = u64, description = "The session with which the key goes away; absent when it is in none"),
+                ("hearth-expires-in" = String, description = "Time until the key expires, such as `1500ms`. Absent if the key has no TTL"),
+                ("hearth-session" = u64, description = "The session that the key is attached to. Absent if there is none"),
             )),
         GetErrors,
     ),
@@ -109,7 +106,7 @@ pub(crate) async fn get(
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     let consistency = Consistency::from_query(&uri)?;
-    let conditions = OfRead::new(&headers)?;
+    let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
     let (view, mut headers) = view(&caller, consistency).await?;
     let Some(record) = view.keys.get(key.as_str()) else { return Err(not_found(&key, headers)) };
@@ -121,16 +118,16 @@ pub(crate) async fn get(
         let text = HeaderValue::try_from(format!("{expires_in_ms}ms"));
         headers.insert(HEARTH_EXPIRES_IN, text.unwrap_or_else(|_| HeaderValue::from(expires_in_ms)));
     }
-    match conditions.reading(Some(record.revision)) {
-        Reading::Send => {}
-        Reading::NotModified => return Ok(answer(StatusCode::NOT_MODIFIED, headers, Bytes::new())),
-        Reading::Failed => return Err(precondition_failed(&key, Some(record.revision), headers)),
+    match conditions.evaluate(Some(record.revision)) {
+        PreconditionResult::Send => {}
+        PreconditionResult::NotModified => return Ok(build_response(StatusCode::NOT_MODIFIED, headers, Bytes::new())),
+        PreconditionResult::Failed => return Err(precondition_failed(&key, Some(record.revision), headers)),
     }
     let content_type = match &*record.content_type {
         "" => CONTENT_TYPE_DEFAULT,
-        given => given,
+        stored => stored,
     };
-    // It was checked to be a header when it was put, so it can be one again.
+    // The media type was validated as a header value when it was written.
     let content_type = HeaderValue::from_str(content_type)
         .unwrap_or_else(|_| HeaderValue::from_static(CONTENT_TYPE_DEFAULT));
     headers.insert(CONTENT_TYPE, content_type);
@@ -143,23 +140,23 @@ pub(crate) async fn get(
     if value.len() > UNCHARGED_BYTES_MAX {
         value = store.buffers.reserve_read(caller.name(), value.len()).await?.into_body(value);
     }
-    Ok(answer(StatusCode::OK, headers, value))
+    Ok(build_response(StatusCode::OK, headers, value))
 }
 
 /// Write a key
 ///
-/// The body is the value, up to 1 MiB of any bytes; its Content-Type is kept.
+/// The request body is the value: up to 1 MiB of arbitrary bytes. Its Content-Type is stored with it.
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 1024),
+        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
         PutQuery, WriteConditions, WriteHeaders,
     ),
-    request_body(content_type = "application/octet-stream", description = "The value; any Content-Type of up to 256 bytes"),
+    request_body(content_type = "application/octet-stream", description = "The value, with any Content-Type of up to 256 bytes"),
     responses(
-        (status = 200, description = "Overwritten", body = Put,
+        (status = 200, description = "The key was overwritten", body = PutResponse,
             headers(("etag" = String, description = "The key's revision in quotes"))),
-        (status = 201, description = "Created", body = Put,
+        (status = 201, description = "The key was created", body = PutResponse,
             headers(("etag" = String, description = "The key's revision in quotes"))),
         PutErrors,
     ),
@@ -170,15 +167,15 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
-    let given = Parameters::of(&uri, &["ttl", "session"])?;
-    let ttl_ms = given.time("ttl")?.map(checked_ttl).transpose()?;
-    let in_session = given.get("session").map(|id| session::parse_id("session", id)).transpose()?;
+    let params = Parameters::parse(&uri, &["ttl", "session"])?;
+    let ttl_ms = params.duration("ttl")?.map(checked_ttl).transpose()?;
+    let in_session = params.get("session").map(|id| session::parse_id("session", id)).transpose()?;
     if in_session.is_some() && ttl_ms.is_some() {
-        return Err(invalid("session: not together with ttl: the key goes away with it".to_owned()));
+        return Err(invalid("session: cannot be combined with ttl, because the key expires with its session".to_owned()));
     }
-    let only_if = conditions::of_write(&headers)?;
+    let only_if = conditions::write_preconditions(&headers)?;
     let content_type = content_type(&headers)?;
-    let Received { bytes: value, reservation } =
+    let ReceivedBody { bytes: value, reservation } =
         receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
     let op = match (in_session, ttl_ms, only_if.as_slice()) {
         (Some(session), ..) => {
@@ -192,60 +189,60 @@ pub(crate) async fn put(
     let created = match written.reply {
         Reply::Written { created } => created,
         Reply::PreconditionFailed { current } => return Err(precondition_failed(&key, current, headers)),
-        Reply::SessionRefused(refusal) => {
-            return Err(session::refusal(in_session.unwrap_or_default(), refusal).with_headers(headers));
+        Reply::SessionFailed(rejection) => {
+            return Err(session::rejection_problem(in_session.unwrap_or_default(), rejection).with_headers(headers));
         }
-        _ => return Err(Problem::unexpected()),
+        _ => return Err(Problem::unexpected_response()),
     };
     headers.insert(ETAG, etag(written.revision));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let body = Put { key, revision: written.revision, created };
-    let body = serde_json::to_vec(&body).map_err(|error| Problem::unwritten(&error))?;
+    let body = PutResponse { key, revision: written.revision, created };
+    let body = serde_json::to_vec(&body).map_err(|error| Problem::serialization_failed(&error))?;
     let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(answer(status, headers, body.into()))
+    Ok(build_response(status, headers, body.into()))
 }
 
 /// Delete a key
 #[utoipa::path(
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_delete",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 1024),
+        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
         WriteConditions, WriteHeaders,
     ),
-    responses((status = 204, description = "It is gone"), DeleteErrors),
+    responses((status = 204, description = "The key was deleted"), DeleteErrors),
 )]
 pub(crate) async fn delete(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
-    no_query(&uri)?;
-    let only_if = conditions::of_write(&headers)?;
+    reject_query(&uri)?;
+    let only_if = conditions::write_preconditions(&headers)?;
     let op = match only_if.is_empty() {
         true => Op::Delete { key: key.as_str().into() },
         false => Op::DeleteIf { key: key.as_str().into(), only_if },
     };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     match written.reply {
-        Reply::Deleted { existed: true } => Ok(answer(StatusCode::NO_CONTENT, headers, Bytes::new())),
+        Reply::Deleted { existed: true } => Ok(build_response(StatusCode::NO_CONTENT, headers, Bytes::new())),
         Reply::Deleted { existed: false } => Err(not_found(&key, headers)),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
-        _ => Err(Problem::unexpected()),
+        _ => Err(Problem::unexpected_response()),
     }
 }
 
-/// An answer with these headers, as they are: axum would add them to a map of its own.
-fn answer(status: StatusCode, headers: HeaderMap, body: Bytes) -> Response {
+/// Builds a response that takes ownership of `headers`. axum would copy them into a new map.
+fn build_response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Response {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
     *response.headers_mut() = headers;
     response
 }
 
-/// A time to live in milliseconds, within its bounds.
+/// Validates the range of a TTL and converts it to milliseconds.
 pub(crate) fn checked_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
     let ms = u64::try_from(ttl.as_millis()).ok().filter(|_| ttl <= TTL_MAX);
-    ms.and_then(NonZeroU64::new).ok_or_else(|| invalid("ttl: not between 1ms and 100 years".to_owned()))
+    ms.and_then(NonZeroU64::new).ok_or_else(|| invalid("ttl: must be between 1ms and 100 years".to_owned()))
 }
 
 fn not_found(key: &str, headers: HeaderMap) -> Problem {
@@ -264,16 +261,16 @@ fn precondition_failed(key: &str, current: Option<u64>, mut headers: HeaderMap) 
 }
 
 fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
-    let Some(given) = headers.get(CONTENT_TYPE) else { return Ok(String::new()) };
-    let text = given.to_str().map_err(|_| "not visible ASCII").and_then(checked_content_type);
-    text.map_err(|what| Problem::new(Code::InvalidHeader, format!("Content-Type: {what}")))
+    let Some(header) = headers.get(CONTENT_TYPE) else { return Ok(String::new()) };
+    let text = header.to_str().map_err(|_| "not visible ASCII").and_then(checked_content_type);
+    text.map_err(|reason| Problem::new(Code::InvalidHeader, format!("Content-Type: {reason}")))
 }
 
-/// A media type that can be a header, of at most [`CONTENT_TYPE_BYTES_MAX`] bytes.
+/// Validates that a media type is a legal header value of at most [`CONTENT_TYPE_BYTES_MAX`] bytes.
 pub(crate) fn checked_content_type(text: &str) -> Result<String, &'static str> {
     const { assert!(CONTENT_TYPE_BYTES_MAX == 256) };
     if text.len() > CONTENT_TYPE_BYTES_MAX {
-        return Err("more than 256 bytes");
+        return Err("longer than 256 bytes");
     }
     if !text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
         return Err("not visible ASCII");

@@ -1,9 +1,9 @@
-//! `/v1/kv?prefix=`: keys by prefix, page by page, and the removal of all of them.
+//! `/v1/kv?prefix=`: paginated listing and deletion of keys by prefix.
 
 use axum::Json;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use hearth_raft::{OWN_KEYS, Op, PREFIX_KEYS_MAX, Record, Reply};
+use hearth_raft::{INTERNAL_KEY_PREFIX, Op, PREFIX_KEYS_MAX, Record, Reply};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -18,49 +18,48 @@ use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 
-/// Keys of one page, and how many there are when nothing is said.
+/// Maximum number of keys per page.
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
-/// Bytes of a page as JSON without its items, and of an item without its key, type and value.
+/// Upper bounds on the JSON size of a page without its items, and of an item without its key, media type and value.
 const PAGE_JSON_BYTES: usize = 64;
 const ITEM_JSON_BYTES: usize = 200;
-/// Maximum number of keys that a prefix delete counts before its turn.
+/// Maximum number of keys that a prefix delete counts before it is paced.
 const COUNTED_BEFORE_PACING: usize = 2048;
 
 errors!(ListErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
 errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
-/// The query of a list, beside [`ReadQuery`].
+/// The query parameters of a list request, in addition to [`ReadQuery`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct ListQuery {
-    /// What the keys begin with, up to 1,024 bytes; without it, all keys.
+    /// The key prefix, up to 1,024 bytes. If omitted, all keys are listed.
     #[param(max_length = 1024)]
     prefix: Option<String>,
-    /// Only keys behind this one, in the order of the list: `next` of the page before.
+    /// List only the keys after this key, in list order. Pass the previous page's `next`.
     after: Option<String>,
-    /// How many keys at most; a page also ends behind 4 MiB.
+    /// Maximum number of keys to return. A page also ends once it exceeds 4 MiB.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<u64>,
-    /// Whether to give the values too.
+    /// Whether to include the values.
     #[param(default = false)]
     values: Option<bool>,
-    /// Whether to go from the last key to the first.
+    /// Whether to list the keys in descending order.
     #[param(default = false)]
     reverse: Option<bool>,
-    /// A revision that the answer reflects at least: with the first page's, no later page is older,
-    /// whichever node answers.
+    /// Minimum revision that the response must reflect. Pass the first page's revision so that no later page is older, regardless of which node serves it.
     at: Option<u64>,
 }
 
-/// The query of a removal.
+/// The query parameters of a prefix delete.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct DeleteQuery {
-    /// What the keys begin with that are removed, 1 to 1,024 bytes.
+    /// The prefix of the keys to delete, 1 to 1,024 bytes.
     #[param(min_length = 1, max_length = 1024)]
     prefix: String,
 }
@@ -68,40 +67,40 @@ pub(crate) struct DeleteQuery {
 /// A page of keys.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Page<'a> {
-    /// The store's revision that all of the page reflects.
+    /// The store revision that the whole page reflects.
     revision: u64,
     items: Vec<Item<'a>>,
-    /// What to give as `after` for the next page; none behind the last key.
+    /// The value of `after` for the next page. Null on the last page.
     next: Option<&'a str>,
 }
 
-/// A key of a page.
+/// A key in a page.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Item<'a> {
     key: &'a str,
-    /// Of its last write; its ETag.
+    /// The revision of the key's last write, which is also its ETag.
     #[schema(minimum = 1)]
     revision: u64,
-    /// Of the write that created it.
+    /// The revision of the write that created the key.
     #[schema(minimum = 1)]
     created_revision: u64,
-    /// Bytes of the value.
+    /// The size of the value in bytes.
     size: usize,
-    /// As it was put; null when it was put without one.
+    /// The stored media type. Null if the key was written without one.
     content_type: Option<&'a str>,
-    /// Until the key goes away by itself; null when it stays.
+    /// Milliseconds until the key expires. Null if the key has no TTL.
     expires_in_ms: Option<u64>,
-    /// The session with which it goes away; absent when it is in none.
+    /// The session that the key is attached to. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     session: Option<u64>,
-    /// Base64; only with `values=true`.
+    /// The value in Base64. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     value: Option<Base64<&'a [u8]>>,
 }
 
 impl Page<'_> {
-    /// Returns an upper bound of its size as JSON.
+    /// Returns an upper bound on the page's size as JSON.
     fn json_bytes(&self) -> usize {
         let item = |item: &Item<'_>| {
             let texts = json_string_bytes(item.key) + item.content_type.map_or(0, json_string_bytes);
@@ -111,52 +110,51 @@ impl Page<'_> {
     }
 }
 
-/// What a removal did.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct PrefixDeleted {
-    /// How many keys were removed.
+/// The result of a prefix delete.
+#[derive(Debug, Serialize, ToSchema)] #[schema(as = PrefixDeleted)]
+pub(crate) struct DeletePrefixResponse {
+    /// Number of keys deleted.
     deleted: u64,
-    /// The store's revision behind it.
+    /// The store revision after the delete.
     #[schema(minimum = 1)]
     revision: u64,
 }
 
 /// List keys
 ///
-/// The keys that begin with `prefix`, in byte order, and behind `after` in that order. A walk gives each
-/// page's `next` as `after`: it sees every key that is there all the time exactly once.
+/// Returns the keys that start with `prefix`, in byte order, starting after `after`. To paginate, pass each page's `next` as `after`. Every key that exists throughout the pagination is returned exactly once.
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
     params(ListQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = Page<'static>), ListErrors),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    const OWN: [&str; 6] = ["prefix", "after", "limit", "values", "reverse", "at"];
-    let known = [&OWN[..], &Consistency::PARAMETERS].concat();
-    let given = Parameters::of(&uri, &known)?;
-    let wanted = Wanted {
-        prefix: path::not_too_long("prefix", given.get("prefix").unwrap_or_default().to_owned())?,
-        after: given.get("after"),
-        limit: usize::try_from(given.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1),
-        values: given.flag("values")?,
-        reverse: given.flag("reverse")?,
+    const LIST_PARAMETERS: [&str; 6] = ["prefix", "after", "limit", "values", "reverse", "at"];
+    let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
+    let params = Parameters::parse(&uri, &known)?;
+    let request = PageRequest {
+        prefix: path::validate_key("prefix", params.get("prefix").unwrap_or_default().to_owned())?,
+        after: params.get("after"),
+        limit: usize::try_from(params.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1),
+        values: params.flag("values")?,
+        reverse: params.flag("reverse")?,
     };
-    let at = given.number("at", 0, u64::MAX)?.unwrap_or(0);
+    let at = params.number("at", 0, u64::MAX)?.unwrap_or(0);
     let store = caller.store().await?;
-    let (mut view, mut headers) = view(&caller, Consistency::of(&given)?).await?;
+    let (mut view, mut headers) = view(&caller, Consistency::from_parameters(&params)?).await?;
     if view.revision() < at {
         drop(view);
         view = caller.view_from(at).await?;
     }
     let (view, reservation) =
-        caller.reserve_response(view, |view| page(view, 0, &wanted).json_bytes()).await?;
+        caller.reserve_response(view, |view| page(view, 0, &request).json_bytes()).await?;
     headers.insert(HEARTH_REVISION, view.revision().into());
-    let page = page(&view, store.clock_ms(&view), &wanted);
+    let page = page(&view, store.clock_ms(&view), &request);
     Ok((headers, reservation.into_response(&page, Format::Json)?).into_response())
 }
 
-/// What a page is to have.
-struct Wanted<'a> {
+/// The validated parameters of a list request.
+struct PageRequest<'a> {
     prefix: String,
     after: Option<&'a str>,
     limit: usize,
@@ -164,27 +162,27 @@ struct Wanted<'a> {
     reverse: bool,
 }
 
-fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, wanted: &'a Wanted<'_>) -> Page<'a> {
+fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, request: &'a PageRequest<'_>) -> Page<'a> {
     /// Sorts after all internal keys. They are skipped by seeking, because there may be millions.
-    const OWN_KEYS_END: &str = "\u{0}hearth/\u{10ffff}";
-    let prefix = &wanted.prefix;
-    let keys: Box<dyn Iterator<Item = _>> = if wanted.reverse {
-        let keys: Box<dyn Iterator<Item = _>> = match wanted.after {
+    const INTERNAL_KEYS_END: &str = "\u{0}hearth/\u{10ffff}";
+    let prefix = &request.prefix;
+    let keys: Box<dyn Iterator<Item = _>> = if request.reverse {
+        let keys: Box<dyn Iterator<Item = _>> = match request.after {
             Some(before) => Box::new(view.with_prefix_before(prefix, before)),
             None => Box::new(view.with_prefix_reversed(prefix)),
         };
-        let rest = view.with_prefix_before(prefix, wanted.after.unwrap_or(OWN_KEYS).min(OWN_KEYS));
-        Box::new(keys.take_while(|(key, _)| key.as_str() > OWN_KEYS_END).chain(rest))
+        let rest = view.with_prefix_before(prefix, request.after.unwrap_or(INTERNAL_KEY_PREFIX).min(INTERNAL_KEY_PREFIX));
+        Box::new(keys.take_while(|(key, _)| key.as_str() > INTERNAL_KEYS_END).chain(rest))
     } else {
-        let after = wanted.after.unwrap_or_default();
-        let rest = view.with_prefix_after(prefix, after.max(OWN_KEYS_END));
+        let after = request.after.unwrap_or_default();
+        let rest = view.with_prefix_after(prefix, after.max(INTERNAL_KEYS_END));
         Box::new(
-            view.with_prefix_after(prefix, after).take_while(|(key, _)| key.as_str() < OWN_KEYS).chain(rest),
+            view.with_prefix_after(prefix, after).take_while(|(key, _)| key.as_str() < INTERNAL_KEY_PREFIX).chain(rest),
         )
     };
-    let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, wanted.values));
-    let (items, _) = take_page(&mut keys, wanted.limit, |item| {
-        item.key.len() + item.content_type.map_or(0, str::len) + if wanted.values { item.size } else { 0 }
+    let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, request.values));
+    let (items, _) = take_page(&mut keys, request.limit, |item| {
+        item.key.len() + item.content_type.map_or(0, str::len) + if request.values { item.size } else { 0 }
     });
     let next = keys.next().and_then(|_| items.last()).map(|last| last.key);
     Page { revision: view.revision(), items, next }
@@ -196,7 +194,7 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> It
         revision: record.revision,
         created_revision: record.created_revision,
         size: record.value().len(),
-        content_type: Some(&*record.content_type).filter(|given| !given.is_empty()),
+        content_type: Some(&*record.content_type).filter(|stored| !stored.is_empty()),
         expires_in_ms: record.expires_in_ms(clock_ms),
         session: record.session(),
         value: values.then_some(Base64(record.value())),
@@ -205,30 +203,30 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> It
 
 /// Delete keys by prefix
 ///
-/// All of them at once, or none when there are more than one command may remove.
+/// Atomically deletes all keys with the prefix. If there are more keys than one command may delete, nothing is deleted.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
-    responses((status = 200, description = "They are gone", body = PrefixDeleted), DeleteErrors),
+    responses((status = 200, description = "The keys were deleted", body = DeletePrefixResponse), DeleteErrors),
 )]
 pub(crate) async fn delete(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["prefix"])?;
-    let prefix = match given.get("prefix") {
-        None | Some("") => return Err(invalid("prefix: missing; it says what is deleted".to_owned())),
-        Some(prefix) => path::not_too_long("prefix", prefix.to_owned())?,
+    let params = Parameters::parse(&uri, &["prefix"])?;
+    let prefix = match params.get("prefix") {
+        None | Some("") => return Err(invalid("prefix: missing or empty. Specify the prefix of the keys to delete".to_owned())),
+        Some(prefix) => path::validate_key("prefix", prefix.to_owned())?,
     };
     let too_large = |keys_max: u64| {
-        let detail = format!("prefix: {prefix:?} has more than {keys_max} keys; delete longer prefixes");
+        let detail = format!("prefix: {prefix:?} matches more than {keys_max} keys. Delete them in parts, using longer prefixes");
         Problem::new(Code::PrefixTooLarge, detail)
     };
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
     let keys = caller.linearizable_view().await?.count_prefix(&prefix, COUNTED_BEFORE_PACING);
     caller.pace(Cost(keys)).await?;
     if keys == COUNTED_BEFORE_PACING {
-        // Rejected here, the request costs one node one scan and does not delay the log.
+        // Rejecting the request here costs one scan on one node, and does not delay the log.
         let store = caller.store().await?;
         let view = caller.view_from(0).await?;
         let is_retry = options.key.as_ref().is_some_and(|key| view.has_cached_reply(caller.name(), key));
@@ -239,10 +237,10 @@ pub(crate) async fn delete(
     let (written, headers) = options.write(&caller, &Op::DeletePrefix { prefix: prefix.clone() }).await?;
     match written.reply {
         Reply::PrefixDeleted { keys } => {
-            let body = Json(PrefixDeleted { deleted: keys, revision: written.revision });
+            let body = Json(DeletePrefixResponse { deleted: keys, revision: written.revision });
             Ok((headers, body).into_response())
         }
         Reply::PrefixTooLarge { keys_max } => Err(too_large(keys_max).with_headers(headers)),
-        _ => Err(Problem::unexpected()),
+        _ => Err(Problem::unexpected_response()),
     }
 }

@@ -1,4 +1,4 @@
-//! `/metrics`: everything that this node counts.
+//! `/metrics`: this node's Prometheus metrics.
 
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, Uri};
@@ -9,23 +9,22 @@ use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 
-/// An upper bound of the size of a scrape.
+/// Upper bound on the size of a scrape response.
 const RESPONSE_BYTES: usize = 256 * 1024;
 
 errors!(ScrapeErrors: Overloaded, InvalidParameter);
 
-/// Metrics of this node
+/// Get this node's metrics
 ///
-/// In Prometheus' text format. On a node that traces requests, whoever accepts OpenMetrics gets that, with the traces of
-/// slow and fast requests as exemplars.
+/// Uses the Prometheus text format. If tracing is enabled and the client accepts OpenMetrics, the response uses that format instead and includes traces of slow and fast requests as exemplars.
 #[utoipa::path(
     get, path = "/metrics", tag = "health", operation_id = "metrics",
-    responses((status = 200, description = "All families", body = String, content_type = "text/plain"), ScrapeErrors),
+    responses((status = 200, description = "All metric families", body = String, content_type = "text/plain"), ScrapeErrors),
 )]
 pub(crate) async fn scrape(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     let app = &caller.app;
     let reservation = app.diagnostic_buffers.reserve(caller.name(), RESPONSE_BYTES).await?;
     let failed = |error: &dyn std::error::Error| Problem::new(Code::Internal, error.to_string());
@@ -37,11 +36,11 @@ pub(crate) async fn scrape(caller: Caller, uri: Uri, headers: HeaderMap) -> Resu
             ([(CONTENT_TYPE, exemplars::CONTENT_TYPE)], reservation.into_body(text.into())).into_response()
         );
     }
-    let text = all(app).map_err(|error| failed(&error))?;
+    let text = encode_all(app).map_err(|error| failed(&error))?;
     Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], reservation.into_body(text.into())).into_response())
 }
 
-/// Whether it is among what a scraper takes. Prometheus lists what it prefers first, and that is OpenMetrics.
+/// Returns whether the scraper accepts OpenMetrics. Quality values are ignored, because Prometheus prefers it whenever it lists it.
 fn accepts_openmetrics(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepted
@@ -49,13 +48,13 @@ fn accepts_openmetrics(headers: &HeaderMap) -> bool {
         .any(|kind| kind.trim().starts_with("application/openmetrics-text"))
 }
 
-/// All families as text.
-pub(crate) fn all(app: &App) -> Result<String, prometheus::Error> {
+/// Encodes all metric families in the text format.
+pub(crate) fn encode_all(app: &App) -> Result<String, prometheus::Error> {
     refresh(app);
     registry::encode(&app.registry)
 }
 
-/// Brings up to date what nobody counts by itself.
+/// Updates the gauges that are computed on demand.
 fn refresh(app: &App) {
     if let Some(store) = app.store.get() {
         store.refresh_metrics();

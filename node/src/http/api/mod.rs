@@ -1,4 +1,4 @@
-//! What clients can ask for: one resource, one file.
+//! The HTTP API, with one module per resource.
 
 pub(crate) mod age;
 pub(crate) mod backup;

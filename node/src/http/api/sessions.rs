@@ -1,4 +1,4 @@
-//! `/v1/sessions`: whose clients are there. What is bound to a session goes away with it.
+//! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it ends.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -19,15 +19,15 @@ use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid, no_query};
+use crate::http::request::parameters::{Parameters, invalid, reject_query};
 use crate::http::request::session::{not_found, parse_id};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 
-/// How long a client may be silent when nothing is said.
+/// Default session TTL.
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
-/// Bytes of a session's name.
+/// Maximum length of a session name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
-/// Sessions of one page, and how many there are when nothing is said.
+/// Maximum and default number of sessions per page.
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 /// Skipping this many sessions costs about as much as one write.
@@ -40,38 +40,38 @@ errors!(GetErrors: InvalidParameter, SessionNotFound, Overloaded, NoLeader);
 errors!(EndErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost, IdempotencyKeyReused, IdempotencyFull, Overloaded,
     NoLeader, OutcomeUnknown);
 
-/// The query of a new session.
+/// Query parameters for opening a session.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
 pub(crate) struct OpenQuery {
-    /// Like `30s`, 1 second to 1 day: the session ends when nobody renews it for so long. 10 seconds when nothing is said.
+    /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed for this long. Defaults to 10 seconds.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
-    /// Who it is, for people: up to 256 bytes.
+    /// A human-readable name for the session, up to 256 bytes.
     #[param(max_length = 256)]
     name: Option<String>,
 }
 
-/// The query of a list.
+/// Query parameters for listing sessions.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
 pub(crate) struct ListQuery {
-    /// Only sessions behind this one: `next` of the page before.
+    /// The session ID after which to start: the `next` value of the previous page.
     after: Option<u64>,
-    /// How many at most.
+    /// Maximum number of sessions to return.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<u64>,
 }
 
-/// A session that was opened.
+/// A newly opened session.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Opened {
-    /// Its id, for other requests.
+pub(crate) struct OpenedSession {
+    /// The session ID.
     #[schema(minimum = 1)]
     session: u64,
-    /// How long its client may be silent.
+    /// The session TTL, in milliseconds.
     #[schema(minimum = 1000, maximum = 86_400_000)]
     ttl_ms: u64,
 }
@@ -79,35 +79,35 @@ pub(crate) struct Opened {
 /// A session.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Session<'a> {
-    /// Its id.
+    /// The session ID.
     #[schema(minimum = 1)]
     session: u64,
-    /// How long its client may be silent.
+    /// The session TTL, in milliseconds.
     ttl_ms: u64,
-    /// Who it is, as it says itself.
+    /// The name given by the client.
     name: Cow<'a, str>,
-    /// The name of the token that it was opened with; empty where nobody is asked for one.
+    /// The name of the token that opened the session. Empty if authentication is disabled.
     owner: &'a str,
-    /// How many keys go away with it.
+    /// Number of keys attached to the session.
     keys: usize,
-    /// The locks that it holds, or waits for.
+    /// The locks that the session holds or waits for.
     locks: Vec<&'a str>,
 }
 
-/// A page of sessions, the oldest first.
+/// A page of sessions, oldest first.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Sessions<'a> {
+pub(crate) struct SessionPage<'a> {
     /// The store's revision that the page reflects.
     revision: u64,
     items: Vec<Session<'a>>,
-    /// What to give as `after` for the next page; none behind the last session.
+    /// The `after` value for the next page. Null on the last page.
     next: Option<u64>,
 }
 
 impl<'a> Session<'a> {
     fn new(view: &'a State, session: &hearth_raft::Session<'a>) -> Self {
         let (mut keys, mut locks) = (0, Vec::new());
-        for key in view.bound_to(session.id) {
+        for key in view.attached_keys(session.id) {
             match lock_of_key(key) {
                 Some(lock) => locks.push(lock),
                 None => keys += 1,
@@ -117,7 +117,7 @@ impl<'a> Session<'a> {
         Self { session: session.id, ttl_ms: session.ttl_ms, name, owner: session.owner, keys, locks }
     }
 
-    /// Returns an upper bound of its size as JSON. Each key adds to it, which bounds the keys that a page counts.
+    /// Returns an upper bound on the JSON size. Each key is also charged, to limit the number of keys counted for one page.
     fn size_bytes(&self) -> usize {
         let texts = [&*self.name, self.owner].into_iter().chain(self.locks.iter().copied());
         200 + 64 * self.keys + texts.map(|text| json_string_bytes(text) + 64).sum::<usize>()
@@ -125,12 +125,12 @@ impl<'a> Session<'a> {
 }
 
 /// Returns a page of the sessions that `caller` may use, and its size in bytes.
-fn page<'a>(view: &'a State, caller: &Caller, after: u64, limit: usize) -> (Sessions<'a>, usize) {
+fn page<'a>(view: &'a State, caller: &Caller, after: u64, limit: usize) -> (SessionPage<'a>, usize) {
     let visible = view.sessions_after(after).filter(|session| caller.may_use_session_of(session.owner));
     let mut sessions = visible.map(|session| Session::new(view, &session));
     let (items, bytes) = take_page(&mut sessions, limit, Session::size_bytes);
     let next = sessions.next().and_then(|_| items.last()).map(|last| last.session);
-    (Sessions { revision: view.revision(), items, next }, bytes)
+    (SessionPage { revision: view.revision(), items, next }, bytes)
 }
 
 /// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not use it.
@@ -144,14 +144,13 @@ fn find<'a>(view: &'a State, caller: &Caller, id: u64) -> Result<hearth_raft::Se
 
 /// Open a session
 ///
-/// It lives as long as somebody renews it within its time to live. Keys that are put with `?session=` and places at locks go
-/// away with it. A change of the leader, or a leader whose disk hangs, never shortens that time.
+/// A session stays alive as long as it is renewed within its TTL. When it ends, keys written with `?session=` are deleted, and its locks and queue entries are released. A leader change or a stalled leader disk never shortens the TTL.
 #[utoipa::path(
     post, path = "/v1/sessions", tag = "sessions", operation_id = "session_open",
     params(OpenQuery, WriteHeaders),
     responses(
-        (status = 201, description = "It is open", body = Opened,
-            headers(("location" = String, description = "Its path"))),
+        (status = 201, description = "The session was opened", body = OpenedSession,
+            headers(("location" = String, description = "The path of the session"))),
         OpenErrors,
     ),
 )]
@@ -159,40 +158,40 @@ pub(crate) async fn open(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["ttl", "name"])?;
-    let ttl = given.time("ttl")?.unwrap_or(TTL_DEFAULT);
+    let query = Parameters::parse(&uri, &["ttl", "name"])?;
+    let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
     let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ms| SESSION_TTL_MS.contains(ms));
-    let ttl_ms = ttl_ms.ok_or_else(|| invalid("ttl: not between 1s and 1d".to_owned()))?;
-    let name = given.get("name").unwrap_or_default().to_owned();
+    let ttl_ms = ttl_ms.ok_or_else(|| invalid("ttl: must be between 1s and 1d".to_owned()))?;
+    let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > NAME_BYTES_MAX {
-        return Err(invalid(format!("name: {} bytes, more than {NAME_BYTES_MAX}", name.len())));
+        return Err(invalid(format!("name: {} bytes; the limit is {NAME_BYTES_MAX}", name.len())));
     }
-    let op = Op::OpenSession { ttl_ms, about: name.into() };
+    let op = Op::OpenSession { ttl_ms, metadata: name.into() };
     let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     let id = written.revision;
     if let Ok(path) = HeaderValue::try_from(format!("/v1/sessions/{id}")) {
         headers.insert(LOCATION, path);
     }
-    Ok((StatusCode::CREATED, headers, Json(Opened { session: id, ttl_ms })).into_response())
+    Ok((StatusCode::CREATED, headers, Json(OpenedSession { session: id, ttl_ms })).into_response())
 }
 
 /// List sessions
 ///
-/// The oldest first. Whoever may only use some keys sees the sessions of the same token.
+/// Lists sessions, oldest first. A token that is restricted to key prefixes sees only its own sessions.
 #[utoipa::path(
     get, path = "/v1/sessions", tag = "sessions", operation_id = "session_list",
     params(ListQuery),
-    responses((status = 200, description = "A page of sessions", body = Sessions<'static>), ListErrors),
+    responses((status = 200, description = "A page of sessions", body = SessionPage<'static>), ListErrors),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["after", "limit"])?;
-    let after = given.number("after", 0, u64::MAX)?.unwrap_or(0);
-    let limit = usize::try_from(given.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
+    let query = Parameters::parse(&uri, &["after", "limit"])?;
+    let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
+    let limit = usize::try_from(query.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
     let store = caller.store().await?;
     if caller.principal().is_some_and(|principal| principal.restricted) {
         // The page may have to skip the sessions of all other principals.
         let cost =
-            Cost(usize::try_from(store.own_view().session_count() / SESSIONS_PER_COST).unwrap_or(usize::MAX));
+            Cost(usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST).unwrap_or(usize::MAX));
         caller.pace(cost).await?;
     }
     let view = caller.linearizable_view().await?;
@@ -202,15 +201,15 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
-/// Show a session
+/// Get a session
 #[utoipa::path(
     get, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_get",
-    params(("id" = u64, Path, description = "As it was given when it was opened")),
+    params(("id" = u64, Path, description = "The session ID")),
     responses((status = 200, description = "The session", body = Session<'static>), GetErrors),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    let id = id(&uri)?;
+    reject_query(&uri)?;
+    let id = path_session_id(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes =
@@ -223,15 +222,15 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 
 /// Renew a session
 ///
-/// It lives for its whole time to live from the moment at which this was sent. Cheap: nothing is written.
+/// Extends the session to its full TTL, counted from the moment the request was sent. Renewals are cheap because they write nothing to the log.
 #[utoipa::path(
     post, path = "/v1/sessions/{id}/keepalive", tag = "sessions", operation_id = "session_keepalive",
-    params(("id" = u64, Path, description = "As it was given when it was opened")),
-    responses((status = 204, description = "It lives"), GetErrors),
+    params(("id" = u64, Path, description = "The session ID")),
+    responses((status = 204, description = "The session was renewed"), GetErrors),
 )]
 pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    let id = id(&uri)?;
+    reject_query(&uri)?;
+    let id = path_session_id(&uri)?;
     let store = caller.store().await?;
     // Renewals bypass the log, so they are authorized like a linearizable read. They also bypass the read
     // budget, so that overload does not make sessions expire.
@@ -246,33 +245,33 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
     }
 }
 
-/// End a session
+/// Close a session
 ///
-/// What is bound to it goes away in the same moment.
+/// Atomically deletes the session's keys and releases its locks.
 #[utoipa::path(
     delete, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_end",
-    params(("id" = u64, Path, description = "As it was given when it was opened"), WriteHeaders),
-    responses((status = 204, description = "It has ended"), EndErrors),
+    params(("id" = u64, Path, description = "The session ID"), WriteHeaders),
+    responses((status = 204, description = "The session was closed"), EndErrors),
 )]
 pub(crate) async fn end(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<Response, Problem> {
-    no_query(&uri)?;
-    let id = id(&uri)?;
-    let keys = caller.store().await?.own_view().bound_to(id).count();
+    reject_query(&uri)?;
+    let id = path_session_id(&uri)?;
+    let keys = caller.store().await?.unchecked_view().attached_keys(id).count();
     caller.pace(Cost(keys)).await?;
     let op = Op::EndSession { session: id, expired: false };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(not_found(id).with_headers(headers)),
-        _ => Err(Problem::unexpected()),
+        _ => Err(Problem::unexpected_response()),
     }
 }
 
-/// The id in a path, behind `/v1/sessions/`.
-fn id(uri: &Uri) -> Result<u64, Problem> {
+/// Parses the session ID that follows `/v1/sessions/` in the path.
+fn path_session_id(uri: &Uri) -> Result<u64, Problem> {
     let text = uri.path().split('/').nth(3).unwrap_or_default();
     parse_id("id", text)
 }

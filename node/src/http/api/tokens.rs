@@ -21,11 +21,11 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
 use crate::http::request::body::read;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{duration, no_query};
-use crate::http::request::path::percent_decoded;
+use crate::http::request::parameters::{parse_duration, reject_query};
+use crate::http::request::path::percent_decode;
 use crate::http::request::write::WriteOptions;
 use crate::security::grant::{Grant, Role};
-use crate::security::tokens::{Kept, Token};
+use crate::security::tokens::{TokenRecord, Token};
 
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;
@@ -37,20 +37,20 @@ errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, Toke
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded, NoLeader, OutcomeUnknown);
 
-/// What a new token is to be.
+/// The properties of a new token.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewToken {
-    /// Unique among the tokens: 1 to 64 letters, digits, dots, dashes and underscores.
+    /// A unique name: 1 to 64 letters, digits, dots, dashes or underscores.
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     name: String,
-    /// Each may do what those before it may.
+    /// The token's role. Each role includes the permissions of the previous ones.
     role: Role,
-    /// What the keys and names begin with that it is for; all without any. Not for `admin`.
+    /// The key and name prefixes that the token may access. Empty means no restriction. Not allowed for `admin`.
     #[serde(default)]
     #[schema(max_items = 32, min_length = 1, max_length = 1024)]
     prefixes: Vec<String>,
-    /// Like `30d`: it ends after that time. Without it, only when it is revoked.
+    /// Validity period, such as `30d`. By default, the token is valid until it is revoked.
     #[schema(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
 }
@@ -59,163 +59,163 @@ pub(crate) struct NewToken {
 #[derive(Serialize, ToSchema)]
 pub(crate) struct CreatedToken {
     #[serde(flatten)]
-    about: AboutToken,
-    /// For `Authorization: Bearer`. It is told only now.
+    about: TokenInfo,
+    /// The secret, for use in `Authorization: Bearer`. It cannot be retrieved again.
     token: String,
 }
 
 /// A token, without its secret.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct AboutToken {
+pub(crate) struct TokenInfo {
     id: String,
     name: String,
-    /// Null when only a later release can tell: this node does not take the token.
+    /// Null if the token was created by a newer release, in which case this node does not accept it.
     role: Option<Role>,
     prefixes: Vec<String>,
-    /// Null when it stays until it is revoked.
+    /// Time until the token expires. Null if it is valid until revoked.
     expires_in_ms: Option<u64>,
-    /// Whether it has expired. An expired token of the cluster is listed for up to 30 days.
+    /// Whether the token has expired. An expired cluster token remains listed for up to 30 days.
     expired: bool,
-    source: Source,
+    source: TokenSource,
 }
 
-/// Where a token is kept.
+/// The place where a token is stored.
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum Source {
-    /// With the data, on every node.
+enum TokenSource {
+    /// In the replicated store, on every node.
     Cluster,
-    /// In the file of `security.tokens` of this node.
+    /// In this node's `security.tokens` file.
     Configuration,
-    /// A client certificate that this file lists. It has no ID, and its expiry is not shown.
+    /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry is not shown.
     Certificate,
 }
 
 /// All tokens.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Tokens {
-    /// The store's revision that this reflects.
+pub(crate) struct TokenList {
+    /// The store's revision that the list reflects.
     revision: u64,
-    items: Vec<AboutToken>,
+    items: Vec<TokenInfo>,
 }
 
 /// Create a token
 ///
-/// Every node takes it at once.
+/// All nodes accept the token immediately.
 #[utoipa::path(
     post, path = "/v1/tokens", tag = "cluster", operation_id = "token_create",
     request_body(content = NewToken),
     responses((status = 201, description = "The token, with its secret", body = CreatedToken), CreateErrors),
 )]
 pub(crate) async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
-    no_query(&head.uri)?;
+    reject_query(&head.uri)?;
     if caller.app.access.is_none() {
-        // Whoever reaches the node now would have a way in when it is closed.
+        // Otherwise, anyone who can reach the node now could keep access after authentication is enabled.
         let detail =
-            "this node asks nobody who they are: set security.tokens first, as hearth security init does";
+            "cannot create a token while authentication is disabled. Set security.tokens first, for example with hearth security init";
         return Err(Problem::new(Code::Impossible, detail));
     }
-    let (grant, ttl_ms) = read::<NewToken>(&caller, &head, body).await?.checked()?;
-    if configured(&caller.app).any(|known| known.name == grant.name) {
+    let (grant, ttl_ms) = read::<NewToken>(&caller, &head, body).await?.validate()?;
+    if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
     }
-    let token = Token::draw();
-    let kept =
-        serde_json::to_vec(&Kept::new(grant.clone(), &token)).map_err(|error| Problem::unwritten(&error))?;
-    let op = Op::CreateToken { id: token.id.clone(), name: grant.name.clone(), ttl_ms, data: kept.into() };
+    let token = Token::generate();
+    let stored =
+        serde_json::to_vec(&TokenRecord::new(grant.clone(), &token)).map_err(|error| Problem::serialization_failed(&error))?;
+    let op = Op::CreateToken { id: token.id.clone(), name: grant.name.clone(), ttl_ms, data: stored.into() };
     WriteOptions::new(&caller, &head.headers, head.sent)?.write(&caller, &op).await?;
     let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
-    let about = AboutToken::new(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), Source::Cluster);
+    let about = TokenInfo::new(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), TokenSource::Cluster);
     Ok((StatusCode::CREATED, object, Json(CreatedToken { about, token: token.reveal() })).into_response())
 }
 
-/// List the tokens
+/// List tokens
 ///
-/// Without their secrets, which nobody has but their holders.
+/// Secrets are not included, because the cluster does not store them.
 #[utoipa::path(
     get, path = "/v1/tokens", tag = "cluster", operation_id = "token_list",
-    responses((status = 200, description = "All of them", body = Tokens), ListErrors),
+    responses((status = 200, description = "All tokens", body = TokenList), ListErrors),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes =
         |view: &hearth_raft::State| view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum();
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
-    let mut items: Vec<AboutToken> = configured(&caller.app).collect();
+    let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
     for token in view.tokens() {
         let id = token.id.to_owned();
-        let left_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
-        items.push(match serde_json::from_slice::<Kept>(token.data) {
-            Ok(kept) => AboutToken::new(id, kept.grant, left_ms, Source::Cluster),
-            Err(_) => AboutToken {
+        let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
+        items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
+            Ok(stored) => TokenInfo::new(id, stored.grant, remaining_ms, TokenSource::Cluster),
+            Err(_) => TokenInfo {
                 name: token.name.to_owned(),
                 expired: token.has_expired(clock_ms),
                 id,
                 role: None,
                 prefixes: Vec::new(),
-                expires_in_ms: left_ms,
-                source: Source::Cluster,
+                expires_in_ms: remaining_ms,
+                source: TokenSource::Cluster,
             },
         });
     }
     items.sort_by(|a, b| a.name.cmp(&b.name));
-    reservation.into_response(&Tokens { revision: view.revision(), items }, Format::Json)
+    reservation.into_response(&TokenList { revision: view.revision(), items }, Format::Json)
 }
 
 /// Revoke a token
 ///
-/// No node takes it any more.
+/// No node accepts the token afterwards.
 #[utoipa::path(
     delete, path = "/v1/tokens/{token}", tag = "cluster", operation_id = "token_revoke",
-    params(("token" = String, Path, description = "Its name or id", min_length = 1)),
-    responses((status = 204, description = "It is gone"), RevokeErrors),
+    params(("token" = String, Path, description = "The token's name or ID", min_length = 1)),
+    responses((status = 204, description = "The token was revoked"), RevokeErrors),
 )]
 pub(crate) async fn revoke(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
 ) -> Result<StatusCode, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
-    let wanted = percent_decoded("token", Code::InvalidName, raw)?;
-    if (1..=NAME_BYTES_MAX).contains(&wanted.len()) {
-        let op = Op::RevokeToken { name_or_id: wanted.to_string() };
+    let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
+    if (1..=NAME_BYTES_MAX).contains(&name_or_id.len()) {
+        let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
         let (written, _) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
         if written.reply == (Reply::Deleted { existed: true }) {
             return Ok(StatusCode::NO_CONTENT);
         }
     }
-    if configured(&caller.app).any(|known| known.id == wanted || known.name == wanted) {
+    if configured_tokens(&caller.app).any(|known| known.id == name_or_id || known.name == name_or_id) {
         let detail = format!(
-            "{wanted} is in the nodes' security.tokens file. Run `hearth security revoke` and copy tokens.toml to every node"
+            "{name_or_id} is in the nodes' security.tokens file. Run `hearth security revoke` and copy tokens.toml to every node"
         );
         return Err(Problem::new(Code::TokenConfigured, detail));
     }
-    Err(Problem::new(Code::TokenNotFound, format!("token: {wanted:?} is neither a name nor an id of one")))
+    Err(Problem::new(Code::TokenNotFound, format!("token: no token has the name or ID {name_or_id:?}")))
 }
 
-fn configured(app: &App) -> impl Iterator<Item = AboutToken> {
-    let all = app.access.as_ref().map(|access| access.configured()).unwrap_or_default();
-    let tokens = all.into_iter().map(|(id, grant, left)| {
-        let left_ms = left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-        AboutToken::new(id, grant, left_ms, Source::Configuration)
+fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
+    let all = app.access.as_ref().map(|access| access.configured_tokens()).unwrap_or_default();
+    let tokens = all.into_iter().map(|(id, grant, remaining)| {
+        let remaining_ms = remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
+        TokenInfo::new(id, grant, remaining_ms, TokenSource::Configuration)
     });
-    let certificates = app.access.iter().flat_map(|access| access.certificates()).map(|entry| AboutToken {
+    let certificates = app.access.iter().flat_map(|access| access.certificates()).map(|entry| TokenInfo {
         id: String::new(),
         name: entry.name,
         role: entry.role,
         prefixes: Vec::new(),
         expires_in_ms: None,
         expired: false,
-        source: Source::Certificate,
+        source: TokenSource::Certificate,
     });
     tokens.chain(certificates)
 }
 
-impl AboutToken {
-    fn new(id: String, grant: Grant, expires_in_ms: Option<u64>, source: Source) -> Self {
+impl TokenInfo {
+    fn new(id: String, grant: Grant, expires_in_ms: Option<u64>, source: TokenSource) -> Self {
         let Grant { name, role, prefixes } = grant;
         Self {
             id,
@@ -230,22 +230,22 @@ impl AboutToken {
 }
 
 impl NewToken {
-    fn checked(self) -> Result<(Grant, Option<NonZeroU64>), Problem> {
+    fn validate(self) -> Result<(Grant, Option<NonZeroU64>), Problem> {
         let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
-        let name = addresses::name(&self.name).map_err(|error| invalid(format!("name: {error}")))?;
+        let name = addresses::parse_name(&self.name).map_err(|error| invalid(format!("name: {error}")))?;
         if self.role == Role::Admin && !self.prefixes.is_empty() {
-            return Err(invalid("prefixes: an admin may do everything".to_owned()));
+            return Err(invalid("prefixes: not allowed for the admin role, which has access to everything".to_owned()));
         }
         if self.prefixes.len() > PREFIXES_MAX {
-            return Err(invalid(format!("prefixes: {}, more than {PREFIXES_MAX}", self.prefixes.len())));
+            return Err(invalid(format!("prefixes: {} prefixes; the limit is {PREFIXES_MAX}", self.prefixes.len())));
         }
         if let Some(bad) = self.prefixes.iter().find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len())) {
-            return Err(invalid(format!("prefixes: one of {} bytes, not 1 to {KEY_BYTES_MAX}", bad.len())));
+            return Err(invalid(format!("prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}", bad.len())));
         }
         let ttl: Option<Duration> = self
             .ttl
             .as_deref()
-            .map(duration)
+            .map(parse_duration)
             .transpose()
             .map_err(|error| invalid(format!("ttl: {error}")))?;
         let grant = Grant { name, role: self.role, prefixes: self.prefixes };
@@ -259,10 +259,10 @@ mod tests {
     use crate::http::request::body::parse;
 
     #[test]
-    fn what_a_token_can_be() {
-        let checked = |body: &str| parse::<NewToken>(body.as_bytes())?.checked();
+    fn validates_new_token() {
+        let validated = |body: &str| parse::<NewToken>(body.as_bytes())?.validate();
         let (grant, ttl_ms) =
-            checked(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
+            validated(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
         assert_eq!(
             (grant.role, grant.prefixes, ttl_ms.unwrap().get()),
             (Role::Write, vec!["app/".into()], 2_592_000_000)
@@ -272,12 +272,12 @@ mod tests {
             (r#"{"name":"a","role":"read","role":"admin"}"#, "duplicate field `role`"),
             (r#"{"name":"a b","role":"read"}"#, "name: "),
             (r#"{"name":"a","role":"root"}"#, "unknown variant `root`"),
-            (r#"{"name":"a","role":"admin","prefixes":["a"]}"#, "an admin may do everything"),
-            (r#"{"name":"a","role":"read","prefixes":[""]}"#, "one of 0 bytes"),
+            (r#"{"name":"a","role":"admin","prefixes":["a"]}"#, "not allowed for the admin role"),
+            (r#"{"name":"a","role":"read","prefixes":[""]}"#, "a prefix has 0 bytes"),
             (r#"{"name":"a","role":"read","ttl":"soon"}"#, "ttl: "),
             (r#"{"name":"a","role":"read","expires":"1d"}"#, "unknown field `expires`"),
         ] {
-            let problem = format!("{:?}", checked(body).unwrap_err());
+            let problem = format!("{:?}", validated(body).unwrap_err());
             assert!(problem.contains(expected), "{body}: {problem}");
         }
     }

@@ -1,13 +1,13 @@
-//! `POST /v1/txn`: several operations on keys as one, under conditions.
+//! `POST /v1/txn`: atomic, conditional operations on multiple keys.
 //!
-//! Values are text in `text`, or any bytes in base64 in `value`.
+//! A value is given either as text in `text` or as base64 in `value`.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearth_raft::{
-    CACHED_READ_BYTES_MAX, Condition, Expect, Op, Reply, Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Test, Txn,
-    TxnOp, TxnRefusal, TxnResult, VALUE_BYTES_MAX,
+    CACHED_READ_BYTES_MAX, Condition, Precondition, Op, Reply, Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Predicate, Txn,
+    TxnOp, TxnError, TxnResult, VALUE_BYTES_MAX,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -18,93 +18,93 @@ use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{Received, Whole, json_text, receive};
+use crate::http::request::body::{ReceivedBody, JsonInteger, strip_bom, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::operation::{Binary, BoundedList, Fields};
-use crate::http::request::parameters::{self, no_query};
+use crate::http::request::operation::{Binary, BoundedList, OperationFields};
+use crate::http::request::parameters::{self, reject_query};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, session};
 
-/// Bytes of a transaction's body.
+/// Maximum size of a transaction's request body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory for one operation and its result, excluding the key and the value.
 pub(crate) const OPERATION_BYTES: usize = 1024;
-/// The cost of attaching a key to a session, which counts the session's keys.
+/// The cost of attaching a key to a session, which requires counting the session's keys.
 pub(crate) const SESSION_PUT_COST: usize = 4;
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow, BodyTooLarge,
     ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown,
     StorageFull, LockLost, SessionNotFound, SessionFull);
 
-/// What to apply: `then` and `else` have at most 128 operations together.
+/// A transaction. `then` and `else` may have at most 128 operations in total.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = Transaction)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Request {
-    /// What must hold for `then`; without any condition it holds.
+pub(crate) struct TxnRequest {
+    /// The conditions that must all hold for `then` to be applied. An empty list always holds.
     #[serde(default, rename = "if")]
     #[schema(value_type = Vec<ConditionJson>, max_items = 128)]
     conditions: BoundedList<ConditionJson, TXN_OPS_MAX>,
-    /// What is done when it holds, in this order.
+    /// The operations applied, in order, if all conditions hold.
     #[serde(default)]
     #[schema(value_type = Vec<OpJson>, max_items = 128)]
     then: BoundedList<OpJson, TXN_OPS_MAX>,
-    /// What is done when it does not.
+    /// The operations applied, in order, if any condition does not hold.
     #[serde(default, rename = "else")]
     #[schema(value_type = Vec<OpJson>, max_items = 128)]
     or_else: BoundedList<OpJson, TXN_OPS_MAX>,
 }
 
-/// What must hold of a key: exactly one of the fields beside `key`.
+/// A condition on a key. Exactly one field besides `key` must be set.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = Condition)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ConditionJson {
     #[schema(min_length = 1, max_length = 1024)]
     key: String,
-    /// Whether it exists.
+    /// Whether the key must exist.
     exists: Option<bool>,
-    /// The revision that last wrote it; 0 when it does not exist.
+    /// The expected revision of the key's last write. 0 means that the key must not exist.
     #[schema(value_type = Option<u64>)]
-    revision: Option<Whole<u64>>,
-    /// Its value, in base64.
+    revision: Option<JsonInteger<u64>>,
+    /// The expected value, in base64.
     #[schema(inline, value_type = Option<Base64Text>)]
     value: Option<Binary>,
-    /// Its value, as text.
+    /// The expected value, as text.
     text: Option<String>,
-    /// Of the lock that is called `key`, not of a key: that it is held by this token.
+    /// Requires the lock named `key` to be held with this fencing token.
     #[schema(value_type = Option<u64>)]
-    token: Option<Whole<u64>>,
+    token: Option<JsonInteger<u64>>,
 }
 
 /// Base64 with padding (RFC 4648, section 4).
 #[derive(ToSchema)]
 #[schema(pattern = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$")]
-#[allow(dead_code, reason = "says what is accepted; the decoder refuses everything else")]
+#[allow(dead_code, reason = "only documents the format; the decoder rejects anything else")]
 pub(crate) struct Base64Text(String);
 
-/// One operation.
+/// An operation in a transaction.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = Operation)]
-#[serde(tag = "op", rename_all = "lowercase", try_from = "Fields")]
+#[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
 pub(crate) enum OpJson {
-    /// Writes a key; exactly one of `value` and `text`.
+    /// Writes a key. Exactly one of `value` and `text` must be set.
     Put {
         #[schema(min_length = 1, max_length = 1024)]
         key: String,
-        /// Any bytes, in base64.
+        /// The value, in base64.
         #[schema(inline, value_type = Option<Base64Text>)]
         value: Option<Binary>,
         text: Option<String>,
-        /// A media type.
+        /// The media type to store with the value.
         #[schema(max_length = 256, pattern = "^[ -~]*$")]
         content_type: Option<String>,
-        /// Like `30s`: the key goes away by itself after that time.
+        /// The key's TTL, such as `30s`.
         #[schema(inline, value_type = Option<TimeToLive>)]
         ttl: Option<String>,
-        /// The session to attach the key to: the key is deleted when the session ends. Not together with `ttl`.
+        /// The session to attach the key to. The key is deleted when the session ends. Cannot be combined with `ttl`.
         #[schema(value_type = Option<u64>, minimum = 1)]
-        session: Option<Whole<u64>>,
+        session: Option<JsonInteger<u64>>,
     },
     /// Deletes a key, if it exists.
     Delete {
@@ -116,20 +116,20 @@ pub(crate) enum OpJson {
         #[schema(min_length = 1, max_length = 1024)]
         key: String,
     },
-    /// Adds to a decimal integer of 64 bits; a key that does not exist counts as 0.
+    /// Adds to a value that is a decimal 64-bit integer. A missing key counts as 0.
     Add {
         #[schema(min_length = 1, max_length = 1024)]
         key: String,
         #[serde(default)]
         #[schema(value_type = i64)]
-        by: Whole<i64>,
+        by: JsonInteger<i64>,
     },
 }
 
-impl TryFrom<Fields> for OpJson {
+impl TryFrom<OperationFields> for OpJson {
     type Error = String;
 
-    fn try_from(mut fields: Fields) -> Result<Self, String> {
+    fn try_from(mut fields: OperationFields) -> Result<Self, String> {
         let operation = match fields.op.as_str() {
             "put" => Self::Put {
                 key: fields.key()?,
@@ -142,97 +142,95 @@ impl TryFrom<Fields> for OpJson {
             "delete" => Self::Delete { key: fields.key()? },
             "get" => Self::Get { key: fields.key()? },
             "add" => Self::Add { key: fields.key()?, by: fields.by() },
-            _ => return Err(fields.unknown("`put`, `delete`, `get`, `add`")),
+            _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`")),
         };
-        fields.end().map(|()| operation)
+        fields.finish().map(|()| operation)
     }
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Applied {
+pub(crate) struct TxnResponse {
     /// Whether all conditions held, so that `then` was applied.
     succeeded: bool,
-    /// The revision of what it wrote.
+    /// The revision of the transaction.
     #[schema(minimum = 1)]
     revision: u64,
-    /// One for each operation that was applied, in their order.
-    results: Vec<Done>,
+    /// The result of each applied operation, in order.
+    results: Vec<OpResult>,
 }
 
-/// What one operation did.
+/// The result of one operation.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(tag = "op", rename_all = "lowercase")]
-pub(crate) enum Done {
+pub(crate) enum OpResult {
     Put {
         key: String,
-        /// Whether the key was not there before.
+        /// Whether the key was newly created.
         created: bool,
     },
     Delete {
         key: String,
-        /// Whether the key was there.
+        /// Whether the key existed.
         deleted: bool,
     },
     Add {
         key: String,
-        /// The sum.
+        /// The new value.
         result: i64,
     },
     Get {
         key: String,
-        /// Whether the key exists; the fields below are there only then.
+        /// Whether the key exists. The remaining fields are present only if it does.
         found: bool,
         #[serde(flatten)]
-        record: Option<Got>,
+        record: Option<KeyValue>,
     },
 }
 
-/// A key as a transaction read it.
+/// A key as read by a transaction.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Got {
+pub(crate) struct KeyValue {
     revision: u64,
     created_revision: u64,
-    /// As it was put; null when it was put without one.
+    /// The stored media type. Null if the key was written without one.
     content_type: Option<String>,
-    /// Until the key goes away by itself; null when it stays.
+    /// Time until the key expires. Null if it has no TTL.
     expires_in_ms: Option<u64>,
-    /// In base64.
+    /// The value, in base64.
     #[schema(value_type = String)]
     value: Base64<Bytes>,
 }
 
-/// Returns the memory for `value_bytes` of values that are read: the values, and their base64.
+/// Returns the memory needed to read `value_bytes` of values: the values plus their base64 encoding.
 pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
     usize::try_from(value_bytes + value_bytes.div_ceil(3) * 4).unwrap_or(usize::MAX)
 }
 
 /// Apply a transaction
 ///
-/// `then` when all conditions hold, else `else`; all of it or nothing, and every operation sees what
-/// those before it did. `not_an_integer`, `integer_overflow` and `result_too_large` name the operation;
-/// nothing is applied then.
+/// Atomically applies `then` if all conditions hold, and `else` otherwise. Each operation sees the effects of earlier ones. The errors `not_an_integer`, `integer_overflow` and `result_too_large` identify the failing operation, and mean that nothing was applied.
 #[utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
     params(WriteHeaders),
-    request_body(content = Request, description = "At most 4 MiB"),
-    responses((status = 200, description = "Applied", body = Applied), ApplyErrors),
+    request_body(content = TxnRequest, description = "At most 4 MiB"),
+    responses((status = 200, description = "The transaction was applied", body = TxnResponse), ApplyErrors),
 )]
 pub(crate) async fn apply(
     caller: Caller,
     RequestHead { uri, headers, sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     let store = caller.store().await?;
-    let Received { bytes, mut reservation } =
+    let ReceivedBody { bytes, mut reservation } =
         receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
-    // A condition tells about its key as well.
+    // A condition reveals information about its key, so it needs authorization too.
     let conditions = txn.conditions.iter().map(|condition| ("if", condition.key.as_str()));
     let touched = [("then", &keys.then), ("else", &keys.or_else)];
     let touched =
-        touched.into_iter().flat_map(|(place, keys)| keys.iter().map(move |key| (place, key.as_str())));
+        touched.into_iter().flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
     caller.check(conditions.chain(touched))?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);
@@ -242,8 +240,7 @@ pub(crate) async fn apply(
     let expected_bytes = expected_read_bytes(store, &gets);
     let cost = Cost::of_bytes(expected_bytes).max(Cost(attached * SESSION_PUT_COST));
 
-    // An applied write cannot be refused, so its response is reserved first. The state machine enforces the
-    // reserved size. If the local estimate was too low, the transaction is repeated with the maximum.
+    // An applied write can no longer be rejected, so memory for its response is reserved first. The state machine enforces the reserved size. If the local estimate was too low, the transaction is retried with the maximum.
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
     let read_bytes_max = if options.key.is_some() { CACHED_READ_BYTES_MAX } else { TXN_READ_BYTES_MAX };
     let mut response_bytes = operations().count() * OPERATION_BYTES;
@@ -262,7 +259,7 @@ pub(crate) async fn apply(
         caller.pace(cost).await?;
         let (written, headers) = options.write(&caller, &op).await?;
         if read_bytes >= read_bytes_max
-            || !matches!(written.reply, Reply::TxnRefused { reason: TxnRefusal::ResultTooLarge { .. }, .. })
+            || !matches!(written.reply, Reply::TxnFailed { reason: TxnError::ResultTooLarge { .. }, .. })
         {
             values.into_iter().for_each(|values| reservation.merge(values));
             break (written, headers);
@@ -274,101 +271,101 @@ pub(crate) async fn apply(
         Reply::Txn(reply) => {
             let keys = if reply.succeeded { keys.then } else { keys.or_else };
             let results =
-                keys.into_iter().zip(reply.results).map(|(key, result)| done(key, result)).collect();
+                keys.into_iter().zip(reply.results).map(|(key, result)| op_result(key, result)).collect();
             let (succeeded, revision) = (reply.succeeded, written.revision);
-            let applied = Applied { succeeded, revision, results };
-            Ok((headers, reservation.into_response(&applied, Format::Json)?).into_response())
+            let response = TxnResponse { succeeded, revision, results };
+            Ok((headers, reservation.into_response(&response, Format::Json)?).into_response())
         }
-        Reply::TxnRefused { succeeded, operation, reason } => {
-            Err(refused(succeeded, operation, reason).with_headers(headers))
+        Reply::TxnFailed { succeeded, operation, reason } => {
+            Err(operation_problem(succeeded, operation, reason).with_headers(headers))
         }
-        _ => Err(Problem::unexpected()),
+        _ => Err(Problem::unexpected_response()),
     }
 }
 
-/// Returns the size of the values of `keys` on this node, up to the most that one request may read.
+/// Returns the local size of the values of `keys`, capped at the maximum that one request may read.
 pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
     if keys.is_empty() {
         // Taking a view makes the next writes copy parts of the state.
         return 0;
     }
-    let view = store.own_view();
+    let view = store.unchecked_view();
     let bytes: usize =
         keys.iter().filter_map(|key| view.keys.get(*key)).map(|record| record.value().len()).sum();
     bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 
-/// The keys of the operations, for the answer.
+/// The keys of the operations, kept for the response.
 #[derive(Debug)]
-struct Keys {
+struct BranchKeys {
     then: Vec<String>,
     or_else: Vec<String>,
 }
 
-fn refused(succeeded: bool, operation: u32, reason: TxnRefusal) -> Problem {
-    refusal(&format!("{}[{operation}]: ", if succeeded { "then" } else { "else" }), reason)
+fn operation_problem(succeeded: bool, operation: u32, reason: TxnError) -> Problem {
+    rejection_problem(&format!("{}[{operation}]: ", if succeeded { "then" } else { "else" }), reason)
 }
 
-/// `place` comes before what is wrong.
-pub(crate) fn refusal(place: &str, reason: TxnRefusal) -> Problem {
+/// Converts a rejected operation to a problem. `location` is prepended to the detail.
+pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
     match reason {
-        TxnRefusal::Session(id, refusal) => {
-            let (code, detail) = session::refusal(id, refusal).into_parts();
-            Problem::new(code, format!("{place}{detail}"))
+        TxnError::Session(id, rejection) => {
+            let (code, detail) = session::rejection_problem(id, rejection).into_parts();
+            Problem::new(code, format!("{location}{detail}"))
         }
-        TxnRefusal::NotAnInteger => {
-            let detail = format!("{place}add: the value is not a decimal integer of 64 bits");
+        TxnError::NotAnInteger => {
+            let detail = format!("{location}add: the value is not a decimal 64-bit integer");
             Problem::new(Code::NotAnInteger, detail)
         }
-        TxnRefusal::Overflow => {
-            let detail = format!("{place}add: the sum does not fit into 64 bits");
+        TxnError::Overflow => {
+            let detail = format!("{location}add: the sum overflows a 64-bit integer");
             Problem::new(Code::IntegerOverflow, detail)
         }
-        TxnRefusal::ResultTooLarge { bytes_max } => {
-            let detail = format!("{place}get: the values read have more than {bytes_max} bytes together");
+        TxnError::ResultTooLarge { bytes_max } => {
+            let detail = format!("{location}get: the values read exceed the total limit of {bytes_max} bytes");
             Problem::new(Code::ResultTooLarge, detail)
         }
     }
 }
 
-fn done(key: String, result: TxnResult) -> Done {
+fn op_result(key: String, result: TxnResult) -> OpResult {
     match result {
-        TxnResult::Put { created } => Done::Put { key, created },
-        TxnResult::Deleted { existed } => Done::Delete { key, deleted: existed },
-        TxnResult::Added(sum) => Done::Add { key, result: sum },
-        TxnResult::Got(None) => Done::Get { key, found: false, record: None },
-        TxnResult::Got(Some(got)) => {
-            let record = Got {
-                revision: got.revision,
-                created_revision: got.created_revision,
-                content_type: Some(got.content_type.to_string()).filter(|given| !given.is_empty()),
-                expires_in_ms: got.expires_in_ms,
-                value: Base64(got.value),
+        TxnResult::Put { created } => OpResult::Put { key, created },
+        TxnResult::Deleted { existed } => OpResult::Delete { key, deleted: existed },
+        TxnResult::Added(sum) => OpResult::Add { key, result: sum },
+        TxnResult::Get(None) => OpResult::Get { key, found: false, record: None },
+        TxnResult::Get(Some(stored)) => {
+            let record = KeyValue {
+                revision: stored.revision,
+                created_revision: stored.created_revision,
+                content_type: Some(stored.content_type.to_string()).filter(|media_type| !media_type.is_empty()),
+                expires_in_ms: stored.expires_in_ms,
+                value: Base64(stored.value),
             };
-            Done::Get { key, found: true, record: Some(record) }
+            OpResult::Get { key, found: true, record: Some(record) }
         }
     }
 }
 
-/// The transaction in a body, and the keys of its operations.
-fn parse(body: &[u8]) -> Result<(Txn, Keys), Problem> {
-    let request: Request =
-        read_json(json_text(body)?).map_err(|error| invalid(format!("body: not a transaction: {error}")))?;
+/// Parses a request body into a transaction and the keys of its operations.
+fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
+    let request: TxnRequest =
+        read_json(strip_bom(body)?).map_err(|error| invalid(format!("body: invalid transaction: {error}")))?;
     let operations = request.then.count + request.or_else.count;
     for (field, count) in [("if", request.conditions.count), ("then and else", operations)] {
         if count > TXN_OPS_MAX {
             return Err(Problem::new(
                 Code::BodyTooLarge,
-                format!("{field}: {count} of at most {TXN_OPS_MAX}"),
+                format!("{field}: {count} entries; the limit is {TXN_OPS_MAX}"),
             ));
         }
     }
-    let keys = Keys { then: keys(&request.then.items), or_else: keys(&request.or_else.items) };
+    let keys = BranchKeys { then: keys(&request.then.items), or_else: keys(&request.or_else.items) };
     let conditions = request.conditions.items.into_iter().enumerate();
-    let conditions = conditions.map(|(at, condition)| condition.checked(&format!("if[{at}]")));
+    let conditions = conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
     let branch = |name: &str, ops: Vec<OpJson>| {
         let ops = ops.into_iter().enumerate();
-        ops.map(|(at, op)| op.checked(&format!("{name}[{at}]"))).collect::<Result<_, _>>()
+        ops.map(|(index, op)| op.validate(&format!("{name}[{index}]"))).collect::<Result<_, _>>()
     };
     let txn = Txn {
         conditions: conditions.collect::<Result<_, _>>()?,
@@ -388,76 +385,76 @@ fn keys(ops: &[OpJson]) -> Vec<String> {
 }
 
 impl ConditionJson {
-    fn checked(self, place: &str) -> Result<Condition, Problem> {
-        let value = value(place, self.value, self.text)?;
+    fn validate(self, location: &str) -> Result<Condition, Problem> {
+        let value = decode_value(location, self.value, self.text)?;
         let test = match (self.exists, self.revision, value, self.token) {
-            (Some(true), None, None, None) => Test::Expect(Expect::Exists),
-            (Some(false), None, None, None) | (None, Some(Whole(0)), None, None) => {
-                Test::Expect(Expect::Absent)
+            (Some(true), None, None, None) => Predicate::Expect(Precondition::Exists),
+            (Some(false), None, None, None) | (None, Some(JsonInteger(0)), None, None) => {
+                Predicate::Expect(Precondition::Absent)
             }
-            (None, Some(Whole(revision)), None, None) => Test::Expect(Expect::Revisions(vec![revision])),
-            (None, None, Some(value), None) => Test::Value(value),
-            (None, None, None, Some(Whole(token))) => {
-                let lock = path::checked_lock(&format!("{place}: key"), self.key.clone())?;
-                Test::Expect(Expect::Held { lock, token })
+            (None, Some(JsonInteger(revision)), None, None) => Predicate::Expect(Precondition::Revisions(vec![revision])),
+            (None, None, Some(value), None) => Predicate::Value(value),
+            (None, None, None, Some(JsonInteger(token))) => {
+                let lock = path::validate_lock_name(&format!("{location}: key"), self.key.clone())?;
+                Predicate::Expect(Precondition::Held { lock, token })
             }
             _ => {
-                return Err(invalid(format!("{place}: exactly one of exists, revision, value, text, token")));
+                return Err(invalid(format!("{location}: expected exactly one of exists, revision, value, text and token")));
             }
         };
-        Ok(Condition { key: checked_key(place, self.key)?, test })
+        Ok(Condition { key: validate_key(location, self.key)?, test })
     }
 }
 
 impl OpJson {
-    pub(crate) fn checked(self, place: &str) -> Result<TxnOp, Problem> {
+    pub(crate) fn validate(self, location: &str) -> Result<TxnOp, Problem> {
         Ok(match self {
             Self::Put { ttl: Some(_), session: Some(_), .. } => {
-                return Err(invalid(format!("{place}: ttl and session cannot be combined. Remove one")));
+                return Err(invalid(format!("{location}: ttl and session cannot be combined. Remove one")));
             }
             Self::Put { key, value: binary, text, content_type, ttl, session } => TxnOp::Put {
-                key: checked_key(place, key)?,
-                value: value(place, binary, text)?
-                    .ok_or_else(|| invalid(format!("{place}: one of value, text")))?,
+                key: validate_key(location, key)?,
+                value: decode_value(location, binary, text)?
+                    .ok_or_else(|| invalid(format!("{location}: either value or text is required")))?,
                 content_type: checked_content_type(&content_type.unwrap_or_default())
-                    .map_err(|what| invalid(format!("{place}: content_type: {what}")))?,
-                ttl_ms: ttl.map(|text| ttl_ms(place, &text)).transpose()?,
-                session: session.map(|Whole(id)| id),
+                    .map_err(|reason| invalid(format!("{location}: content_type: {reason}")))?,
+                ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
+                session: session.map(|JsonInteger(id)| id),
             },
-            Self::Delete { key } => TxnOp::Delete { key: checked_key(place, key)? },
-            Self::Get { key } => TxnOp::Get { key: checked_key(place, key)? },
-            Self::Add { key, by: Whole(by) } => TxnOp::Add { key: checked_key(place, key)?, by },
+            Self::Delete { key } => TxnOp::Delete { key: validate_key(location, key)? },
+            Self::Get { key } => TxnOp::Get { key: validate_key(location, key)? },
+            Self::Add { key, by: JsonInteger(by) } => TxnOp::Add { key: validate_key(location, key)?, by },
         })
     }
 }
 
-pub(crate) fn checked_key(place: &str, key: String) -> Result<String, Problem> {
+pub(crate) fn validate_key(location: &str, key: String) -> Result<String, Problem> {
     if key.is_empty() {
-        return Err(invalid(format!("{place}: key: empty")));
+        return Err(invalid(format!("{location}: key: must not be empty")));
     }
-    path::not_too_long(&format!("{place}: key"), key)
+    path::validate_key(&format!("{location}: key"), key)
 }
 
-fn value(place: &str, binary: Option<Binary>, text: Option<String>) -> Result<Option<Bytes>, Problem> {
+fn decode_value(location: &str, binary: Option<Binary>, text: Option<String>) -> Result<Option<Bytes>, Problem> {
     let value = match (binary, text) {
         (None, None) => return Ok(None),
         (None, Some(text)) => Bytes::from(text),
         (Some(Binary(Ok(bytes))), None) => bytes,
         (Some(Binary(Err(error))), None) => {
-            return Err(invalid(format!("{place}: value: not base64: {error}")));
+            return Err(invalid(format!("{location}: value: invalid base64: {error}")));
         }
-        (Some(_), Some(_)) => return Err(invalid(format!("{place}: only one of value, text"))),
+        (Some(_), Some(_)) => return Err(invalid(format!("{location}: value and text cannot be combined. Remove one"))),
     };
     if value.len() > VALUE_BYTES_MAX {
-        let detail = format!("{place}: value: {} bytes, more than {VALUE_BYTES_MAX}", value.len());
+        let detail = format!("{location}: value: {} bytes; the limit is {VALUE_BYTES_MAX}", value.len());
         return Err(Problem::new(Code::BodyTooLarge, detail));
     }
     Ok(Some(value))
 }
 
-fn ttl_ms(place: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
-    let ttl = parameters::duration(text).ok().and_then(|ttl| checked_ttl(ttl).ok());
-    ttl.ok_or_else(|| invalid(format!("{place}: ttl: {text:?} is not a time such as 30s, up to 100 years")))
+fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
+    let ttl = parameters::parse_duration(text).ok().and_then(|ttl| checked_ttl(ttl).ok());
+    ttl.ok_or_else(|| invalid(format!("{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}")))
 }
 
 fn invalid(detail: String) -> Problem {
@@ -469,7 +466,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_whole_transaction() {
+    fn parses_complete_transaction() {
         let body = r#"{
             "if": [{"key":"a","exists":true},{"key":"b","revision":7},{"key":"c","revision":0},{"key":"d","text":"x"},
                 {"key":"jobs","token":17}],
@@ -481,13 +478,13 @@ mod tests {
             "else": [{"op":"get","key":"a"},{"op":"delete","key":"b"},{"op":"add","key":"n","by":-5}]
         }"#;
         let (txn, keys) = parse(body.as_bytes()).unwrap();
-        let tests: Vec<Test> = txn.conditions.into_iter().map(|condition| condition.test).collect();
+        let tests: Vec<Predicate> = txn.conditions.into_iter().map(|condition| condition.test).collect();
         let expected = [
-            Test::Expect(Expect::Exists),
-            Test::Expect(Expect::Revisions(vec![7])),
-            Test::Expect(Expect::Absent),
-            Test::Value(Bytes::from_static(b"x")),
-            Test::Expect(Expect::Held { lock: "jobs".into(), token: 17 }),
+            Predicate::Expect(Precondition::Exists),
+            Predicate::Expect(Precondition::Revisions(vec![7])),
+            Predicate::Expect(Precondition::Absent),
+            Predicate::Value(Bytes::from_static(b"x")),
+            Predicate::Expect(Precondition::Held { lock: "jobs".into(), token: 17 }),
         ];
         assert_eq!(tests, expected);
         assert_eq!((keys.then, keys.or_else.len()), (vec!["a".into(), "b".into(), "n".into()], 3));
@@ -505,36 +502,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn reports_location_of_invalid_input() {
         let long = format!(r#"{{"then":[{{"op":"get","key":"{}"}}]}}"#, "k".repeat(1025));
         let many = format!(r#"{{"then":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 129].join(","));
         let cases = [
-            ("", "body: not a transaction: EOF"),
-            ("[1]", "body: not a transaction"),
+            ("", "body: invalid transaction: EOF"),
+            ("[1]", "body: invalid transaction"),
             (r#"{"then":[],"els":[]}"#, "unknown field `els`"),
             (r#"{"then":[{"op":"cas","key":"a"}]}"#, "unknown variant `cas`"),
             (r#"{"then":[{"op":"get"}]}"#, "missing field `key`"),
             (r#"{"then":[],"then":[]}"#, "duplicate field `then`"),
             (r#"{"then":[{"op":"get","key":"a","key":"b"}]}"#, "duplicate field `key`"),
-            (r#"{"then":[{"op":"get","key":""}]}"#, "then[0]: key: empty"),
-            (&long, "then[0]: key: 1025 bytes, more than 1024"),
-            (&many, "then and else: 129 of at most 128"),
-            (r#"{"if":[{"key":"a"}]}"#, "if[0]: exactly one of"),
-            (r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#, "if[0]: exactly one of"),
-            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: one of value, text"),
-            (r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#, "then[0]: only one of value, text"),
-            (r#"{"then":[{"op":"put","key":"a","value":"*"}]}"#, "then[0]: value: not base64"),
+            (r#"{"then":[{"op":"get","key":""}]}"#, "then[0]: key: must not be empty"),
+            (&long, "then[0]: key: 1025 bytes; the limit is 1024"),
+            (&many, "then and else: 129 entries; the limit is 128"),
+            (r#"{"if":[{"key":"a"}]}"#, "if[0]: expected exactly one of"),
+            (r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#, "if[0]: expected exactly one of"),
+            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: either value or text is required"),
+            (r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#, "then[0]: value and text cannot be combined"),
+            (r#"{"then":[{"op":"put","key":"a","value":"*"}]}"#, "then[0]: value: invalid base64"),
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","ttl":"5"}]}"#,
-                "then[0]: ttl: \\\"5\\\" is not a time",
+                "then[0]: ttl: expected a duration",
             ),
             (r#"{"then":[{"op":"put","key":"a","text":"","ttl":"0s"}]}"#, "then[0]: ttl"),
             (r#"{"then":[{"op":"put","key":"a","text":"","content_type":"a\nb"}]}"#, "then[0]: content_type"),
             (
                 r#"{"then":[{"op":"add","key":"a","by":1.5}]}"#,
-                "body: not a transaction: then[0].by: 1.5 is not an integer",
+                "body: invalid transaction: then[0].by: 1.5 is not an integer",
             ),
-            (r#"{"then":[{"op":"add","key":"a","by":9223372036854775808}]}"#, "body: not a transaction"),
+            (r#"{"then":[{"op":"add","key":"a","by":9223372036854775808}]}"#, "body: invalid transaction"),
         ];
         for (body, expected) in cases {
             let problem = format!("{:?}", parse(body.as_bytes()).unwrap_err());

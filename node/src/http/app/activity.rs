@@ -1,44 +1,42 @@
-//! Whether writes are going on, for those who make way for them.
+//! Detects ongoing writes, so that lower-priority work can yield to them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long after an applied entry the node counts as writing: a closed loop of one client on a slow disk still
-/// does.
-const LASTS: Duration = Duration::from_millis(20);
+/// Time after an applied entry during which the node counts as writing. Long enough to cover a single closed-loop client on a slow disk.
+const ACTIVE_WINDOW: Duration = Duration::from_millis(20);
 
-/// When the log was last seen to have grown. Looked at by whoever wants to know, so that it costs nothing while
-/// nobody does.
+/// Tracks when the revision was last seen to increase. It is updated only when queried, so it costs nothing otherwise.
 ///
-/// Two who look at once may overwrite each other's times, by less than the time between them.
-pub(crate) struct Activity {
-    begun: Instant,
-    /// The revision that was last seen.
+/// Two concurrent callers may overwrite each other's timestamps. The error is less than the time between their calls.
+pub(crate) struct WriteActivity {
+    started: Instant,
+    /// The last observed revision.
     revision: AtomicU64,
-    /// When it was first seen, in µs since `begun`; the beginning counts.
+    /// The time at which that revision was first observed, in µs since `started`. Startup counts as activity.
     seen_us: AtomicU64,
 }
 
-impl Activity {
+impl WriteActivity {
     pub(crate) fn new() -> Self {
-        Self { begun: Instant::now(), revision: AtomicU64::new(0), seen_us: AtomicU64::new(0) }
+        Self { started: Instant::now(), revision: AtomicU64::new(0), seen_us: AtomicU64::new(0) }
     }
 
-    /// Whether writes are applied these days, now that the store has `revision`.
+    /// Returns whether a write was applied recently, given the store's current `revision`.
     pub(crate) fn is_writing(&self, revision: u64) -> bool {
-        self.is_writing_at(revision, self.begun.elapsed())
+        self.is_writing_at(revision, self.started.elapsed())
     }
 
     fn is_writing_at(&self, revision: u64, now: Duration) -> bool {
         let now_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-        // Not written to when nothing has changed: all asynchronous threads look.
+        // Avoid writing when nothing has changed, because all runtime threads read these values.
         if self.revision.load(Ordering::Relaxed) != revision {
             self.revision.store(revision, Ordering::Relaxed);
             self.seen_us.store(now_us, Ordering::Relaxed);
             return true;
         }
         let seen = Duration::from_micros(self.seen_us.load(Ordering::Relaxed));
-        now.saturating_sub(seen) < LASTS
+        now.saturating_sub(seen) < ACTIVE_WINDOW
     }
 }
 
@@ -47,11 +45,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writing_lasts_from_the_last_change_on() {
-        let activity = Activity::new();
+    fn stays_active_for_window_after_last_write() {
+        let activity = WriteActivity::new();
         let at = |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
         // (revision, at ms, writing)
-        let looks = [
+        let cases = [
             (0, 30, false),
             (7, 1000, true),
             (7, 1019, true),
@@ -62,7 +60,7 @@ mod tests {
             (9, 5039, true),
             (9, 5040, false),
         ];
-        for (revision, ms, writing) in looks {
+        for (revision, ms, writing) in cases {
             assert_eq!(at(revision, ms), writing, "revision {revision} at {ms} ms");
         }
     }

@@ -1,16 +1,10 @@
-//! How much work on the store one node takes on at once, and how much memory for it.
+//! Admission control: limits the number of store requests that a node handles at once, and their memory.
 //!
-//! Writes and reads that need the leader enter through a [`Gate`]: so many of each may be at work,
-//! some more may wait a bounded time, the rest is told at once to come again. So client work piles
-//! up here, where it costs a few hundred bytes, and not in Raft's queues. What Raft does by itself
-//! does not come this way, and neither do health checks, metrics, compute and local reads.
+//! Writes, and reads that need the leader, pass through a [`AdmissionGate`]. A limited number of each may be in flight, a limited number may wait with a timeout, and the rest are rejected immediately and told to retry. Client requests therefore queue here, at a few hundred bytes each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and local reads bypass the gate.
 //!
-//! A write that would be refused is refused before its body is read, see [`Gate::expect_write`].
+//! A write that would be rejected is rejected before its body is read (see [`AdmissionGate::precheck_write`]).
 //!
-//! Waiting before refusing is what keeps an overloaded node useful: a refusal costs almost as much
-//! processor time as a write, and a client that waits sends nothing meanwhile. For the same reason the second
-//! refusal of a client that did not stay away as long as the first one said is held back, see
-//! [`hold_refusal`](crate::http::edge::connection::Connection::hold_refusal).
+//! Queueing before rejecting keeps an overloaded node productive: a rejection costs almost as much CPU time as a write, and a waiting client sends nothing in the meantime. For the same reason, if a client retries sooner than it was told to, its next rejection is delayed (see [`throttle_rejection`](crate::http::edge::connection::Connection::throttle_rejection)).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -25,13 +19,13 @@ use crate::http::problem::{Code, Problem};
 use crate::http::refusals::Limit;
 use crate::limits::AdmissionLimits;
 
-/// Backups that clients take at once. While they do, what is overwritten stays in memory.
+/// Maximum number of concurrent backup downloads. Each keeps overwritten values in memory.
 const BACKUPS_MAX: usize = 2;
-/// Operations of batches at once. They are proposed together, so one is less work than a write by itself.
+/// Maximum number of batch operations in flight. They are proposed together, so each costs less than a single write.
 const BATCHED_MAX: usize = 4096;
 
-/// The store behind its bounds. Everything else of the store is reached through it unbounded.
-pub(crate) struct Gate {
+/// The store, wrapped with admission limits. All other store methods are reachable through `Deref`, without limits.
+pub(crate) struct AdmissionGate {
     store: Arc<Store>,
     limits: AdmissionLimits,
     writes: Budget,
@@ -39,13 +33,13 @@ pub(crate) struct Gate {
     waiting: Budget,
     batched: Budget,
     pacer: Pacer,
-    /// Memory for bodies and for large answers.
+    /// The memory budget for request bodies and large responses.
     pub(crate) buffers: Buffers,
-    /// Places for those who take a backup.
+    /// Permits for backup downloads.
     backups: Arc<Semaphore>,
 }
 
-impl Deref for Gate {
+impl Deref for AdmissionGate {
     type Target = Store;
 
     fn deref(&self) -> &Store {
@@ -53,7 +47,7 @@ impl Deref for Gate {
     }
 }
 
-impl Gate {
+impl AdmissionGate {
     pub(crate) fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
         let counted = Arc::clone(&store);
         Self {
@@ -69,10 +63,10 @@ impl Gate {
         }
     }
 
-    /// Whether a write has a chance now: else its body need not be read, nor memory be spent on it.
-    pub(crate) fn expect_write(&self) -> Result<(), Problem> {
+    /// Rejects a write early if it could not even be queued, so that no memory is spent on reading its body.
+    pub(crate) fn precheck_write(&self) -> Result<(), Problem> {
         match self.writes.is_exhausted() && self.waiting.is_exhausted() {
-            true => Err(self.full(None, &self.writes, Limit::Writes)),
+            true => Err(self.queue_full_error(None, &self.writes, Limit::Writes)),
             false => Ok(()),
         }
     }
@@ -95,7 +89,7 @@ impl Gate {
                 "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \
                  (http.waiting_timeout). Retry later"
             );
-            Problem::new(Code::Overloaded, detail).at(Limit::Writes)
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::Writes)
         })
     }
 
@@ -111,20 +105,20 @@ impl Gate {
                 "bulk request timed out after {timeout:?} in the queue. \
                  Send fewer at once, or raise http.bulk_share_percent"
             );
-            Problem::new(Code::Overloaded, detail).at(Limit::BulkShare)
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
         })
     }
 
-    /// [`Store::linearizable_view`] within the bounds. It does not authorize `principal`.
+    /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize `principal`.
     pub(crate) async fn linearizable_view(&self, principal: Option<&str>) -> Result<View, Problem> {
         let _permit = self.enter(principal, &self.reads, Limit::Reads).await?;
         Ok(self.store.linearizable_view().await?)
     }
 
-    /// A place for a client that takes a backup, until it has it.
+    /// Returns a permit for one backup download, to be held until it completes.
     pub(crate) fn enter_backup(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
-            Problem::new(Code::Overloaded, format!("{BACKUPS_MAX} backups are being taken from this node"))
+            Problem::new(Code::Overloaded, format!("this node is already serving the maximum of {BACKUPS_MAX} concurrent backups. Retry later"))
         })
     }
 
@@ -133,7 +127,7 @@ impl Gate {
             return Ok(permit);
         }
         let _queued =
-            self.waiting.try_acquire(principal, 1).ok_or_else(|| self.full(principal, budget, limit))?;
+            self.waiting.try_acquire(principal, 1).ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
         let timeout = self.limits.waiting_timeout;
         Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, 1))).await.map_err(|_| {
             let (in_flight, key) = (budget.limit(principal), limit.key());
@@ -141,19 +135,19 @@ impl Gate {
                 "{in_flight} requests are in flight ({key}) and none finished within {timeout:?} \
                  (http.waiting_timeout). Retry later"
             );
-            Problem::new(Code::Overloaded, detail).at(limit)
+            Problem::new(Code::Overloaded, detail).with_limit(limit)
         })
     }
 
-    fn full(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
+    fn queue_full_error(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
         let (in_flight, key, waiting) = (budget.limit(principal), limit.key(), self.waiting.limit(principal));
         let detail = format!(
             "{in_flight} requests are in flight ({key}) and {waiting} are waiting (http.waiting_max). Retry later"
         );
-        Problem::new(Code::Overloaded, detail).at(limit)
+        Problem::new(Code::Overloaded, detail).with_limit(limit)
     }
 
-    /// How many wait until others are done.
+    /// Returns the number of queued requests.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.used()
     }

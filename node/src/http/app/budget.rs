@@ -1,7 +1,6 @@
 //! A node's shared resources, of which no principal may use more than its share.
 //!
-//! A request first waits for its principal's share and then for the total. The backlog of one principal
-//! therefore queues behind itself, not in front of others. Without authentication only the total applies.
+//! A request first waits for its principal's share and then for the total. One principal's backlog therefore does not delay other principals. Without authentication, only the total applies.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -73,7 +72,7 @@ impl Budget {
         if let Some(share) = shares.get(name) {
             return Arc::clone(share);
         }
-        // Drop idle principals before the table grows, so that the active ones bound its size.
+        // Evict idle principals before the table grows, so that its size is bounded by the number of active ones.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| Arc::strong_count(share) > 1);
         }
@@ -111,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backlog_of_one_principal_does_not_block_another() {
+    fn backlog_of_one_principal_does_not_block_another() {
         let budget = Budget::new(8);
         let mut held = budget.try_acquire(Some("greedy"), usize::MAX).unwrap();
         let mut queued = Box::pin(budget.acquire(Some("greedy"), 4));
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_principals_are_forgotten() {
+    fn evicts_idle_principals() {
         let budget = Budget::new(2);
         let _held = budget.try_acquire(Some("active"), 1).unwrap();
         (0..1000).for_each(|name| drop(budget.try_acquire(Some(&name.to_string()), 1).unwrap()));

@@ -78,16 +78,16 @@ impl Buffers {
         bytes: usize,
     ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
-        let wanted = units(reservation.bytes).min(self.large_writes.limit(principal));
+        let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
         let held = reservation.large_write.as_ref().map_or(0, Permit::units);
-        if reservation.bytes > SMALL_BYTES_MAX && wanted > held {
-            let more = self.take(&self.large_writes, principal, wanted - held).await?;
+        if reservation.bytes > SMALL_BYTES_MAX && needed > held {
+            let more = self.take(&self.large_writes, principal, needed - held).await?;
             match &mut reservation.large_write {
                 Some(permit) => permit.merge(more),
                 None => reservation.large_write = Some(more),
             }
         }
-        let missing = wanted.saturating_sub(reservation.total.units());
+        let missing = needed.saturating_sub(reservation.total.units());
         if missing > 0 {
             reservation.total.merge(self.take(&self.total, principal, missing).await?);
         }
@@ -141,7 +141,7 @@ impl Buffers {
                 "other requests hold the {bytes} bytes of buffers that this request may use. \
                  Retry later, or raise http.buffer_bytes_max"
             );
-            Problem::new(Code::Overloaded, detail).at(Limit::BufferBytes)
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
         })
     }
 }
@@ -168,15 +168,15 @@ impl Reservation {
 
     /// Encodes `value`, which must fit into the reservation, as a response.
     pub(crate) fn into_response(self, value: &impl Serialize, format: Format) -> Result<Response, Problem> {
-        // The rest of a write's reservation was for its body, and says nothing about the response.
+        // Size the buffer from the read reservation only. The rest of a write's reservation was for its request body.
         let mut data = Vec::with_capacity(self.reads.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
         let media_type = match format {
             Format::Json => {
-                serde_json::to_writer(&mut data, value).map_err(|error| Problem::unwritten(&error))?;
+                serde_json::to_writer(&mut data, value).map_err(|error| Problem::serialization_failed(&error))?;
                 "application/json"
             }
             Format::Cbor => {
-                data = cbor4ii::serde::to_vec(data, value).map_err(|error| Problem::unwritten(&error))?;
+                data = cbor4ii::serde::to_vec(data, value).map_err(|error| Problem::serialization_failed(&error))?;
                 CBOR
             }
         };
@@ -210,16 +210,16 @@ mod tests {
     #[tokio::test]
     async fn reservations_are_bounded_and_released() {
         let buffers = buffers(10);
-        let mut one = buffers.reserve(None, 1).await.unwrap();
-        let other = buffers.reserve(None, 8 * UNIT_BYTES).await.unwrap();
-        // Within its unit, then the last unit, then no more.
-        buffers.grow(None, &mut one, 1000).await.unwrap();
-        buffers.grow(None, &mut one, 1000).await.unwrap();
-        let refused = format!("{:?}", buffers.grow(None, &mut one, 1000).await.unwrap_err());
-        assert!(refused.contains("Overloaded") && refused.contains("http.buffer_bytes_max"), "{refused}");
-        drop(other);
-        buffers.grow(None, &mut one, 1000).await.unwrap();
-        drop(one);
+        let mut first = buffers.reserve(None, 1).await.unwrap();
+        let second = buffers.reserve(None, 8 * UNIT_BYTES).await.unwrap();
+        // The first call fits in the reserved unit, the second takes the last free unit, and the third fails.
+        buffers.grow(None, &mut first, 1000).await.unwrap();
+        buffers.grow(None, &mut first, 1000).await.unwrap();
+        let error = format!("{:?}", buffers.grow(None, &mut first, 1000).await.unwrap_err());
+        assert!(error.contains("Overloaded") && error.contains("http.buffer_bytes_max"), "{error}");
+        drop(second);
+        buffers.grow(None, &mut first, 1000).await.unwrap();
+        drop(first);
         let all = buffers.reserve(None, usize::MAX).await.unwrap();
         assert!(buffers.reserve(None, 1).await.is_err());
         assert_eq!(buffers.held_bytes(), 10 * UNIT_BYTES);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_is_charged_until_its_last_byte_is_dropped() {
+    async fn response_is_charged_until_last_byte_is_dropped() {
         let buffers = buffers(100);
         let reservation = buffers.reserve_read(None, 9000).await.unwrap();
         let response = reservation.into_response(&"x".repeat(3000), Format::Json).unwrap();

@@ -1,4 +1,4 @@
-//! Counts and times of requests.
+//! Request count and latency metrics.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,13 +10,13 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 
-use crate::http::app::admission::Gate;
-use crate::http::refusals::Refusals;
+use crate::http::app::admission::AdmissionGate;
+use crate::http::refusals::RejectionCounters;
 
-/// The methods that have a label of their own: clients can make up methods, labels must stay bounded.
+/// The values of the `method` label. Clients can invent methods, so all others share one value to limit cardinality.
 const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other"];
 
-/// The statuses whose counters are kept at hand, often ones first.
+/// The statuses whose counters are cached, most frequent first.
 const STATUSES: [u16; 22] = [
     200, 201, 204, 404, 304, 401, 403, 429, 503, 412, 400, 405, 504, 413, 507, 422, 410, 414, 431, 408, 500,
     502,
@@ -29,16 +29,16 @@ const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
 
 const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
 
-/// Counts and times of requests, by route template: never by key or name.
+/// Request counts and latencies, labelled by route template and never by key or name.
 pub(crate) struct HttpMetrics {
     requests: IntCounterVec,
     responses: [IntCounter; CLASSES.len()],
     duration_seconds: HistogramVec,
-    /// Traces beside those times.
+    /// Trace exemplars for the latency histogram.
     pub(crate) exemplars: Arc<Exemplars>,
     pub(crate) in_flight: IntGauge,
     pub(crate) connections: IntGauge,
-    pub(crate) refusals: Refusals,
+    pub(crate) rejections: RejectionCounters,
     waiting: IntGauge,
     buffer_bytes: IntGauge,
 }
@@ -46,14 +46,14 @@ pub(crate) struct HttpMetrics {
 impl HttpMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let requests = IntCounterVec::new(
-            Opts::new("hearth_http_requests_total", "Requests answered."),
+            Opts::new("hearth_http_requests_total", "Number of completed requests."),
             &["method", "route", "status"],
         )?;
-        // `rate()` misses whatever a series holds at its first sample, so alerts use these, which start at zero.
+        // `rate()` ignores the value of a series' first sample, so alerts use these counters, which start at zero.
         let responses = IntCounterVec::new(
             Opts::new(
                 "hearth_http_responses_total",
-                "Responses by status class, excluding health checks and metrics.",
+                "Number of responses by status class, excluding health checks and metrics.",
             ),
             &["class"],
         )?;
@@ -64,20 +64,20 @@ impl HttpMetrics {
         let duration_seconds = HistogramVec::new(
             HistogramOpts::new(
                 DURATION_SECONDS,
-                "Time from reading the head of a request until its answer began, with what a refusal was held back.",
+                "Time from reading the request headers to the start of the response, including any throttling delay.",
             )
             .buckets(buckets),
             &["method", "route"],
         )?;
-        let in_flight = IntGauge::new("hearth_http_in_flight", "Requests in progress.")?;
-        let connections = IntGauge::new("hearth_http_connections", "Client connections open.")?;
+        let in_flight = IntGauge::new("hearth_http_in_flight", "Number of requests in flight.")?;
+        let connections = IntGauge::new("hearth_http_connections", "Number of open client connections.")?;
         let waiting = IntGauge::new(
             "hearth_http_waiting",
-            "Requests that wait until others are done: what http.waiting_max bounds.",
+            "Number of requests queued for admission. Limited by http.waiting_max.",
         )?;
         let buffer_bytes = IntGauge::new(
             "hearth_http_buffer_bytes",
-            "Memory taken for bodies of requests and for large answers: what http.buffer_bytes_max bounds.",
+            "Memory reserved for request bodies and large responses, in bytes. Limited by http.buffer_bytes_max.",
         )?;
         registry.register(Box::new(waiting.clone()))?;
         registry.register(Box::new(buffer_bytes.clone()))?;
@@ -85,7 +85,7 @@ impl HttpMetrics {
         registry.register(Box::new(requests.clone()))?;
         registry.register(Box::new(duration_seconds.clone()))?;
         registry.register(Box::new(in_flight.clone()))?;
-        let refusals = Refusals::register(registry)?;
+        let rejections = RejectionCounters::register(registry)?;
         let exemplars = Arc::new(exemplars);
         Ok(Self {
             requests,
@@ -94,19 +94,19 @@ impl HttpMetrics {
             exemplars,
             in_flight,
             connections,
-            refusals,
+            rejections,
             waiting,
             buffer_bytes,
         })
     }
 
-    /// Brings up to date what nobody counts while requests come and go.
-    pub(crate) fn observe(&self, store: &Gate) {
+    /// Updates the gauges that are sampled instead of being maintained per request.
+    pub(crate) fn observe(&self, store: &AdmissionGate) {
         self.waiting.set(i64::try_from(store.waiting()).unwrap_or(i64::MAX));
         self.buffer_bytes.set(i64::try_from(store.buffers.held_bytes()).unwrap_or(i64::MAX));
     }
 
-    /// The handles of one route.
+    /// Returns the metric handles for one route.
     pub(crate) fn route(&self, template: &str) -> RouteMetrics {
         RouteMetrics {
             template: template.into(),
@@ -119,21 +119,20 @@ impl HttpMetrics {
     }
 }
 
-/// The metrics of one route. Looking a label set up hashes three strings under a lock, so each is
-/// looked up once; what never happened has no series.
+/// The metrics of one route. Looking up a label set hashes three strings under a lock, so each handle is cached. A label set that never occurs has no series.
 pub(crate) struct RouteMetrics {
     pub(crate) template: Box<str>,
     requests: IntCounterVec,
     responses: Option<[IntCounter; CLASSES.len()]>,
     duration_seconds: HistogramVec,
     exemplars: Arc<Exemplars>,
-    /// By method.
+    /// Handles, indexed by method.
     handles: [OnceLock<Handles>; METHODS.len()],
 }
 
 struct Handles {
     duration_seconds: Histogram,
-    /// By status.
+    /// Counters, indexed by status.
     requests: [OnceLock<IntCounter>; STATUSES.len()],
 }
 
@@ -152,9 +151,8 @@ impl RouteMetrics {
         })
     }
 
-    /// Counts one answer; `method` is `None` when the request could not be read that far, and `trace` when nobody
-    /// traces it.
-    pub(crate) fn count(
+    /// Records one response. `method` is `None` if the request could not be parsed that far, and `trace` is `None` if it is not traced.
+    pub(crate) fn record(
         &self,
         method: Option<&Method>,
         status: StatusCode,
@@ -168,7 +166,7 @@ impl RouteMetrics {
         }
         handles.duration_seconds.observe(elapsed.as_secs_f64());
         if let Some(trace) = trace {
-            self.exemplars.note(&[METHODS[method], &self.template], elapsed.as_secs_f64(), trace);
+            self.exemplars.record(&[METHODS[method], &self.template], elapsed.as_secs_f64(), trace);
         }
         let look_up =
             || self.requests.with_label_values(&[METHODS[method], self.template.as_ref(), status.as_str()]);
@@ -188,7 +186,7 @@ fn class_index(status: StatusCode) -> usize {
     }
 }
 
-/// What a method is called where names must stay few.
+/// Returns the low-cardinality label for `method`.
 pub(crate) fn method_label(method: &Method) -> &'static str {
     METHODS[method_index(Some(method))]
 }
@@ -212,14 +210,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_answer_is_counted_once_under_bounded_labels() {
+    fn counts_each_response_once_with_bounded_labels() {
         let registry = Registry::new();
         let route = HttpMetrics::register(&registry).unwrap().route("/v1/kv/{*key}");
-        let long = Method::from_bytes(b"BREW").unwrap();
-        for method in [Some(&Method::GET), Some(&Method::GET), Some(&long), None] {
-            route.count(method, StatusCode::OK, Duration::from_millis(1), None);
+        let custom = Method::from_bytes(b"BREW").unwrap();
+        for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
+            route.record(method, StatusCode::OK, Duration::from_millis(1), None);
         }
-        route.count(Some(&Method::GET), StatusCode::IM_A_TEAPOT, Duration::ZERO, None);
+        route.record(Some(&Method::GET), StatusCode::IM_A_TEAPOT, Duration::ZERO, None);
         let text = registry::encode(&registry).unwrap();
         for line in [
             r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="200"} 2"#,

@@ -1,4 +1,4 @@
-//! What the handlers share: the store behind its bounds, what else they work with, and what is counted.
+//! State shared by the handlers: the store with its admission limits, supporting services and metrics.
 
 pub(crate) mod access;
 pub(crate) mod activity;
@@ -21,120 +21,120 @@ use hearth_monitoring::traces::Tracer;
 use prometheus::Registry;
 
 use crate::audit::DenialLimiter;
-use crate::compute::cpu::Urgency;
+use crate::compute::cpu::CpuPriority;
 use crate::compute::endpoints::Compute;
-use crate::http::app::access::Access;
-use crate::http::app::activity::Activity;
-use crate::http::app::admission::Gate;
+use crate::http::app::access::AccessControl;
+use crate::http::app::activity::WriteActivity;
+use crate::http::app::admission::AdmissionGate;
 use crate::http::app::buffers::Buffers;
-use crate::http::app::insight::Insight;
+use crate::http::app::insight::Diagnostics;
 use crate::http::app::metrics::HttpMetrics;
-use crate::http::app::opening::Opening;
+use crate::http::app::opening::StoreCell;
 use crate::http::app::streams::Streams;
 use crate::http::problem::Problem;
 
 /// The capacity of [`App::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
-/// How long requests take.
-pub(crate) struct Times {
-    /// They wait so long for a leader, or for a node that is starting.
+/// Time limits for requests.
+pub(crate) struct Timeouts {
+    /// Maximum time that a request waits for a leader or for this node to start.
     pub(crate) request_timeout: Duration,
-    /// Those that take longer are logged as warnings.
+    /// Requests that take longer than this are logged as warnings.
     pub(crate) slow_request: Duration,
 }
 
-/// Where is told what this node does.
-pub(crate) struct Measures {
-    /// Everything that `/metrics` shows.
+/// The destinations of this node's metrics and traces.
+pub(crate) struct Telemetry {
+    /// The registry that `/metrics` serves.
     pub(crate) registry: Registry,
-    /// Takes the spans of requests; `None` where none are traced.
+    /// The tracer for request spans, or `None` if tracing is disabled.
     pub(crate) tracer: Option<Arc<Tracer>>,
 }
 
-/// What the handlers share.
+/// State shared by all handlers.
 pub(crate) struct App {
     /// This node's name, for `Hearth-Node`.
     pub(crate) name: String,
-    /// Handlers wait for it with [`App::store`].
-    pub(crate) store: Opening,
+    /// The store, which handlers wait for with [`App::store`].
+    pub(crate) store: StoreCell,
     /// The value of `Hearth-Cluster-Id`, set when the store opens.
     pub(crate) cluster_id: OnceLock<HeaderValue>,
     pub(crate) denials: DenialLimiter,
-    /// Set when the node was told to stop.
+    /// Set once the node has been asked to stop.
     pub(crate) stopping: AtomicBool,
-    /// Checks who asks; `None` where everybody may do everything.
-    pub(crate) access: Option<Access>,
+    /// Authentication and authorization, or `None` if they are disabled.
+    pub(crate) access: Option<AccessControl>,
     /// The endpoints that never touch the store.
     pub(crate) compute: Compute,
-    /// Whether writes go on, which compute makes way for.
-    activity: Activity,
-    /// Who watches keys.
+    /// Detects ongoing writes, which take priority over compute requests.
+    activity: WriteActivity,
+    /// The open watch streams.
     pub(crate) streams: Streams,
-    /// What members can be asked about themselves.
-    pub(crate) insight: Insight,
+    /// The diagnostic data that this node provides about itself.
+    pub(crate) diagnostics: Diagnostics,
     /// Memory for metrics and diagnostics, which must stay available when the store's buffers are full.
     pub(crate) diagnostic_buffers: Buffers,
-    /// See [`Measures`].
+    /// See [`Telemetry`].
     pub(crate) registry: Registry,
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) http_metrics: HttpMetrics,
-    pub(crate) times: Times,
-    /// What `/openapi.json` answers.
-    pub(crate) document: OnceLock<Bytes>,
+    pub(crate) timeouts: Timeouts,
+    /// The body of `/openapi.json`.
+    pub(crate) openapi_document: OnceLock<Bytes>,
 }
 
 impl App {
     pub(crate) fn new(
         name: String,
-        access: Option<Access>,
+        access: Option<AccessControl>,
         compute: Compute,
         streams: Streams,
-        insight: Insight,
-        Measures { registry, tracer }: Measures,
-        times: Times,
+        diagnostics: Diagnostics,
+        Telemetry { registry, tracer }: Telemetry,
+        timeouts: Timeouts,
     ) -> Result<Arc<Self>, prometheus::Error> {
         let http_metrics = HttpMetrics::register(&registry)?;
         Ok(Arc::new(Self {
             name,
-            store: Opening::new(times.request_timeout),
-            diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, times.request_timeout),
+            store: StoreCell::new(timeouts.request_timeout),
+            diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, timeouts.request_timeout),
             cluster_id: OnceLock::new(),
             denials: DenialLimiter::default(),
             stopping: AtomicBool::new(false),
             access,
             compute,
-            activity: Activity::new(),
+            activity: WriteActivity::new(),
             streams,
-            insight,
+            diagnostics,
             registry,
             tracer,
             http_metrics,
-            times,
-            document: OnceLock::new(),
+            timeouts,
+            openapi_document: OnceLock::new(),
         }))
     }
 
-    /// The store, once it is open.
+    /// Waits for the store to open and returns it.
     ///
     /// # Errors
-    /// As [`Opening::opened`].
-    pub(crate) async fn store(&self) -> Result<&Gate, Problem> {
-        self.store.opened().await
+    /// See [`StoreCell::wait_until_open`].
+    pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
+        self.store.wait_until_open().await
     }
 
-    /// How eagerly to compute: writes go first, whoever they were sent to.
-    pub(crate) fn urgency(&self) -> Urgency {
+    /// Returns the priority of compute work. It yields to writes, regardless of which node received them.
+    pub(crate) fn urgency(&self) -> CpuPriority {
         match self.store.get() {
-            Some(store) if self.activity.is_writing(store.revision()) => Urgency::InSpareTime,
-            _ => Urgency::AtOnce,
+            Some(store) if self.activity.is_writing(store.revision()) => CpuPriority::Background,
+            _ => CpuPriority::Immediate,
         }
     }
 
-    /// What `/openapi.json` answers, set once.
-    pub(crate) fn set_document(&self, json: Vec<u8>) {
-        // A second one would be the same.
-        let _ = self.document.set(json.into());
+    /// Sets the body of `/openapi.json`. Only the first call has an effect.
+    pub(crate) fn set_openapi_document(&self, json: Vec<u8>) {
+        // A second document would be identical.
+        let _ = self.openapi_document.set(json.into());
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -1,53 +1,52 @@
-//! The store from its opening on: before that, requests wait for it.
+//! A cell for the store, on which requests wait until the store is open.
 
 use std::time::Duration;
 
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
-use crate::http::app::admission::Gate;
+use crate::http::app::admission::AdmissionGate;
 use crate::http::problem::{Code, Problem};
 
-/// The store; empty until the cluster is formed and the state is loaded.
-pub(crate) struct Opening {
-    store: SetOnce<Gate>,
-    /// How long a request waits for it.
+/// A cell that holds the store. It is empty until the cluster is formed and the state is loaded.
+pub(crate) struct StoreCell {
+    store: SetOnce<AdmissionGate>,
+    /// Maximum time that a request waits for the store.
     request_timeout: Duration,
 }
 
-impl Opening {
-    /// With no store yet.
+impl StoreCell {
+    /// Creates an empty cell.
     pub(crate) fn new(request_timeout: Duration) -> Self {
         Self { store: SetOnce::new(), request_timeout }
     }
 
-    /// Has all who wait go on.
+    /// Sets the store and wakes all waiting requests.
     ///
     /// # Errors
-    /// When there is one already.
-    pub(crate) fn set(&self, store: Gate) -> anyhow::Result<()> {
+    /// Fails if the store is already set.
+    pub(crate) fn set(&self, store: AdmissionGate) -> anyhow::Result<()> {
         anyhow::ensure!(self.store.set(store).is_ok(), "the store was opened twice");
         Ok(())
     }
 
-    /// The store, if it is open.
-    pub(crate) fn get(&self) -> Option<&Gate> {
+    /// Returns the store if it is open.
+    pub(crate) fn get(&self) -> Option<&AdmissionGate> {
         self.store.get()
     }
 
-    /// The store, once it is open. A request waits for that as it does for a leader: a load balancer may send some before
-    /// its first check, when a container is back at its address.
+    /// Waits for the store to open and returns it. Requests wait for this as they do for a leader, because a load balancer may send requests to a restarted container before its first health check.
     ///
     /// # Errors
-    /// 503 when it was not within the request timeout.
-    pub(crate) async fn opened(&self) -> Result<&Gate, Problem> {
+    /// Returns 503 if the store does not open within the request timeout.
+    pub(crate) async fn wait_until_open(&self) -> Result<&AdmissionGate, Problem> {
         if let Some(store) = self.store.get() {
             return Ok(store);
         }
         timeout(self.request_timeout, self.store.wait()).await.map_err(|_| {
             Problem::new(
                 Code::NoLeader,
-                "this node is starting: it waits for the cluster to be formed or loads its state",
+                "this node is starting and is still waiting for the cluster to form or loading its state. Retry later",
             )
         })
     }

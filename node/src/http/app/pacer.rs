@@ -42,11 +42,11 @@ impl Cost {
 pub(crate) struct Pacer {
     turn: Budget,
     in_flight: Budget,
-    /// The share of time that bulk requests get beside ordinary writes, 1 to 100.
+    /// The percentage of time that bulk requests get while there are ordinary writes, from 1 to 100.
     share_percent: u32,
     /// Returns the number of ordinary writes applied so far, from any node.
     ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// That number at the start of the previous turn.
+    /// The number of ordinary writes at the start of the previous turn.
     seen_writes: AtomicU64,
 }
 
@@ -71,7 +71,7 @@ impl Pacer {
         let turn = (is_contended && self.share_percent < 100).then_some(turn);
         let (share, writes, start) = (self.share_percent, Arc::clone(&self.ordinary_writes), Instant::now());
         tokio::spawn(async move {
-            // The turn ends either way.
+            // The turn ends when the request finishes or the timeout elapses.
             drop(timeout(TURN_MAX, finished).await);
             drop(in_flight);
             if let Some(_turn) = turn {
@@ -82,7 +82,7 @@ impl Pacer {
     }
 }
 
-/// Waits for up to `duration`, as long as ordinary writes make use of it.
+/// Waits for up to `duration`, as long as ordinary writes keep arriving.
 async fn pause(duration: Duration, ordinary_writes: impl Fn() -> u64) {
     let (deadline, first) = (Instant::now() + duration, ordinary_writes());
     let mut seen = first;
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn bulk_requests_pause_only_beside_ordinary_writes() {
+    async fn bulk_requests_pause_only_during_ordinary_writes() {
         for (share_percent, writes_per_ms, expected_starts_ms) in [
             (10, 0, [0, 0, 0]),
             (100, 1, [0, 0, 0]),

@@ -1,4 +1,4 @@
-//! Room for watch streams, and what is counted of them.
+//! Admission control and metrics for watch streams.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use crate::http::problem::{Code, Problem};
 use crate::http::refusals::Limit;
 use crate::limits::StreamLimits;
 
-/// Room for streams, and what is counted of them.
+/// Limits the number of open streams and records stream metrics.
 pub(crate) struct Streams {
     limits: StreamLimits,
     budget: Budget,
     open: IntGauge,
-    /// Ended because the history had passed over the client.
+    /// Streams dropped because events left the history before the client received them.
     overflows: IntCounter,
-    /// Cut off because the client took nothing.
+    /// Streams closed because the client stopped reading.
     write_timeouts: IntCounter,
 }
 
-/// The last event of a stream whose node can no longer keep it current.
+/// Final event of a stream that this node can no longer keep up to date.
 pub(crate) const INTERRUPTED_EVENT: &str = concat!(
     "event: error\n",
     r#"data: {"code":"no_leader","retryable":true,"detail":"#,
@@ -28,7 +28,7 @@ pub(crate) const INTERRUPTED_EVENT: &str = concat!(
     "\n\n"
 );
 
-/// Marks the answer that is a stream.
+/// Response extension that marks a streaming response.
 #[derive(Clone, Copy)]
 pub(crate) struct IsStream;
 
@@ -41,7 +41,7 @@ impl Streams {
         let dropped = IntCounterVec::new(
             Opts::new(
                 "hearth_watch_dropped_total",
-                "Watch streams of clients that were too slow, by reason: overflow, the history had passed over what they were not given; write_timeout, they took nothing for http.write_timeout.",
+                "Number of watch streams dropped because the client was too slow, by reason: overflow (undelivered events were evicted from the history) or write_timeout (the client read no data for http.write_timeout).",
             ),
             &["reason"],
         )?;
@@ -56,42 +56,42 @@ impl Streams {
         })
     }
 
-    /// The history has passed over what a client was not given.
-    pub(crate) fn note_overflow(&self) {
+    /// Records a stream whose undelivered events were evicted from the history.
+    pub(crate) fn record_overflow(&self) {
         self.overflows.inc();
     }
 
-    /// The client of a stream took nothing for too long: its connection is cut off.
-    pub(crate) fn note_write_timeout(&self) {
+    /// Records a stream that was closed because its client stopped reading.
+    pub(crate) fn record_write_timeout(&self) {
         self.write_timeouts.inc();
     }
 
-    /// How long a stream is quiet before it says that it is still there.
+    /// Returns how long a stream may be idle before it sends a heartbeat.
     pub(crate) fn heartbeat_interval(&self) -> Duration {
         self.limits.heartbeat_interval
     }
 
-    /// A place for one more stream.
-    pub(crate) fn enter(&self, principal: Option<&str>) -> Result<Place, Problem> {
+    /// Acquires a permit for a new stream.
+    pub(crate) fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
         let Some(permit) = self.budget.try_acquire(principal, 1) else {
             let detail = format!(
-                "the limit of {} streams and lock waits is reached. Close some, or raise watch.streams_max",
+                "the limit of {} streams and lock waits has been reached. Close some, or raise watch.streams_max",
                 self.budget.limit(principal)
             );
-            return Err(Problem::new(Code::Overloaded, detail).at(Limit::Streams));
+            return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
         self.open.inc();
-        Ok(Place { open: self.open.clone(), _permit: permit })
+        Ok(StreamPermit { open: self.open.clone(), _permit: permit })
     }
 }
 
-/// The place of one stream, given up when dropped.
-pub(crate) struct Place {
+/// Permit for one open stream, released on drop.
+pub(crate) struct StreamPermit {
     open: IntGauge,
     _permit: Permit,
 }
 
-impl Drop for Place {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.open.dec();
     }

@@ -1,14 +1,8 @@
-//! How long this process did not run: it was stopped, or its machine was busy, and requests lay in their sockets.
+//! Measures how long this process was paused (suspended or starved of CPU) while requests waited in their sockets.
 //!
-//! A client that gets no answer sends a write with an idempotency key again, elsewhere. The first one must not be applied
-//! when the answer to the second one is forgotten, so it counts how old it is. The client says how old it was when it was
-//! sent ([`idempotency`](crate::http::request::idempotency)); how long it lay unread only the node can tell. While the node
-//! runs, it reads what comes at once. So the bytes that it reads now have not lain there for longer than it was absent
-//! since it last found the socket empty.
+//! A client that gets no response retries a write on another node with the same idempotency key. The first attempt must not be applied after the cached response to the retry has expired, so each request tracks its age. The client reports the age at the time of sending ([`idempotency`](crate::http::request::idempotency)), but only the node knows how long the request then sat unread. A running node reads incoming data immediately, so the total pause time since the socket was last seen empty is an upper bound on that delay.
 //!
-//! **Known shortcomings.** Half a second of each absence is not seen. What a client sends before it has the answer to its last
-//! request waits uncounted for as long as that takes. What the network holds back, up to some minutes when it is broken, is
-//! not counted either: `idempotency.window` should be longer.
+//! **Known limitations.** The first half second of each pause goes undetected. A pipelined request waits for the previous response, and that wait is not counted. Neither is network delay, which can reach several minutes on a faulty network: `idempotency.window` should exceed it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,89 +10,88 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// How often the process notes that it runs.
+/// Interval at which the process records that it is running.
 const TICK: Duration = Duration::from_millis(250);
-/// It may be so late with that, and was not absent.
-const LATE_MAX: Duration = Duration::from_millis(500);
+/// Maximum gap between ticks that does not count as a pause.
+const TICK_GAP_MAX: Duration = Duration::from_millis(500);
 
-/// The time that this process was absent since its start.
-pub(super) struct Absence {
-    begun: Instant,
-    /// When it noted that it runs, in µs since `begun`.
-    seen_us: AtomicU64,
-    /// What it had been absent until then, in µs.
-    absent_us: AtomicU64,
+/// Tracks the total time that this process has been paused since it started.
+pub(super) struct PauseDetector {
+    started: Instant,
+    /// Time of the last tick, in µs since `started`.
+    last_tick_us: AtomicU64,
+    /// Total pause time as of the last tick, in µs.
+    paused_us: AtomicU64,
 }
 
-impl Absence {
-    /// Begins to count, as long as what is returned is kept.
-    pub(super) fn watch() -> Arc<Self> {
-        let absence = Arc::new(Self {
-            begun: Instant::now(),
-            seen_us: AtomicU64::new(0),
-            absent_us: AtomicU64::new(0),
+impl PauseDetector {
+    /// Starts the detector, which runs until the returned handle is dropped.
+    pub(super) fn spawn() -> Arc<Self> {
+        let detector = Arc::new(Self {
+            started: Instant::now(),
+            last_tick_us: AtomicU64::new(0),
+            paused_us: AtomicU64::new(0),
         });
-        let watched = Arc::downgrade(&absence);
+        let weak = Arc::downgrade(&detector);
         tokio::spawn(async move {
             let mut tick = tokio::time::interval(TICK);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while let Some(absence) = watched.upgrade() {
-                absence.note(Instant::now());
-                drop(absence);
+            while let Some(detector) = weak.upgrade() {
+                detector.record_tick(Instant::now());
+                drop(detector);
                 tick.tick().await;
             }
         });
-        absence
+        detector
     }
 
-    fn note(&self, now: Instant) {
-        // In this order: who looks in between counts an absence twice, and not not at all.
-        self.absent_us.store(micros(self.until(now)), Ordering::SeqCst);
-        self.seen_us.store(micros(now - self.begun), Ordering::SeqCst);
+    fn record_tick(&self, now: Instant) {
+        // The order matters: a concurrent reader may count a pause twice, but never misses one.
+        self.paused_us.store(micros(self.total_paused(now)), Ordering::SeqCst);
+        self.last_tick_us.store(micros(now - self.started), Ordering::SeqCst);
     }
 
-    /// How long it was absent until `now`, all absences together.
-    pub(super) fn until(&self, now: Instant) -> Duration {
-        let seen = Duration::from_micros(self.seen_us.load(Ordering::SeqCst));
-        let absent = Duration::from_micros(self.absent_us.load(Ordering::SeqCst));
-        absent + (now - self.begun).saturating_sub(seen + LATE_MAX)
+    /// Returns the total pause time up to `now`.
+    pub(super) fn total_paused(&self, now: Instant) -> Duration {
+        let last_tick = Duration::from_micros(self.last_tick_us.load(Ordering::SeqCst));
+        let paused = Duration::from_micros(self.paused_us.load(Ordering::SeqCst));
+        paused + (now - self.started).saturating_sub(last_tick + TICK_GAP_MAX)
     }
 }
 
-/// How long what comes on one connection may have lain waiting.
-pub(super) struct Waiting {
-    absence: Arc<Absence>,
-    /// What the process had been absent when the socket was last found empty, in µs.
-    absent_us: AtomicU64,
-    /// How long the connection waited to be accepted, in µs; 0 once the socket was found empty.
+/// Upper bound on how long incoming data on one connection has waited to be read.
+pub(super) struct ReadDelay {
+    pause_detector: Arc<PauseDetector>,
+    /// Total pause time when the socket was last seen empty, in µs.
+    paused_us: AtomicU64,
+    /// Time the connection waited to be accepted, in µs. Reset to 0 once the socket is seen empty.
     queued_us: AtomicU64,
 }
 
-impl Waiting {
-    /// For a connection that was accepted at `now`, and may have waited for that since `queued` ago.
-    pub(super) fn new(absence: Arc<Absence>, now: Instant, queued: Duration) -> Self {
-        let absent_us = AtomicU64::new(micros(absence.until(now)));
-        Self { absence, absent_us, queued_us: AtomicU64::new(micros(queued)) }
+impl ReadDelay {
+    /// Creates the tracker for a connection accepted at `now` that spent at most `queued` in the accept queue.
+    pub(super) fn new(pause_detector: Arc<PauseDetector>, now: Instant, queued: Duration) -> Self {
+        let paused_us = AtomicU64::new(micros(pause_detector.total_paused(now)));
+        Self { pause_detector, paused_us, queued_us: AtomicU64::new(micros(queued)) }
     }
 
-    /// The runtime has nothing to read. Behind an absence that says little: it may not have asked the kernel since, when a
-    /// timer is what woke the connection. Then `is_empty` has to look at the socket itself.
-    pub(super) fn found_nothing(&self, is_empty: impl FnOnce() -> bool) {
-        // Without a look at the clock, as this comes with every request: an absence that is not noted yet counts on.
-        let absent_us = self.absence.absent_us.load(Ordering::SeqCst);
-        let is_old = absent_us != self.absent_us.load(Ordering::Relaxed)
+    /// Handles a read that returned `Pending`. After a pause this does not prove that the socket is empty: if a timer woke the task, the runtime may not have polled the kernel yet. In that case `is_empty` is called to check the socket directly.
+    pub(super) fn on_read_pending(&self, is_empty: impl FnOnce() -> bool) {
+        // This runs on every request, so it avoids reading the clock. A pause that is not yet recorded keeps counting towards the delay.
+        let paused_us = self.pause_detector.paused_us.load(Ordering::SeqCst);
+        let has_delay = paused_us != self.paused_us.load(Ordering::Relaxed)
             || self.queued_us.load(Ordering::Relaxed) != 0;
-        if is_old && is_empty() {
-            self.absent_us.store(absent_us, Ordering::Relaxed);
+        if has_delay && is_empty() {
+            self.paused_us.store(paused_us, Ordering::Relaxed);
             self.queued_us.store(0, Ordering::Relaxed);
         }
     }
 
-    /// How long what is read at `now` may have lain there.
-    pub(super) fn waited(&self, now: Instant) -> Duration {
-        let absent = Duration::from_micros(self.absent_us.load(Ordering::Relaxed));
+    /// Returns the maximum time that data read at `now` may have waited.
+    pub(super) fn upper_bound(&self, now: Instant) -> Duration {
+        let paused = Duration::from_micros(self.paused_us.load(Ordering::Relaxed));
         let queued = Duration::from_micros(self.queued_us.load(Ordering::Relaxed));
-        self.absence.until(now).saturating_sub(absent) + queued
+        self.pause_detector.total_paused(now).saturating_sub(paused) + queued
     }
 }
 
@@ -111,28 +104,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_absences_since_the_socket_was_empty_count() {
-        let begun = Instant::now();
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        let absence = Arc::new(Absence { begun, seen_us: AtomicU64::new(0), absent_us: AtomicU64::new(0) });
-        let waiting = Waiting::new(Arc::clone(&absence), begun, Duration::ZERO);
+    fn counts_only_pauses_since_socket_was_empty() {
+        let started = Instant::now();
+        let at = |seconds| started + Duration::from_secs(seconds);
+        let detector = Arc::new(PauseDetector { started, last_tick_us: AtomicU64::new(0), paused_us: AtomicU64::new(0) });
+        let read_delay = ReadDelay::new(Arc::clone(&detector), started, Duration::ZERO);
         let second = Duration::from_secs(1);
-        absence.note(begun + TICK);
-        waiting.found_nothing(|| true);
-        assert_eq!(waiting.waited(begun + 2 * TICK), Duration::ZERO);
-        // Before the process has noted that it is back, and after.
-        let waited = waiting.waited(at(10));
+        detector.record_tick(started + TICK);
+        read_delay.on_read_pending(|| true);
+        assert_eq!(read_delay.upper_bound(started + 2 * TICK), Duration::ZERO);
+        // The delay is the same before and after the first tick that follows the pause.
+        let waited = read_delay.upper_bound(at(10));
         assert!(waited > 9 * second && waited < 10 * second, "{waited:?}");
-        absence.note(at(10));
-        assert_eq!(waiting.waited(at(10)), waited);
-        absence.note(at(10) + TICK);
-        assert_eq!(waiting.waited(at(10) + 2 * TICK), waited);
-        // The runtime had not heard yet of what lies there.
-        waiting.found_nothing(|| false);
-        assert_eq!(waiting.waited(at(10) + 2 * TICK), waited);
-        waiting.found_nothing(|| true);
-        assert_eq!(waiting.waited(at(10) + 2 * TICK), Duration::ZERO);
-        absence.note(at(20));
-        assert!(waiting.waited(at(20)) > 8 * second);
+        detector.record_tick(at(10));
+        assert_eq!(read_delay.upper_bound(at(10)), waited);
+        detector.record_tick(at(10) + TICK);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), waited);
+        // The socket has data that the runtime has not seen yet.
+        read_delay.on_read_pending(|| false);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), waited);
+        read_delay.on_read_pending(|| true);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), Duration::ZERO);
+        detector.record_tick(at(20));
+        assert!(read_delay.upper_bound(at(20)) > 8 * second);
     }
 }

@@ -1,4 +1,4 @@
-//! The body of a request: how long it may take, and what becomes of what its handler did not read.
+//! Request bodies: the read timeout, and draining of data that the handler did not read.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,52 +12,50 @@ use tokio::time::Sleep;
 
 use crate::http::request::body::BodyTimeout;
 
-/// After an early refusal, how long and how much of the rest of a request is read and thrown away,
-/// so that the client sees the answer and not a reset connection.
+/// Maximum time and bytes spent draining a request after an early rejection, so that the client sees the response instead of a connection reset.
 pub(super) const LINGER_TIME: Duration = Duration::from_secs(5);
 pub(super) const LINGER_BYTES: usize = 8 * 1024 * 1024;
-/// How much of a request that its answer did not need is read and thrown away to keep the connection, and how long that
-/// may take.
-const DISCARDED_BYTES_MAX: u64 = 64 * 1024;
-const DISCARD_TIME: Duration = Duration::from_millis(100);
+/// Maximum bytes and time spent draining an unread request body to keep the connection reusable.
+const DRAIN_BYTES_MAX: u64 = 64 * 1024;
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What is left of a request's body that was given up.
-pub(super) struct Rest {
+/// Unread remainder of a dropped request body.
+pub(super) struct UnreadBody {
     body: Incoming,
-    /// It cannot be read, and where the next request begins is not known.
+    /// Reading the body failed, so the start of the next request is unknown.
     is_broken: bool,
 }
 
-/// The place for a [`Rest`] until the answer is there.
+/// Slot that holds an [`UnreadBody`] until the response is ready.
 #[derive(Default)]
-pub(super) struct Unread(Mutex<Option<Rest>>);
+pub(super) struct UnreadBodySlot(Mutex<Option<UnreadBody>>);
 
-impl Unread {
-    fn put(&self, rest: Rest) {
+impl UnreadBodySlot {
+    fn put(&self, rest: UnreadBody) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(rest);
     }
 
-    /// What was left, when not all of it was read.
-    pub(super) fn take(&self) -> Option<Rest> {
+    /// Takes the remainder of the body, if it was not fully read.
+    pub(super) fn take(&self) -> Option<UnreadBody> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
-/// How much of a request is read and thrown away at most, and for how long.
-pub(super) struct Discarding {
+/// Size and time limits for draining a request body.
+pub(super) struct DrainLimits {
     bytes_max: u64,
-    time: Duration,
+    timeout: Duration,
 }
 
-impl Discarding {
-    /// As much as it is worth to keep a connection of HTTP/1.
-    pub(super) const TO_GO_ON: Self = Self { bytes_max: DISCARDED_BYTES_MAX, time: DISCARD_TIME };
-    /// As much as it is worth that the client sees the answer.
-    pub(super) const TO_BE_HEARD: Self = Self { bytes_max: LINGER_BYTES as u64, time: LINGER_TIME };
+impl DrainLimits {
+    /// Limits for draining in order to reuse an HTTP/1 connection.
+    pub(super) const KEEP_ALIVE: Self = Self { bytes_max: DRAIN_BYTES_MAX, timeout: DRAIN_TIMEOUT };
+    /// Limits for draining so that the client receives the response.
+    pub(super) const LINGER: Self = Self { bytes_max: LINGER_BYTES as u64, timeout: LINGER_TIME };
 
-    /// Reads and throws away `rest`. Whether that was all of it.
-    pub(super) async fn discard(self, rest: Rest) -> bool {
-        let Rest { mut body, is_broken } = rest;
+    /// Reads and discards `rest`. Returns whether the end of the body was reached.
+    pub(super) async fn drain(self, rest: UnreadBody) -> bool {
+        let UnreadBody { mut body, is_broken } = rest;
         if is_broken || body.size_hint().lower() > self.bytes_max {
             return false;
         }
@@ -72,23 +70,23 @@ impl Discarding {
             }
             true
         };
-        tokio::time::timeout(self.time, read).await.unwrap_or(false)
+        tokio::time::timeout(self.timeout, read).await.unwrap_or(false)
     }
 }
 
-/// The body of a request, which has to arrive in time. What is not read of it is left for others.
+/// Request body with a read timeout. On drop, any unread remainder is saved for draining.
 pub(super) struct RequestBody {
-    /// `None` when all of it was read.
+    /// `None` once the body has been fully read.
     body: Option<Incoming>,
     is_broken: bool,
-    unread: Arc<Unread>,
+    unread: Arc<UnreadBodySlot>,
     timeout: Duration,
-    /// Armed when the body is first waited for.
+    /// Timeout timer, armed the first time the body is pending.
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, timeout: Duration, unread: Arc<Unread>) -> Self {
+    pub(super) fn new(body: Incoming, timeout: Duration, unread: Arc<UnreadBodySlot>) -> Self {
         Self { body: Some(body), is_broken: false, unread, timeout, sleep: None }
     }
 }
@@ -97,7 +95,7 @@ impl Drop for RequestBody {
     fn drop(&mut self) {
         let is_broken = self.is_broken;
         if let Some(body) = self.body.take().filter(|body| is_broken || !body.is_end_stream()) {
-            self.unread.put(Rest { body, is_broken });
+            self.unread.put(UnreadBody { body, is_broken });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One client connection: what its stream, its requests and its answers know of each other.
+//! State shared by the stream, requests and responses of one client connection.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -8,116 +8,115 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::http::edge::Edge;
-use crate::http::edge::absence::Waiting;
-use crate::http::edge::body::Unread;
-use crate::security::https::Certified;
+use crate::http::edge::HttpServer;
+use crate::http::edge::absence::ReadDelay;
+use crate::http::edge::body::UnreadBodySlot;
+use crate::security::https::ClientCertIdentity;
 
-/// How long a connection may be idle when places are scarce: one that never had a request, and one that had.
-const CROWDED_SILENT: Duration = Duration::from_secs(1);
-const CROWDED_IDLE: Duration = Duration::from_secs(5);
-/// How long an answer to a client that came back too early is held at most.
-const HOLD_MAX: Duration = Duration::from_secs(1);
+/// Idle timeouts near the connection limit, before and after the connection's first request.
+const PRESSURE_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const PRESSURE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum delay of a response to a client that retried too early.
+const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Where a connection is between request and answer.
+/// Position of a connection in the request-response cycle.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Phase {
-    /// Everything is answered, and the answers are handed to the kernel.
-    Quiet = 0,
-    /// The service has a request.
-    Answering = 1,
-    /// hyper has the whole answer, but perhaps not written all of it.
+    /// All responses have been written to the kernel.
+    Idle = 0,
+    /// The service is handling a request.
+    Handling = 1,
+    /// hyper has the complete response, but may not have written all of it.
     Encoded = 2,
-    /// There may be several requests, each with a phase of its own: HTTP/2.
-    Several = 3,
+    /// HTTP/2: there may be several concurrent requests, each in its own phase.
+    Multiplexed = 3,
 }
 
-/// What the stream, the service and the answer's body of one connection share.
+/// State shared by the stream, the service and the response body of one connection.
 pub(super) struct Connection {
-    pub(super) edge: Arc<Edge>,
-    /// Who opened it: a load balancer, if there is one.
+    pub(super) server: Arc<HttpServer>,
+    /// Remote address, which is that of the load balancer if there is one.
     pub(super) client: IpAddr,
-    /// Places for connections; how many are free says whether there is a crowd.
-    room: Arc<Semaphore>,
+    /// Connection permits. The number available shows whether the server is near its limit.
+    permits: Arc<Semaphore>,
     connections_max: usize,
-    /// A [`Phase`]. All of this happens in one task; it is atomic so that the task may move.
+    /// A [`Phase`]. Only one task accesses it; it is atomic so that the task can move between threads.
     phase: AtomicU8,
     pub(super) linger: AtomicBool,
-    /// What is left of the request in progress.
-    unread: Arc<Unread>,
+    /// Unread body of the current request.
+    unread: Arc<UnreadBodySlot>,
     had_request: AtomicBool,
-    /// Whether the answer in progress is a watch stream.
+    /// Whether the current response is a watch stream.
     pub(super) is_stream: AtomicBool,
     /// Whether the request in progress is a lock wait, which ends when its client disconnects.
     pub(super) is_long_poll: AtomicBool,
-    /// When this client may come back after a refusal, in µs since `begun`; 0 before the first one.
-    back_at_us: AtomicU64,
-    begun: Instant,
-    /// How long the next request may have waited to be read.
-    pub(super) waiting: Waiting,
-    /// What its client has shown in the TLS handshake; set once that is done.
-    pub(super) certified: OnceLock<Certified>,
+    /// Earliest time the client may retry after a rejection, in µs since `started`. 0 before the first rejection.
+    retry_at_us: AtomicU64,
+    started: Instant,
+    /// Upper bound on how long the next request has waited to be read.
+    pub(super) read_delay: ReadDelay,
+    /// Identity from the client's TLS certificate. Set when the handshake completes.
+    pub(super) client_identity: OnceLock<ClientCertIdentity>,
 }
 
 impl Connection {
     pub(super) fn new(
-        edge: Arc<Edge>,
-        room: Arc<Semaphore>,
+        server: Arc<HttpServer>,
+        permits: Arc<Semaphore>,
         connections_max: usize,
         client: IpAddr,
-        waiting: Waiting,
+        read_delay: ReadDelay,
     ) -> Arc<Self> {
-        edge.app.http_metrics.connections.inc();
+        server.app.http_metrics.connections.inc();
         Arc::new(Self {
-            edge,
+            server,
             client,
-            room,
+            permits,
             connections_max,
-            phase: AtomicU8::new(Phase::Quiet as u8),
+            phase: AtomicU8::new(Phase::Idle as u8),
             linger: AtomicBool::default(),
             unread: Arc::default(),
             had_request: AtomicBool::default(),
             is_stream: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
-            back_at_us: AtomicU64::default(),
-            begun: Instant::now(),
-            waiting,
-            certified: OnceLock::new(),
+            retry_at_us: AtomicU64::default(),
+            started: Instant::now(),
+            read_delay,
+            client_identity: OnceLock::new(),
         })
     }
 
-    /// Called with every refusal that says `retry_after`, before it is answered: holds the answer when this client
-    /// came back before the last one's time was over. Refusing costs about as much as what is refused, so that
-    /// clients who ask again at once would leave the node no time for what it could do; one that waits costs
-    /// nothing. The first refusal is never held.
-    pub(super) async fn hold_refusal(&self, retry_after: Duration) {
-        let back_at = self.begun + Duration::from_micros(self.back_at_us.load(Ordering::Relaxed));
-        if back_at > Instant::now() {
-            tokio::time::sleep_until(back_at).await;
+    /// Delays a rejection if the client retried before the previous `retry_after` elapsed. Called before sending any rejection that has a `retry_after`.
+    ///
+    /// Rejecting a request costs about as much as serving it, so clients that retry immediately would starve useful work, whereas a waiting client costs nothing. The first rejection is never delayed.
+    pub(super) async fn throttle_rejection(&self, retry_after: Duration) {
+        let retry_at = self.started + Duration::from_micros(self.retry_at_us.load(Ordering::Relaxed));
+        if retry_at > Instant::now() {
+            tokio::time::sleep_until(retry_at).await;
         }
-        let next = (self.begun.elapsed() + retry_after.min(HOLD_MAX)).as_micros();
-        self.back_at_us.store(u64::try_from(next).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let next = (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
+        self.retry_at_us.store(u64::try_from(next).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    pub(super) fn request_began(&self) {
-        self.enter(Phase::Answering);
+    pub(super) fn begin_request(&self) {
+        self.set_phase(Phase::Handling);
         self.had_request.store(true, Ordering::Relaxed);
     }
 
-    /// From here on there may be any number of requests at once, and the stream only keeps the time of writing.
-    pub(super) fn has_several_requests(&self) {
-        self.enter(Phase::Several);
+    /// Switches to concurrent requests. From here on, the stream enforces only the write timeout.
+    pub(super) fn set_multiplexed(&self) {
+        self.set_phase(Phase::Multiplexed);
         self.had_request.store(true, Ordering::Relaxed);
     }
 
-    /// How long the connection may be open without a request.
-    pub(super) fn idle_time(&self) -> Duration {
-        let limit = self.edge.limits.idle_timeout;
-        match (self.is_crowded(), self.had_request()) {
+    /// Returns how long the connection may stay open without a request.
+    pub(super) fn idle_timeout(&self) -> Duration {
+        let limit = self.server.limits.idle_timeout;
+        match (self.is_near_limit(), self.had_request()) {
             (false, _) => limit,
-            (true, false) => CROWDED_SILENT.min(limit),
-            (true, true) => CROWDED_IDLE.min(limit),
+            (true, false) => PRESSURE_FIRST_REQUEST_TIMEOUT.min(limit),
+            (true, true) => PRESSURE_IDLE_TIMEOUT.min(limit),
         }
     }
 
@@ -125,45 +124,45 @@ impl Connection {
         self.had_request.load(Ordering::Relaxed)
     }
 
-    /// The rest of the request is not wanted, but has to be taken before the connection is closed.
+    /// Enables a lingering close: the rest of the request is drained before the connection is closed.
     pub(super) fn linger(&self) {
         self.linger.store(true, Ordering::Relaxed);
     }
 
-    /// Where the body of the request in progress is left when it is given up before its end.
-    pub(super) fn unread(&self) -> &Arc<Unread> {
+    /// Returns the slot that receives the current request's body if it is dropped before its end.
+    pub(super) fn unread(&self) -> &Arc<UnreadBodySlot> {
         &self.unread
     }
 
-    /// Whether the answer that is about to be sent is a watch stream.
-    pub(super) fn answers_with_stream(&self, is_stream: bool) {
+    /// Records whether the response about to be sent is a watch stream.
+    pub(super) fn set_streaming(&self, is_stream: bool) {
         self.is_stream.store(is_stream, Ordering::Relaxed);
     }
 
-    pub(super) fn enter(&self, phase: Phase) {
+    pub(super) fn set_phase(&self, phase: Phase) {
         self.phase.store(phase as u8, Ordering::Relaxed);
     }
 
-    pub(super) fn is(&self, phase: Phase) -> bool {
+    pub(super) fn in_phase(&self, phase: Phase) -> bool {
         self.phase.load(Ordering::Relaxed) == phase as u8
     }
 
-    fn is_crowded(&self) -> bool {
-        self.room.available_permits() <= self.connections_max / 16
+    fn is_near_limit(&self) -> bool {
+        self.permits.available_permits() <= self.connections_max / 16
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.edge.app.http_metrics.connections.dec();
+        self.server.app.http_metrics.connections.dec();
     }
 }
 
-/// Held by the body of an answer.
-pub(super) struct Encoding(pub(super) Arc<Connection>);
+/// Guard held by a response body. Moves the connection to `Phase::Encoded` on drop.
+pub(super) struct EncodingGuard(pub(super) Arc<Connection>);
 
-impl Drop for Encoding {
+impl Drop for EncodingGuard {
     fn drop(&mut self) {
-        self.0.enter(Phase::Encoded);
+        self.0.set_phase(Phase::Encoded);
     }
 }

@@ -1,8 +1,6 @@
-//! What surrounds every request: its id, the headers that every answer has, counts, times and the access log.
+//! Handling common to all requests: request ID, standard response headers, metrics and the access log.
 //!
-//! This is on the path of every request, so it allocates little: metric handles and header values
-//! are kept, ids come from a generator of the thread, and between here and the handler there is one
-//! boxed future and no middleware.
+//! This is the hot path, so it allocates little: metric handles and header values are cached, IDs come from a thread-local generator, and there is one boxed future and no middleware between here and the handler.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -19,40 +17,40 @@ use hearth_monitoring::traces::{self, Span};
 use hyper::body::{Body as _, Incoming};
 
 use crate::audit::AuditRecord;
-use crate::http::answer::Waited;
+use crate::http::answer::RequestedWait;
 use crate::http::app::streams::IsStream;
-use crate::http::edge::body::{Discarding, RequestBody};
-use crate::http::edge::connection::{Connection, Encoding};
+use crate::http::edge::body::{DrainLimits, RequestBody};
+use crate::http::edge::connection::{Connection, EncodingGuard};
 use crate::http::edge::cors;
-use crate::http::edge::holding::Holding;
+use crate::http::edge::holding::GuardedBody;
 use crate::http::edge::request_id::{HEARTH_REQUEST_ID, request_id};
 use crate::http::edge::traced;
 use crate::http::problem::{self, Problem};
-use crate::http::request::{SentBefore, parameters};
+use crate::http::request::{EarliestSendTime, parameters};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
 const HEARTH_CLUSTER_ID: HeaderName = HeaderName::from_static("hearth-cluster-id");
 
-/// Decrements the gauge also when the client goes away before the answer.
-struct InFlight<'a>(&'a prometheus::IntGauge);
+/// Decrements the gauge on drop, even if the client disconnects before the response.
+struct InFlightGuard<'a>(&'a prometheus::IntGauge);
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// Answers one request of an HTTP/1 connection.
-pub(super) async fn answer(
+/// Handles one request on an HTTP/1 connection.
+pub(super) async fn handle_http1(
     connection: Arc<Connection>,
     request: axum::http::Request<Incoming>,
-) -> Result<axum::http::Response<Holding<Encoding>>, Infallible> {
-    connection.request_began();
+) -> Result<axum::http::Response<GuardedBody<EncodingGuard>>, Infallible> {
+    connection.begin_request();
     connection
         .is_long_poll
-        .store(matches!(parameters::first(request.uri(), "wait"), Ok(Some(_))), Ordering::Relaxed);
-    let body_timeout = connection.edge.limits.body_timeout;
-    // Who sends that waits with the body until it is asked for, which reading would do.
+        .store(matches!(parameters::first_value(request.uri(), "wait"), Ok(Some(_))), Ordering::Relaxed);
+    let body_timeout = connection.server.limits.body_timeout;
+    // A client that sends `Expect` withholds the body until it gets 100 Continue, which reading would trigger.
     let is_body_sent = !request.headers().contains_key(EXPECT);
     let request = request.map(|body| {
         if body.is_end_stream() {
@@ -60,42 +58,42 @@ pub(super) async fn answer(
         }
         Body::new(RequestBody::new(body, body_timeout, Arc::clone(connection.unread())))
     });
-    let mut response = exchange(&connection, request).await;
+    let mut response = handle_request(&connection, request).await;
     if let Some(rest) = connection.unread().take()
-        && !(is_body_sent && Discarding::TO_GO_ON.discard(rest).await)
+        && !(is_body_sent && DrainLimits::KEEP_ALIVE.drain(rest).await)
     {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         connection.linger();
     }
-    if connection.edge.app.is_stopping() {
-        // The client goes elsewhere with its next request. To close the connection later might meet one on its way.
+    if connection.server.app.is_stopping() {
+        // Make the client send its next request elsewhere. Closing the connection later could race with that request.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    connection.answers_with_stream(response.extensions().get::<IsStream>().is_some());
-    Ok(response.map(|body| Holding::new(body, Encoding(connection))))
+    connection.set_streaming(response.extensions().get::<IsStream>().is_some());
+    Ok(response.map(|body| GuardedBody::new(body, EncodingGuard(connection))))
 }
 
-/// The answer to a request with all that every answer has; counted and logged.
-pub(super) async fn exchange(connection: &Connection, mut request: Request) -> Response {
-    let begun = Instant::now();
-    let waited = connection.waiting.waited(begun.into());
-    // Hardly ever.
-    if !waited.is_zero() {
-        request.extensions_mut().insert(SentBefore(begun - waited));
+/// Handles a request, adds the standard response headers, and records metrics and the access log entry.
+pub(super) async fn handle_request(connection: &Connection, mut request: Request) -> Response {
+    let started = Instant::now();
+    let read_delay = connection.read_delay.upper_bound(started.into());
+    // Rare: the request may have waited to be read.
+    if !read_delay.is_zero() {
+        request.extensions_mut().insert(EarliestSendTime(started - read_delay));
     }
-    let edge = &connection.edge;
-    edge.app.http_metrics.in_flight.inc();
-    let _in_flight = InFlight(&edge.app.http_metrics.in_flight);
+    let server = &connection.server;
+    server.app.http_metrics.in_flight.inc();
+    let _in_flight = InFlightGuard(&server.app.http_metrics.in_flight);
     let request_id = request_id(request.headers());
-    let client = edge.proxies.client(connection.client, request.headers());
+    let client = server.proxies.client_address(connection.client, request.headers());
     let method = request.method().clone();
-    let route = edge.routes.find(request.uri().path());
-    let metrics = route.map_or(&edge.routes.unknown, |route| &route.metrics);
-    let origin = edge.cors.allowed(request.headers());
+    let route = server.routes.find(request.uri().path());
+    let metrics = route.map_or(&server.routes.unknown, |route| &route.metrics);
+    let origin = server.cors.allowed(request.headers());
 
-    let certified = connection.certified.get().unwrap_or(&None);
-    let tracer = edge.app.tracer.as_ref();
-    let span = tracer.and_then(|tracer| traced::begin(tracer, &request, &metrics.template, &request_id));
+    let client_identity = connection.client_identity.get().unwrap_or(&None);
+    let tracer = server.app.tracer.as_ref();
+    let span = tracer.and_then(|tracer| traced::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
     let mut audit = AuditRecord {
         request_id: request_id.to_str().unwrap_or_default(),
@@ -106,11 +104,11 @@ pub(super) async fn exchange(connection: &Connection, mut request: Request) -> R
         object: None,
     };
     let mut response = match trace {
-        None => edge.respond(certified, &mut audit, route, request).await,
-        // In a box, so that requests that are not traced need no room for it.
+        None => server.respond(client_identity, &mut audit, route, request).await,
+        // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let answering = edge.respond(certified, &mut audit, route, request);
-            Box::pin(traces::within(trace, answering)).await
+            let response_future = server.respond(client_identity, &mut audit, route, request);
+            Box::pin(traces::within(trace, response_future)).await
         }
     };
 
@@ -118,32 +116,32 @@ pub(super) async fn exchange(connection: &Connection, mut request: Request) -> R
     if audit.object.is_some() {
         audit.finish(response.status(), response.extensions().get());
     } else if problem.is_some_and(Problem::is_denial) {
-        audit.deny(response.status(), &edge.app.denials);
+        audit.deny(response.status(), &server.app.denials);
     }
     drop(audit);
-    edge.note_refusal(problem.and_then(Problem::limit));
-    problem::with_request_id(&mut response, &request_id);
-    if let Some(retry_after) = refusal(&response) {
-        connection.hold_refusal(retry_after).await;
+    server.record_rejection(problem.and_then(Problem::limit));
+    problem::render_body(&mut response, &request_id);
+    if let Some(retry_after) = overload_retry_after(&response) {
+        connection.throttle_rejection(retry_after).await;
     }
-    // Behind that: to the client it is a part of how long the node took.
-    let wanted = response.extensions().get().map_or(Duration::ZERO, |Waited(wanted)| *wanted);
-    let elapsed = begun.elapsed().saturating_sub(wanted);
+    // Measured after throttling, because the client sees that delay as part of the latency.
+    let requested_wait = response.extensions().get().map_or(Duration::ZERO, |RequestedWait(requested_wait)| *requested_wait);
+    let elapsed = started.elapsed().saturating_sub(requested_wait);
     let status = response.status();
-    metrics.count(Some(&method), status, elapsed, trace);
-    log(&request_id, client, &method, &metrics.template, status, elapsed, edge.app.times.slow_request);
+    metrics.record(Some(&method), status, elapsed, trace);
+    log_request(&request_id, client, &method, &metrics.template, status, elapsed, server.app.timeouts.slow_request);
     if let (Some(tracer), Some(span)) = (tracer, span) {
         traced::end(tracer, span, &mut response);
     }
 
     let headers = response.headers_mut();
-    headers.insert(HEARTH_NODE, edge.node.clone());
-    if let Some(cluster_id) = edge.app.cluster_id.get() {
+    headers.insert(HEARTH_NODE, server.node.clone());
+    if let Some(cluster_id) = server.app.cluster_id.get() {
         headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
     }
     headers.insert(HEARTH_REQUEST_ID, request_id);
     headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
-    if edge.cors.varies() {
+    if server.cors.varies() {
         cors::vary(headers);
     }
     if let Some(origin) = origin {
@@ -152,18 +150,18 @@ pub(super) async fn exchange(connection: &Connection, mut request: Request) -> R
     response
 }
 
-/// What caches may do with an answer: keep one that has an entity tag, and ask each time whether it still holds.
+/// Returns the `Cache-Control` value. Caches may store a response that has an entity tag, but must revalidate it on every use.
 fn cache_control(method: &Method, status: StatusCode, headers: &HeaderMap) -> HeaderValue {
     let is_read = method == Method::GET || method == Method::HEAD;
-    let can_be_asked = is_read && matches!(status, StatusCode::OK | StatusCode::NOT_MODIFIED);
-    match can_be_asked && headers.contains_key(ETAG) {
+    let can_revalidate = is_read && matches!(status, StatusCode::OK | StatusCode::NOT_MODIFIED);
+    match can_revalidate && headers.contains_key(ETAG) {
         true => HeaderValue::from_static("no-cache"),
         false => HeaderValue::from_static("no-store"),
     }
 }
 
-/// When a client that was refused for overload is asked to come back.
-fn refusal(response: &Response) -> Option<Duration> {
+/// Returns the `Retry-After` delay of a 429 response.
+fn overload_retry_after(response: &Response) -> Option<Duration> {
     if response.status() != StatusCode::TOO_MANY_REQUESTS {
         return None;
     }
@@ -171,17 +169,17 @@ fn refusal(response: &Response) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-fn log(
+fn log_request(
     request_id: &HeaderValue,
     client: IpAddr,
     method: &Method,
     route: &str,
     status: StatusCode,
     elapsed: Duration,
-    slow: Duration,
+    slow_threshold: Duration,
 ) {
-    // A refusal takes long on purpose.
-    let is_slow = elapsed > slow && status != StatusCode::TOO_MANY_REQUESTS;
+    // 429 responses are delayed on purpose.
+    let is_slow = elapsed > slow_threshold && status != StatusCode::TOO_MANY_REQUESTS;
     if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
         return;
     }

@@ -1,17 +1,8 @@
-//! The stream of a client under the clock: how long it may take over anything, and problem details also for what hyper
-//! refuses by itself.
+//! Client stream wrapper that enforces timeouts and replaces hyper's own error responses with problem details.
 //!
-//! hyper answers a head that it cannot parse with a bare status, and has no hook for that. But it
-//! writes to a [`Guarded`] stream, which knows when nothing may be written: after the last answer is
-//! encoded *and* handed to the kernel, and until the next request reaches the service, the
-//! connection is [`Phase::Quiet`]. Whatever hyper writes then is its own refusal, and a problem with
-//! the same status takes its place. Where the refusal shares a write with the end of an earlier
-//! answer that the client was slow to take, it goes out as hyper made it.
+//! hyper rejects a request that it cannot parse with a bare status code and has no hook to change that. However, it writes to a [`TimeoutStream`], which knows when no write is expected: the connection is in [`Phase::Idle`] from when the last response is encoded *and* written to the kernel until the next request reaches the service. Anything hyper writes in that phase is its own rejection, and is replaced by a problem response with the same status. If the rejection shares a write with the tail of an earlier response that the client was slow to read, it is sent unchanged.
 //!
-//! The stream also keeps time: for the head from its first byte on, between requests, and while the
-//! client takes nothing of an answer. The first bytes are read here, under the same clock, because they say whether
-//! HTTP/2 is spoken; [`http2`](crate::http::edge::http2) keeps the time of that. hyper's own timer would be registered
-//! and removed with every request; this one is armed once per wait and looks at the clock when it fires.
+//! The stream also enforces the header timeout (from the first byte), the idle timeout and the write timeout. It reads the first bytes of a connection, under the same timeouts, to detect HTTP/2; [`http2`](crate::http::edge::http2) then enforces its own timeouts. hyper's timer would be registered and removed for every request, whereas this one is armed once per wait and checks the clock when it fires.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -33,20 +24,20 @@ use tokio_rustls::server::TlsStream;
 use crate::http::edge::body::{LINGER_BYTES, LINGER_TIME};
 use crate::http::edge::connection::{Connection, Phase};
 
-/// hyper offers at most so many slices; with as many there may be more to come.
+/// Maximum number of slices in a vectored write by hyper. A write with this many may be followed by more.
 const SLICES_MAX: usize = 64;
-/// How often a waiting connection looks whether it may still wait.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// What is thrown away is read in pieces of so many bytes.
+/// Interval at which a waiting connection re-evaluates its timeout.
+pub(super) const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Size of the buffer for draining unwanted input.
 const SCRATCH_BYTES: usize = 8 * 1024;
-/// What a client that speaks HTTP/2 begins with (RFC 9113, section 3.4).
+/// HTTP/2 client connection preface (RFC 9113, section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Bytes that are read before it is known what is spoken: most heads fit, and need no second read.
-const OPENING_BYTES: usize = 4 * 1024;
+/// Size of the initial read that detects the protocol. The headers of most requests fit, which avoids a second read.
+const INITIAL_READ_BYTES: usize = 4 * 1024;
 
-/// What a client is served on.
+/// Transport of a client connection: plain TCP or TLS.
 pub(super) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
-    /// The socket below it.
+    /// Returns the underlying socket.
     fn socket(&self) -> &TcpStream;
 }
 
@@ -62,60 +53,60 @@ impl ClientStream for TlsStream<TcpStream> {
     }
 }
 
-/// Whether there is something to read, by the kernel itself: the runtime knows only what it was told.
-fn has_something(socket: &TcpStream) -> bool {
-    let mut asked = [PollFd::new(socket, PollFlags::IN)];
-    // What cannot be asked may have something.
-    poll(&mut asked, Some(&Timespec::default())).map_or(true, |count| count > 0)
+/// Returns whether the socket is readable. Polls the kernel directly, because the runtime's readiness state may be stale.
+fn is_readable(socket: &TcpStream) -> bool {
+    let mut fds = [PollFd::new(socket, PollFlags::IN)];
+    // If polling fails, assume that there is data.
+    poll(&mut fds, Some(&Timespec::default())).map_or(true, |count| count > 0)
 }
 
-/// A client's stream under the clock; see the module.
-pub(super) struct Guarded<S> {
+/// Client stream that enforces timeouts. See the module documentation.
+pub(super) struct TimeoutStream<S> {
     stream: S,
     connection: Arc<Connection>,
-    /// What was read to see what is spoken, and is to be read again.
-    ahead: Bytes,
-    /// The client said nothing more while that was read.
-    has_ended: bool,
-    /// Since when the client is waited for; `None` while it is not.
+    /// Bytes read ahead for protocol detection, which the next read returns.
+    peeked: Bytes,
+    /// The stream ended during protocol detection.
+    is_eof: bool,
+    /// Start of the current wait for client data, if any.
     waiting_since: Option<Instant>,
-    /// Part of a head has arrived.
-    in_head: bool,
-    /// The timer of whatever is waited for; it may fire early.
+    /// Part of the request headers has arrived.
+    in_headers: bool,
+    /// Timer for the current wait. It may fire before the deadline.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Since when the kernel takes nothing more of an answer.
+    /// Time at which the kernel stopped accepting response data.
     stalled_since: Option<Instant>,
-    /// Our words in place of hyper's; after them nothing else is written.
-    refusal: Option<Bytes>,
+    /// Problem response that replaces hyper's own. Nothing is written after it.
+    rejection: Option<Bytes>,
     lingered_bytes: usize,
-    lingering_until: Option<Instant>,
+    linger_deadline: Option<Instant>,
 }
 
-impl<S> Guarded<S> {
+impl<S> TimeoutStream<S> {
     pub(super) fn new(stream: S, connection: Arc<Connection>) -> Self {
         Self {
             stream,
             connection,
-            ahead: Bytes::new(),
-            has_ended: false,
+            peeked: Bytes::new(),
+            is_eof: false,
             waiting_since: None,
-            in_head: false,
+            in_headers: false,
             timer: None,
             stalled_since: None,
-            refusal: None,
+            rejection: None,
             lingered_bytes: 0,
-            lingering_until: None,
+            linger_deadline: None,
         }
     }
 
-    /// Ready when `deadline` has passed; else woken then, or a little earlier.
+    /// Returns `Ready` if `deadline` has passed. Otherwise schedules a wakeup at or before it.
     fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
         loop {
             let now = Instant::now();
             if now >= deadline {
                 return Poll::Ready(());
             }
-            let wake_at = deadline.min(now + LOOK_INTERVAL);
+            let wake_at = deadline.min(now + TIMEOUT_CHECK_INTERVAL);
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(wake_at)));
             if timer.deadline() > wake_at || timer.is_elapsed() {
                 timer.as_mut().reset(wake_at);
@@ -124,165 +115,164 @@ impl<S> Guarded<S> {
         }
     }
 
-    /// Called while the client sends nothing: whether its time is up, and for what.
-    fn poll_patience(&mut self, cx: &mut Context<'_>) -> Poll<StatusCode> {
-        if !self.connection.is(Phase::Quiet) {
+    /// Polls the read timeout while the client is silent. Resolves to 408 for the header timeout and 200 for the idle timeout.
+    fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<StatusCode> {
+        if !self.connection.in_phase(Phase::Idle) {
             self.waiting_since = None;
             return Poll::Pending;
         }
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let patience = match self.in_head {
-            true => self.connection.edge.limits.header_timeout,
-            false => self.connection.idle_time(),
+        let timeout = match self.in_headers {
+            true => self.connection.server.limits.header_timeout,
+            false => self.connection.idle_timeout(),
         };
-        ready!(self.poll_deadline(cx, since + patience));
-        Poll::Ready(if self.in_head { StatusCode::REQUEST_TIMEOUT } else { StatusCode::OK })
+        ready!(self.poll_deadline(cx, since + timeout));
+        Poll::Ready(if self.in_headers { StatusCode::REQUEST_TIMEOUT } else { StatusCode::OK })
     }
 }
 
-impl<S: ClientStream> Guarded<S> {
-    /// Waits for the client's first bytes, as long as for any head, and says whether they begin HTTP/2. They are read
-    /// again by whoever reads next.
+impl<S: ClientStream> TimeoutStream<S> {
+    /// Waits for the client's first bytes, under the usual read timeouts, and returns whether they are the HTTP/2 preface. The next read returns these bytes again.
     ///
     /// # Errors
-    /// Those of reading.
-    pub(super) async fn speaks_http2(&mut self) -> io::Result<bool> {
-        poll_fn(|cx| self.poll_opening(cx)).await
+    /// Returns an error if reading fails.
+    pub(super) async fn detect_http2(&mut self) -> io::Result<bool> {
+        poll_fn(|cx| self.poll_preface(cx)).await
     }
 
-    fn poll_opening(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+    fn poll_preface(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         loop {
-            let mut room = [const { MaybeUninit::uninit() }; OPENING_BYTES];
-            let mut buffer = ReadBuf::uninit(&mut room);
-            ready!(self.poll_client(cx, &mut buffer))?;
+            let mut storage = [const { MaybeUninit::uninit() }; INITIAL_READ_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut storage);
+            ready!(self.poll_read_with_timeout(cx, &mut buffer))?;
             if buffer.filled().is_empty() {
-                self.has_ended = true;
+                self.is_eof = true;
                 return Poll::Ready(Ok(false));
             }
-            // Nearly always all of it comes at once.
-            self.ahead = match self.ahead.is_empty() {
+            // The preface almost always arrives in a single read.
+            self.peeked = match self.peeked.is_empty() {
                 true => Bytes::copy_from_slice(buffer.filled()),
-                false => [&self.ahead, buffer.filled()].concat().into(),
+                false => [&self.peeked, buffer.filled()].concat().into(),
             };
-            let length = self.ahead.len().min(HTTP2_PREFACE.len());
-            let may_be = self.ahead[..length] == HTTP2_PREFACE[..length];
-            if !may_be || length == HTTP2_PREFACE.len() {
-                return Poll::Ready(Ok(may_be));
+            let length = self.peeked.len().min(HTTP2_PREFACE.len());
+            let prefix_matches = self.peeked[..length] == HTTP2_PREFACE[..length];
+            if !prefix_matches || length == HTTP2_PREFACE.len() {
+                return Poll::Ready(Ok(prefix_matches));
             }
         }
     }
 
-    /// Reads what the client sends, for as long as it may take.
-    fn poll_client(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    /// Reads from the client, enforcing the read timeouts.
+    fn poll_read_with_timeout(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, buffer) {
-            if buffer.filled().len() > before && !self.in_head {
-                // No text begins with a zero, and every frame of a peer does.
+            if buffer.filled().len() > before && !self.in_headers {
+                // Every peer protocol frame starts with a zero byte, and no HTTP request does.
                 if buffer.filled()[before] == 0
                     && buffer.filled().windows(8).any(|bytes| bytes == b"HEARTHPR")
                 {
-                    self.connection.edge.note_peer();
+                    self.connection.server.warn_peer_on_http_port();
                 }
-                self.in_head = true;
+                self.in_headers = true;
                 self.waiting_since = None;
             }
             return Poll::Ready(read);
         }
-        self.connection.waiting.found_nothing(|| !has_something(self.stream.socket()));
-        if ready!(self.poll_patience(cx)) == StatusCode::REQUEST_TIMEOUT {
-            // hyper says nothing at the end of half a head. One attempt: nothing else is in the way.
-            self.refusal = Some(self.connection.edge.reject(StatusCode::REQUEST_TIMEOUT));
-            let _ = self.poll_refusal(cx)?;
+        self.connection.read_delay.on_read_pending(|| !is_readable(self.stream.socket()));
+        if ready!(self.poll_read_timeout(cx)) == StatusCode::REQUEST_TIMEOUT {
+            // hyper sends no response if the stream ends within the headers. A single write attempt is enough, because no other output is pending.
+            self.rejection = Some(self.connection.server.reject(StatusCode::REQUEST_TIMEOUT));
+            let _ = self.poll_write_rejection(cx)?;
         }
-        // The end, as if the client had closed.
+        // Report EOF, as if the client had closed the connection.
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> Guarded<S> {
+impl<S: AsyncRead + Unpin> TimeoutStream<S> {
     /// Fails if the client of a long poll has closed the connection.
     ///
     /// With half-closed connections allowed, hyper 1 does not read while a request is in progress. It does flush
     /// each time that it is polled, which is where this check runs.
     fn check_connected(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_waiting =
-            self.connection.is_long_poll.load(Ordering::Relaxed) && self.connection.is(Phase::Answering);
+            self.connection.is_long_poll.load(Ordering::Relaxed) && self.connection.in_phase(Phase::Handling);
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         if is_waiting
-            && self.ahead.is_empty()
+            && self.peeked.is_empty()
             && Pin::new(&mut self.stream).poll_read(cx, &mut buffer)?.is_ready()
         {
             if buffer.filled().is_empty() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
             // The byte belongs to the body or to a pipelined request, and hyper may be waiting for it.
-            self.ahead = Bytes::copy_from_slice(buffer.filled());
+            self.peeked = Bytes::copy_from_slice(buffer.filled());
             cx.waker().wake_by_ref();
         }
         Ok(())
     }
 }
 
-impl<S: AsyncWrite + Unpin> Guarded<S> {
-    /// Writes what is left of the refusal.
-    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(refusal) = self.refusal.as_mut().filter(|refusal| !refusal.is_empty()) {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, refusal))?;
+impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
+    /// Writes the rest of the rejection.
+    fn poll_write_rejection(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(rejection) = self.rejection.as_mut().filter(|rejection| !rejection.is_empty()) {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, rejection))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            refusal.advance(written);
+            rejection.advance(written);
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Whether `first`, which hyper wants to write, is a refusal of its own; ours is ready then.
-    fn replaces(&mut self, first: &[u8]) -> bool {
-        if self.refusal.is_some() {
+    /// Returns whether `first`, which hyper is about to write, is hyper's own rejection. If so, queues the replacement.
+    fn intercept_rejection(&mut self, first: &[u8]) -> bool {
+        if self.rejection.is_some() {
             return true;
         }
-        if !self.connection.is(Phase::Quiet) {
+        if !self.connection.in_phase(Phase::Idle) {
             return false;
         }
         let status = first.strip_prefix(b"HTTP/1.1 ").and_then(|rest| rest.get(..3));
         let Some(status) = status.and_then(|digits| StatusCode::from_bytes(digits).ok()) else {
             return false;
         };
-        self.refusal = Some(self.connection.edge.reject(status));
+        self.rejection = Some(self.connection.server.reject(status));
         self.connection.linger();
         true
     }
 
-    /// What became of writing `length` bytes, which were `all` there are.
-    fn wrote(
+    /// Handles the result of writing `length` bytes. `is_last` means that hyper has no further data buffered.
+    fn handle_write_result(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
         length: usize,
-        all: bool,
+        is_last: bool,
     ) -> Poll<io::Result<usize>> {
         match result {
             Poll::Ready(Ok(written)) => {
                 self.stalled_since = None;
-                if all && written == length && self.connection.is(Phase::Encoded) {
-                    self.connection.enter(Phase::Quiet);
+                if is_last && written == length && self.connection.in_phase(Phase::Encoded) {
+                    self.connection.set_phase(Phase::Idle);
                     self.waiting_since = None;
-                    self.in_head = false;
+                    self.in_headers = false;
                 }
                 Poll::Ready(Ok(written))
             }
             Poll::Pending => {
                 let since = *self.stalled_since.get_or_insert_with(Instant::now);
-                let timeout = self.connection.edge.limits.write_timeout;
+                let timeout = self.connection.server.limits.write_timeout;
                 ready!(self.poll_deadline(cx, since + timeout));
-                // Once: whoever asks again gets the same error.
+                // Count the timeout only once: later polls return the same error.
                 if self.connection.is_stream.swap(false, Ordering::Relaxed) {
-                    self.connection.edge.app.streams.note_write_timeout();
+                    self.connection.server.app.streams.record_write_timeout();
                 }
                 Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("the client took nothing of the answer within {timeout:?} (http.write_timeout)"),
+                    format!("the client read no response data within {timeout:?} (http.write_timeout)"),
                 )))
             }
             failed => failed,
@@ -290,33 +280,33 @@ impl<S: AsyncWrite + Unpin> Guarded<S> {
     }
 }
 
-impl<S: ClientStream> AsyncRead for Guarded<S> {
+impl<S: ClientStream> AsyncRead for TimeoutStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !this.ahead.is_empty() {
-            let length = this.ahead.len().min(buffer.remaining());
-            buffer.put_slice(&this.ahead.split_to(length));
+        if !this.peeked.is_empty() {
+            let length = this.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&this.peeked.split_to(length));
             return Poll::Ready(Ok(()));
         }
-        if this.has_ended {
+        if this.is_eof {
             return Poll::Ready(Ok(()));
         }
-        this.poll_client(cx, buffer)
+        this.poll_read_with_timeout(cx, buffer)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.replaces(bytes) {
+        if this.intercept_rejection(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         let result = Pin::new(&mut this.stream).poll_write(cx, bytes);
-        this.wrote(cx, result, bytes.len(), true)
+        this.handle_write_result(cx, result, bytes.len(), true)
     }
 
     fn poll_write_vectored(
@@ -326,11 +316,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if this.replaces(slices.first().map_or(&[], |slice| slice)) {
+        if this.intercept_rejection(slices.first().map_or(&[], |slice| slice)) {
             return Poll::Ready(Ok(length));
         }
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, slices);
-        this.wrote(cx, result, length, slices.len() < SLICES_MAX)
+        this.handle_write_result(cx, result, length, slices.len() < SLICES_MAX)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -339,20 +329,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.poll_refusal(cx))?;
+        ready!(this.poll_write_rejection(cx))?;
         this.check_connected(cx)?;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.lingering_until.is_none() {
-            ready!(this.poll_refusal(cx))?;
+        if this.linger_deadline.is_none() {
+            ready!(this.poll_write_rejection(cx))?;
             ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
             if !this.connection.linger.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            this.lingering_until = Some(Instant::now() + LINGER_TIME);
+            this.linger_deadline = Some(Instant::now() + LINGER_TIME);
         }
         let mut scratch = [0; SCRATCH_BYTES];
         while this.lingered_bytes < LINGER_BYTES {
@@ -363,7 +353,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
                 }
                 Poll::Ready(_) => break,
                 Poll::Pending => {
-                    let until = this.lingering_until.unwrap_or_else(Instant::now);
+                    let until = this.linger_deadline.unwrap_or_else(Instant::now);
                     ready!(this.poll_deadline(cx, until));
                     break;
                 }

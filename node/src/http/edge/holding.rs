@@ -1,4 +1,4 @@
-//! What is to be there until an answer is sent.
+//! Response body that keeps a guard alive until the response has been sent.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,19 +7,19 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// A body that drops what it holds when hyper has encoded the last of it, or has given it up.
-pub(super) struct Holding<T> {
+/// Body that drops its guard when hyper has finished encoding it or has abandoned it.
+pub(super) struct GuardedBody<T> {
     body: Body,
-    _held: T,
+    _guard: T,
 }
 
-impl<T> Holding<T> {
-    pub(super) fn new(body: Body, held: T) -> Self {
-        Self { body, _held: held }
+impl<T> GuardedBody<T> {
+    pub(super) fn new(body: Body, guard: T) -> Self {
+        Self { body, _guard: guard }
     }
 }
 
-impl<T: Unpin> HttpBody for Holding<T> {
+impl<T: Unpin> HttpBody for GuardedBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -1,15 +1,9 @@
-//! Under which names a node answers, and who may write into it from a web page.
+//! Host header validation and cross-site request forgery (CSRF) protection.
 //!
-//! A browser lets any page send requests to any address that it can reach, this machine's loopback too. It keeps
-//! the answers from the page, but a write has happened by then. Two things stop it:
+//! A browser lets any page send requests to any reachable address, including loopback. It hides the response from the page, but by then a write has already taken effect. There are two defences:
 //!
-//! - What changes something is refused when the browser says that a page of another site sends it (`Sec-Fetch-Site`,
-//!   or `Origin` beside `Host` from browsers that know only that), unless `http.cors_origins` lists the site. Programs
-//!   send neither header.
-//! - A page's own name may be pointed at 127.0.0.1 (DNS rebinding): then the browser takes the node for the page's
-//!   own site. So a node that listens on loopback answers under names that nobody else can have: addresses, names
-//!   without a dot, those under `localhost`, what it advertises, and `http.hosts`. With `http.hosts` that holds wherever it
-//!   listens: in a container, behind a port that is published on loopback, it cannot know where it is reached.
+//! - A mutating request is rejected if the browser reports it as cross-site (through `Sec-Fetch-Site` or, in older browsers, an `Origin` that differs from `Host`), unless `http.cors_origins` lists the origin. Non-browser clients send neither header.
+//! - An attacker can point a page's host name at 127.0.0.1 (DNS rebinding), so that the browser treats the node as same-origin. A node that listens on loopback therefore accepts only host names that an attacker cannot own: IP addresses, names without a dot, names under `localhost`, its advertised names, and `http.hosts`. If `http.hosts` is set, the check applies on any listen address, because a node in a container cannot tell that its port is published on loopback.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -17,80 +11,80 @@ use axum::http::{HeaderMap, HeaderName, Method, header};
 
 use crate::http::edge::cors::Cors;
 use crate::http::problem::{Code, Problem};
-use crate::http::routes::ACTS_ON_GET;
+use crate::http::routes::MUTATING_GET_PATH;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The names under which a node answers.
+/// Host names that a node accepts.
 #[derive(Debug)]
-pub(super) enum Hosts {
-    /// Others than this machine reach it, under names that only they know.
+pub(super) enum AllowedHosts {
+    /// Any name. The node is reachable from other machines, under names that it does not know.
     Any,
-    /// These names have a dot, and are the node's own all the same.
-    Own(Vec<String>),
+    /// Names that are safe from DNS rebinding, plus these dotted names, which belong to the node.
+    Listed(Vec<String>),
 }
 
-impl Hosts {
-    /// `own` are names without a port, or `*`; absent where any name is taken.
-    pub(super) fn new(own: Option<Vec<String>>) -> Self {
-        match own {
-            Some(own) if !own.iter().any(|host| host == "*") => Self::Own(own),
+impl AllowedHosts {
+    /// Creates the allowlist from host names without ports. `None` or a `*` entry allows any name.
+    pub(super) fn new(names: Option<Vec<String>>) -> Self {
+        match names {
+            Some(names) if !names.iter().any(|host| host == "*") => Self::Listed(names),
             _ => Self::Any,
         }
     }
 
-    /// Refuses a request to `host`, with or without a port, when that may be somebody else's name.
+    /// Rejects a request if `host`, which may include a port, could be a name that someone else controls.
     ///
     /// # Errors
-    /// 421, naming the host and the key.
+    /// Returns a 421 problem that names the host and the setting.
     pub(super) fn check(&self, host: &str) -> Result<(), Problem> {
-        let Self::Own(own) = self else { return Ok(()) };
-        let name = without_port(host);
-        let is_own = |own: &String| without_root(own).eq_ignore_ascii_case(without_root(name));
-        if is_nobodys(without_root(name)) || own.iter().any(is_own) {
+        let Self::Listed(allowed) = self else { return Ok(()) };
+        let name = strip_port(host);
+        let is_match = |allowed: &String| strip_trailing_dot(allowed).eq_ignore_ascii_case(strip_trailing_dot(name));
+        if is_rebinding_safe(strip_trailing_dot(name)) || allowed.iter().any(is_match) {
             return Ok(());
         }
-        let detail = format!("Host: {name} is no name of this node; http.hosts lists further ones");
+        let detail = format!("Host: {name} is not a known name of this node. Add it to http.hosts to allow it");
         Err(Problem::new(Code::UnknownHost, detail))
     }
 }
 
-/// Whether a request may change something.
-pub(super) fn may_change(method: &Method, path: &str) -> bool {
-    !method.is_safe() || (path == ACTS_ON_GET && method != Method::OPTIONS)
+/// Returns whether a request may modify state.
+pub(super) fn is_mutating(method: &Method, path: &str) -> bool {
+    !method.is_safe() || (path == MUTATING_GET_PATH && method != Method::OPTIONS)
 }
 
-/// Refuses what a page of another site sends, for requests that change something. `host` is what was asked for.
+/// Rejects a mutating request that a cross-site page sent. `host` is the requested host.
 ///
 /// # Errors
-/// 403, naming the header and the key.
-pub(super) fn check_page(headers: &HeaderMap, host: &str, cors: &Cors) -> Result<(), Problem> {
-    let is_own = match (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN)) {
+/// Returns a 403 problem that names the header and the setting.
+pub(super) fn check_origin(headers: &HeaderMap, host: &str, cors: &Cors) -> Result<(), Problem> {
+    let is_same_origin = match (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN)) {
         (None, None) => return Ok(()),
-        // `none`: somebody typed the address.
+        // `none` means that the user entered the URL.
         (Some(site), _) => site == "same-origin" || site == "none",
         (None, Some(origin)) => {
             let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
             origin.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
         }
     };
-    if is_own || cors.allowed(headers).is_some() {
+    if is_same_origin || cors.allowed(headers).is_some() {
         return Ok(());
     }
     let detail = match headers.get(header::ORIGIN) {
         Some(origin) => {
             format!(
-                "Origin: {} may not write here; http.cors_origins lists who may",
-                origin.to_str().unwrap_or("it")
+                "Origin: {} is not allowed to write to this node. Add it to http.cors_origins to allow it",
+                origin.to_str().unwrap_or("(invalid)")
             )
         }
-        None => "Sec-Fetch-Site: a page of another site may not ask for this".to_owned(),
+        None => "Sec-Fetch-Site: cross-site requests are not allowed for this operation".to_owned(),
     };
     Err(Problem::new(Code::ForeignOrigin, detail))
 }
 
-/// Whether no public name server can lead this name to an attacker's page.
-fn is_nobodys(name: &str) -> bool {
+/// Returns whether public DNS is unable to resolve `name` to an attacker's server.
+fn is_rebinding_safe(name: &str) -> bool {
     let in_brackets = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
     !name.contains('.')
         || name.parse::<Ipv4Addr>().is_ok()
@@ -98,13 +92,13 @@ fn is_nobodys(name: &str) -> bool {
         || name.to_ascii_lowercase().ends_with(".localhost")
 }
 
-/// `node.example` of `node.example.`, which is the same name.
-fn without_root(name: &str) -> &str {
+/// Strips the trailing dot: `node.example.` and `node.example` are the same name.
+fn strip_trailing_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
-/// `name`, `1.2.3.4` or `[::1]` of what may have a port behind it.
-fn without_port(host: &str) -> &str {
+/// Strips the port, if any, leaving `name`, `1.2.3.4` or `[::1]`.
+fn strip_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -118,8 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_others_may_have_are_refused_on_loopback() {
-        let hosts = Hosts::new(Some(["node.example", "other.example."].map(str::to_owned).to_vec()));
+    fn rejects_foreign_host_names_on_loopback() {
+        let hosts = AllowedHosts::new(Some(["node.example", "other.example."].map(str::to_owned).to_vec()));
         for known in [
             "",
             "127.0.0.1:8080",
@@ -150,13 +144,13 @@ mod tests {
             let problem = hosts.check(unknown).err().map(|problem| problem.code());
             assert_eq!(problem, Some(Code::UnknownHost), "{unknown}");
         }
-        for any in [Hosts::new(None), Hosts::new(Some(vec!["*".to_owned()]))] {
+        for any in [AllowedHosts::new(None), AllowedHosts::new(Some(vec!["*".to_owned()]))] {
             any.check("evil.example").unwrap();
         }
     }
 
     #[test]
-    fn only_pages_of_this_site_and_listed_ones_may_write() {
+    fn allows_writes_only_from_same_or_listed_origins() {
         let cors = Cors::new(&["https://app.example".to_owned()]).unwrap();
         let cases = [
             (None, None, true),
@@ -171,11 +165,11 @@ mod tests {
             (Some("cross-site"), None, false),
             (Some("cross-site"), Some("https://app.example"), true),
         ];
-        for (site, origin, may) in cases {
+        for (site, origin, is_allowed) in cases {
             let mut headers = HeaderMap::new();
             site.map(|site| headers.insert(SEC_FETCH_SITE, HeaderValue::from_static(site)));
             origin.map(|origin| headers.insert(header::ORIGIN, HeaderValue::from_static(origin)));
-            assert_eq!(check_page(&headers, "127.0.0.1:8080", &cors).is_ok(), may, "{headers:?}");
+            assert_eq!(check_origin(&headers, "127.0.0.1:8080", &cors).is_ok(), is_allowed, "{headers:?}");
         }
     }
 }

@@ -1,10 +1,6 @@
-//! HTTP/2 for clients that speak it at once, without TLS (RFC 9113, section 3.3): several requests at a time on one
-//! connection, with the answers that HTTP/1 gives.
+//! Cleartext HTTP/2 with prior knowledge (RFC 9113, section 3.3): concurrent requests on one connection, with the same responses as HTTP/1.
 //!
-//! What bounds a connection of HTTP/1 bounds this one too. hyper limits how many requests there are at once and how long
-//! their heads are; each body has its time, see [`RequestBody`]. The rest is kept here, in a [`Pace`]: a connection
-//! without a request is closed like any that is idle, one whose client takes nothing of an answer is cut off, and so is
-//! one that breaks off requests faster than anybody needs to.
+//! The HTTP/1 connection limits also apply here. hyper limits concurrent requests and header size, and [`RequestBody`] enforces the body timeout. [`ActivityTracker`] tracks the rest: a connection is closed if it is idle, if the client stops reading a response, or if the client cancels requests at an abusive rate.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -25,61 +21,61 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::http::app::streams::IsStream;
-use crate::http::edge::body::{Discarding, RequestBody, Unread};
+use crate::http::edge::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::http::edge::connection::Connection;
-use crate::http::edge::exchange::exchange;
-use crate::http::edge::guarded::{ClientStream, Guarded, LOOK_INTERVAL};
+use crate::http::edge::exchange::handle_request;
+use crate::http::edge::guarded::{ClientStream, TimeoutStream, TIMEOUT_CHECK_INTERVAL};
 use crate::limits::RequestLimits;
 
-/// Requests at once on one connection: as many as RFC 9113 has clients expect at least.
+/// Maximum number of concurrent requests per connection. This is the minimum that RFC 9113 recommends.
 const STREAMS_MAX: u32 = 100;
-/// Bytes that a client may send ahead of what is read, of one request and of all of a connection: what HTTP/1 has.
+/// Flow-control window per request and per connection, in bytes. Matches the HTTP/1 buffer size.
 const WINDOW_BYTES: u32 = 64 * 1024;
-/// Bytes of one answer that wait to be sent beyond what its client takes.
+/// Maximum number of bytes buffered per response while the client is not reading.
 const SEND_BYTES_MAX: usize = 64 * 1024;
-/// Requests that a client may break off within a second; then its connection ends. Each costs a node more than its client.
-const BROKEN_OFF_MAX: u32 = 200;
-/// How long a client that was told to go may take to close the connection.
-const GOODBYE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of requests that a client may cancel per second before its connection is closed. A cancelled request costs the node more than the client.
+const RESETS_PER_SECOND_MAX: u32 = 200;
+/// Time that a client has to close the connection after GOAWAY.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves a connection until its client leaves, has been idle for too long, or `stop` turns true and all is answered.
+/// Serves a connection until the client disconnects or times out, or until `stop` becomes true and all requests have completed.
 pub(super) async fn serve<S>(
-    stream: Guarded<S>,
+    stream: TimeoutStream<S>,
     connection: Arc<Connection>,
     mut stop: watch::Receiver<bool>,
 ) -> hyper::Result<()>
 where
     S: ClientStream + Send + 'static,
 {
-    connection.has_several_requests();
-    let pace = Arc::new(Pace::new());
-    let builder = builder(&connection.edge.limits);
+    connection.set_multiplexed();
+    let activity = Arc::new(ActivityTracker::new());
+    let builder = builder(&connection.server.limits);
     let service = {
-        let (connection, pace) = (Arc::clone(&connection), Arc::clone(&pace));
-        service_fn(move |request| answer(Arc::clone(&connection), Arc::clone(&pace), request))
+        let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
+        service_fn(move |request| handle_stream(Arc::clone(&connection), Arc::clone(&activity), request))
     };
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
     let mut closing_since = None;
     loop {
         let now = Instant::now();
-        let wake_at = match pace.due(connection.edge.limits.write_timeout) {
-            Due::Answer { at, is_stream } if at <= now => {
+        let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
+            PendingEvent::WriteProgress { at, is_stream } if at <= now => {
                 if is_stream {
-                    connection.edge.app.streams.note_write_timeout();
+                    connection.server.app.streams.record_write_timeout();
                 }
                 return Ok(());
             }
-            Due::Answer { at, .. } => at,
-            Due::Request { quiet_since } => {
+            PendingEvent::WriteProgress { at, .. } => at,
+            PendingEvent::Request { idle_since } => {
                 let at = match closing_since {
-                    None => quiet_since + connection.idle_time(),
-                    Some(since) => quiet_since.max(since) + GOODBYE_TIME,
+                    None => idle_since + connection.idle_timeout(),
+                    Some(since) => idle_since.max(since) + GOAWAY_TIMEOUT,
                 };
                 if at <= now && closing_since.is_some() {
                     return Ok(());
                 }
                 if at <= now {
-                    serving.as_mut().graceful_shutdown();
+                    connection_future.as_mut().graceful_shutdown();
                     closing_since = Some(now);
                     continue;
                 }
@@ -87,14 +83,14 @@ where
             }
         };
         tokio::select! {
-            ended = serving.as_mut() => return ended,
-            () = pace.too_many_broken_off.notified() => return Ok(()),
-            // Also when the sender is gone.
+            result = connection_future.as_mut() => return result,
+            () = activity.too_many_resets.notified() => return Ok(()),
+            // Also completes if the sender is dropped.
             _ = stop.wait_for(|stop| *stop), if closing_since.is_none() => {
-                serving.as_mut().graceful_shutdown();
+                connection_future.as_mut().graceful_shutdown();
                 closing_since = Some(Instant::now());
             }
-            () = tokio::time::sleep_until(wake_at.min(now + LOOK_INTERVAL)) => {}
+            () = tokio::time::sleep_until(wake_at.min(now + TIMEOUT_CHECK_INTERVAL)) => {}
         }
     }
 }
@@ -110,158 +106,157 @@ fn builder(limits: &RequestLimits) -> http2::Builder<TokioExecutor> {
     builder
 }
 
-/// Answers one of the requests of a connection.
-async fn answer(
+/// Handles one request on an HTTP/2 connection.
+async fn handle_stream(
     connection: Arc<Connection>,
-    pace: Arc<Pace>,
+    activity: Arc<ActivityTracker>,
     request: Request<Incoming>,
-) -> Result<Response<AnswerBody>, Infallible> {
-    let in_progress = InProgress::new(pace);
-    let body_timeout = connection.edge.limits.body_timeout;
+) -> Result<Response<ResponseBody>, Infallible> {
+    let guard = RequestGuard::new(activity);
+    let body_timeout = connection.server.limits.body_timeout;
     let is_head = request.method() == Method::HEAD;
-    let unread = Arc::<Unread>::default();
+    let unread = Arc::<UnreadBodySlot>::default();
     let request = request.map(|body| match body.is_end_stream() {
         true => Body::empty(),
         false => Body::new(RequestBody::new(body, body_timeout, Arc::clone(&unread))),
     });
-    let mut response = exchange(&connection, request).await;
+    let mut response = handle_request(&connection, request).await;
     if let Some(rest) = unread.take() {
-        // Dropped at once, it would reset the stream behind the answer. RFC 9113, section 8.1, has clients read that all
-        // the same; curl 7.88 does not.
-        tokio::spawn(Discarding::TO_BE_HEARD.discard(rest));
+        // Dropping the body immediately would reset the stream after the response. RFC 9113, section 8.1, requires clients to read the response anyway, but curl 7.88 does not.
+        tokio::spawn(DrainLimits::LINGER.drain(rest));
     }
     if is_head {
-        // hyper leaves the body out in HTTP/1 only.
+        // hyper omits the body of a HEAD response only for HTTP/1.
         let body = std::mem::take(response.body_mut());
         if let Some(bytes) = body.size_hint().exact() {
             response.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from(bytes));
         }
     }
     let is_stream = response.extensions().get::<IsStream>().is_some();
-    Ok(response.map(|body| AnswerBody { body, in_progress, is_stream }))
+    Ok(response.map(|body| ResponseBody { body, guard, is_stream }))
 }
 
-/// What goes on in a connection, and since when.
-struct Pace {
+/// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
+struct ActivityTracker {
     state: Mutex<State>,
-    too_many_broken_off: Notify,
+    too_many_resets: Notify,
 }
 
 struct State {
     requests: usize,
-    /// When the last request ended, or the connection began.
-    quiet_since: Instant,
-    /// Pieces of answers that the client has not taken whole, by number.
-    pieces: HashMap<u64, Waiting>,
-    pieces_made: u64,
-    /// Requests that were broken off since `counted_since`.
-    broken_off: u32,
-    counted_since: Instant,
+    /// Time at which the last request ended or the connection was opened.
+    idle_since: Instant,
+    /// Response chunks that the client has not fully read, by ID.
+    chunks: HashMap<u64, PendingChunk>,
+    next_chunk_id: u64,
+    /// Number of requests cancelled since `window_start`.
+    resets: u32,
+    window_start: Instant,
 }
 
-/// A piece that waits for its client.
+/// Response chunk that the client has not fully read.
 #[derive(Clone, Copy)]
-struct Waiting {
-    /// When the client last took some of it.
+struct PendingChunk {
+    /// Time at which the client last read part of the chunk.
     since: Instant,
     is_stream: bool,
 }
 
-/// What a connection waits for.
-enum Due {
-    /// That the client takes more of an answer, until then.
-    Answer { at: Instant, is_stream: bool },
+/// Event that a connection is waiting for.
+enum PendingEvent {
+    /// The client must read more of a response by `at`.
+    WriteProgress { at: Instant, is_stream: bool },
     /// The next request.
-    Request { quiet_since: Instant },
+    Request { idle_since: Instant },
 }
 
-impl Pace {
+impl ActivityTracker {
     fn new() -> Self {
         let now = Instant::now();
         let state = State {
             requests: 0,
-            quiet_since: now,
-            pieces: HashMap::new(),
-            pieces_made: 0,
-            broken_off: 0,
-            counted_since: now,
+            idle_since: now,
+            chunks: HashMap::new(),
+            next_chunk_id: 0,
+            resets: 0,
+            window_start: now,
         };
-        Self { state: Mutex::new(state), too_many_broken_off: Notify::new() }
+        Self { state: Mutex::new(state), too_many_resets: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is waited for now. An answer may wait for its client for `write_timeout`.
-    fn due(&self, write_timeout: Duration) -> Due {
+    /// Returns the event that the connection is waiting for. A response may stall for `write_timeout`.
+    fn pending_event(&self, write_timeout: Duration) -> PendingEvent {
         let state = self.state();
-        match state.pieces.values().min_by_key(|piece| piece.since) {
-            Some(oldest) => Due::Answer { at: oldest.since + write_timeout, is_stream: oldest.is_stream },
-            // It is the node that is waited for, which has bounds of its own.
+        match state.chunks.values().min_by_key(|chunk| chunk.since) {
+            Some(oldest) => PendingEvent::WriteProgress { at: oldest.since + write_timeout, is_stream: oldest.is_stream },
+            // A handler is still running. Handlers have their own timeouts.
             None if state.requests > 0 => {
-                Due::Answer { at: Instant::now() + write_timeout, is_stream: false }
+                PendingEvent::WriteProgress { at: Instant::now() + write_timeout, is_stream: false }
             }
-            None => Due::Request { quiet_since: state.quiet_since },
+            None => PendingEvent::Request { idle_since: state.idle_since },
         }
     }
 
-    fn note_broken_off(&self) {
+    fn record_reset(&self) {
         let mut state = self.state();
-        if state.counted_since.elapsed() > Duration::from_secs(1) {
-            (state.broken_off, state.counted_since) = (0, Instant::now());
+        if state.window_start.elapsed() > Duration::from_secs(1) {
+            (state.resets, state.window_start) = (0, Instant::now());
         }
-        state.broken_off += 1;
-        if state.broken_off > BROKEN_OFF_MAX {
-            self.too_many_broken_off.notify_one();
+        state.resets += 1;
+        if state.resets > RESETS_PER_SECOND_MAX {
+            self.too_many_resets.notify_one();
         }
     }
 }
 
-/// A request from its head until the last of its answer was handed to hyper.
-struct InProgress {
-    pace: Arc<Pace>,
-    is_answered: bool,
+/// Guard that tracks a request from its headers until the whole response has been passed to hyper.
+struct RequestGuard {
+    activity: Arc<ActivityTracker>,
+    is_complete: bool,
 }
 
-impl InProgress {
-    fn new(pace: Arc<Pace>) -> Self {
-        pace.state().requests += 1;
-        Self { pace, is_answered: false }
+impl RequestGuard {
+    fn new(activity: Arc<ActivityTracker>) -> Self {
+        activity.state().requests += 1;
+        Self { activity, is_complete: false }
     }
 }
 
-impl Drop for InProgress {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        if !self.is_answered {
-            self.pace.note_broken_off();
+        if !self.is_complete {
+            self.activity.record_reset();
         }
-        let mut state = self.pace.state();
+        let mut state = self.activity.state();
         state.requests -= 1;
-        state.quiet_since = Instant::now();
+        state.idle_since = Instant::now();
     }
 }
 
-/// The body of an answer.
-struct AnswerBody {
+/// Response body that reports its progress to the activity tracker.
+struct ResponseBody {
     body: Body,
-    in_progress: InProgress,
+    guard: RequestGuard,
     is_stream: bool,
 }
 
-impl HttpBody for AnswerBody {
-    type Data = Piece;
+impl HttpBody for ResponseBody {
+    type Data = Chunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Piece>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.in_progress.is_answered |= frame.is_none();
-        let (pace, is_stream) = (&self.in_progress.pace, self.is_stream);
-        let piece = |bytes| Piece::new(bytes, Arc::clone(pace), is_stream);
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(piece))))
+        self.guard.is_complete |= frame.is_none();
+        let (activity, is_stream) = (&self.guard.activity, self.is_stream);
+        let to_chunk = |bytes| Chunk::new(bytes, Arc::clone(activity), is_stream);
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -273,31 +268,31 @@ impl HttpBody for AnswerBody {
     }
 }
 
-impl Drop for AnswerBody {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
-        self.in_progress.is_answered |= self.body.is_end_stream();
+        self.guard.is_complete |= self.body.is_end_stream();
     }
 }
 
-/// Bytes of an answer; dropped when the client's kernel has the last of them.
-struct Piece {
+/// Chunk of a response, dropped once its last byte has been sent to the client.
+struct Chunk {
     bytes: Bytes,
-    pace: Arc<Pace>,
-    number: u64,
+    activity: Arc<ActivityTracker>,
+    id: u64,
 }
 
-impl Piece {
-    fn new(bytes: Bytes, pace: Arc<Pace>, is_stream: bool) -> Self {
-        let mut state = pace.state();
-        let number = state.pieces_made;
-        state.pieces_made += 1;
-        state.pieces.insert(number, Waiting { since: Instant::now(), is_stream });
+impl Chunk {
+    fn new(bytes: Bytes, activity: Arc<ActivityTracker>, is_stream: bool) -> Self {
+        let mut state = activity.state();
+        let id = state.next_chunk_id;
+        state.next_chunk_id += 1;
+        state.chunks.insert(id, PendingChunk { since: Instant::now(), is_stream });
         drop(state);
-        Self { bytes, pace, number }
+        Self { bytes, activity, id }
     }
 }
 
-impl Buf for Piece {
+impl Buf for Chunk {
     fn remaining(&self) -> usize {
         self.bytes.remaining()
     }
@@ -308,16 +303,16 @@ impl Buf for Piece {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        if let Some(waiting) = self.pace.state().pieces.get_mut(&self.number) {
-            waiting.since = Instant::now();
+        if let Some(pending) = self.activity.state().chunks.get_mut(&self.id) {
+            pending.since = Instant::now();
         }
     }
 }
 
-impl Drop for Piece {
+impl Drop for Chunk {
     fn drop(&mut self) {
-        let mut state = self.pace.state();
-        state.pieces.remove(&self.number);
-        state.quiet_since = Instant::now();
+        let mut state = self.activity.state();
+        state.chunks.remove(&self.id);
+        state.idle_since = Instant::now();
     }
 }

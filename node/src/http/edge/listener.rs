@@ -1,4 +1,4 @@
-//! Accepting clients, and letting them finish when the node stops.
+//! Accepts client connections and drains them on shutdown.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,79 +16,75 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::http::edge::absence::{Absence, Waiting};
+use crate::http::edge::absence::{PauseDetector, ReadDelay};
 use crate::http::edge::connection::Connection;
-use crate::http::edge::guarded::{ClientStream, Guarded};
-use crate::http::edge::{Edge, exchange, http2};
+use crate::http::edge::guarded::{ClientStream, TimeoutStream};
+use crate::http::edge::{HttpServer, exchange, http2};
 use crate::limits::RequestLimits;
 use crate::security::https::Https;
 
-/// How long accepting rests after an error such as too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How often it is told at most that there is no place for another connection, or that none can be accepted.
-const TOLD_INTERVAL: Duration = Duration::from_secs(600);
-/// Headers that hyper parses without allocating for them.
+/// Delay before accepting again after an error such as too many open files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Minimum interval between warnings about the connection limit or accept errors.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// Number of headers that hyper parses without allocating.
 const HYPER_HEADERS: usize = 100;
-/// Bytes of a connection's buffers: enough that a large value needs few reads, little enough for many
-/// connections.
+/// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to support many connections.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Serves until `stop` turns true; then accepts nothing more and returns once every request in
-/// progress is answered. The caller bounds that wait. At most `connections_max` connections are open
-/// at once; further ones wait in the kernel's queue.
+/// Serves clients until `stop` becomes true, then stops accepting and returns once all in-flight requests have completed. The caller applies a timeout to that wait. At most `connections_max` connections are open at a time; additional ones wait in the kernel's accept queue.
 ///
-/// A connection of HTTP/1 has one request in progress: hyper takes the next one when the last one is
-/// answered. What a client sends ahead waits in a bounded buffer, and then in the kernel.
+/// An HTTP/1 connection handles one request at a time. Pipelined requests wait in a bounded buffer, and beyond that in the kernel.
 pub(crate) async fn serve(
     listener: TcpListener,
-    edge: Arc<Edge>,
+    server: Arc<HttpServer>,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
-    let room = Arc::new(Semaphore::new(connections_max));
-    let absence = Absence::watch();
-    let mut queue = Queue { listener, absence: Arc::clone(&absence), since: Instant::now() };
+    let permits = Arc::new(Semaphore::new(connections_max));
+    let pause_detector = PauseDetector::spawn();
+    let mut queue = AcceptQueue { listener, pause_detector: Arc::clone(&pause_detector), since: Instant::now() };
     let graceful = GracefulShutdown::new();
-    let builder = http1_builder(&edge.limits);
-    let (mut full, mut failing) = (News::default(), News::default());
+    let builder = http1_builder(&server.limits);
+    let (mut limit_warning, mut error_warning) = (LogThrottle::default(), LogThrottle::default());
     loop {
         let accepted = async {
-            if room.available_permits() == 0 && full.is_due() {
-                tracing::warn!(connections_max, "as many client connections as may be are open; others wait");
+            if permits.available_permits() == 0 && limit_warning.should_log() {
+                tracing::warn!(connections_max, "client connection limit reached; new connections are queued");
             }
-            let permit = Arc::clone(&room).acquire_owned().await;
+            let permit = Arc::clone(&permits).acquire_owned().await;
             (queue.accept().await, permit)
         };
         let (accepted, permit) = tokio::select! {
             accepted = accepted => accepted,
-            // Also when the sender is gone.
+            // Also completes if the sender is dropped.
             _ = stop.wait_for(|stop| *stop) => break,
         };
-        let (stream, client, waiting) = match accepted {
+        let (stream, client, read_delay) = match accepted {
             Ok((stream, client)) => {
                 let now = Instant::now();
-                (stream, client.ip(), Waiting::new(Arc::clone(&absence), now, now - queue.since))
+                (stream, client.ip(), ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.since))
             }
             Err(error) => {
-                if failing.is_due() {
-                    tracing::warn!(%error, "cannot accept connections; trying again");
+                if error_warning.should_log() {
+                    tracing::warn!(%error, "cannot accept connections; retrying");
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "a client went away at once");
+            tracing::debug!(%error, "client disconnected immediately after connecting");
             continue;
         }
         let connection =
-            Connection::new(Arc::clone(&edge), Arc::clone(&room), connections_max, client, waiting);
-        let serving = greet_client(stream, connection, builder.clone(), stop.clone());
-        // The stop waits until it is dropped.
+            Connection::new(Arc::clone(&server), Arc::clone(&permits), connections_max, client, read_delay);
+        let connection_future = handshake_and_serve(stream, connection, builder.clone(), stop.clone());
+        // Shutdown waits until this watcher is dropped.
         let watcher = graceful.watcher();
         tokio::spawn(async move {
-            if let Err(error) = serving.await {
-                tracing::debug!(%error, "client connection ended");
+            if let Err(error) = connection_future.await {
+                tracing::debug!(%error, "client connection closed with an error");
             }
             drop((permit, watcher));
         });
@@ -97,41 +93,41 @@ pub(crate) async fn serve(
     graceful.shutdown().await;
 }
 
-/// Serves one connection, behind its TLS handshake where there is one.
-async fn greet_client(
+/// Performs the TLS handshake, if TLS is enabled, and serves the connection.
+async fn handshake_and_serve(
     mut stream: TcpStream,
     connection: Arc<Connection>,
     http1: http1::Builder,
     mut stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let Some(https) = connection.edge.https.clone() else {
+    let Some(https) = connection.server.https.clone() else {
         return serve_client(stream, connection, http1, stop).await;
     };
-    let patience = connection.edge.limits.header_timeout.min(connection.idle_time());
-    let greeting = async {
-        if Https::is_spoken(&stream).await? {
+    let handshake_timeout = connection.server.limits.header_timeout.min(connection.idle_timeout());
+    let handshake = async {
+        if Https::is_tls(&stream).await? {
             return https.accept(stream).await.map(Some);
         }
-        stream.write_all(&connection.edge.reject_plain()).await?;
+        stream.write_all(&connection.server.reject_plaintext()).await?;
         stream.shutdown().await?;
-        // Closed with something unread, the kernel would take the answer back.
+        // Closing with unread input would reset the connection and discard the response.
         let mut rest = [0; 1024];
         while stream.read(&mut rest).await? > 0 {}
         Ok(None)
     };
-    let greeted = tokio::select! {
-        greeted = tokio::time::timeout(patience, greeting) => greeted??,
-        // It has asked for nothing yet.
+    let accepted = tokio::select! {
+        accepted = tokio::time::timeout(handshake_timeout, handshake) => accepted??,
+        // No request has been received yet.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
-    let Some((stream, certified)) = greeted else { return Ok(()) };
-    // Once for each connection.
-    drop(connection.certified.set(certified));
-    // In memory of its own: most nodes are asked in the clear, and each connection would have room for both.
+    let Some((stream, client_identity)) = accepted else { return Ok(()) };
+    // Cannot fail: it is set only once per connection.
+    drop(connection.client_identity.set(client_identity));
+    // Boxed because most nodes serve plaintext, and every connection's future would otherwise be sized for both paths.
     Box::pin(serve_client(stream, connection, http1, stop)).await
 }
 
-/// Serves one connection in the version of HTTP that its client speaks.
+/// Detects the client's HTTP version and serves the connection.
 async fn serve_client<S>(
     stream: S,
     connection: Arc<Connection>,
@@ -141,77 +137,76 @@ async fn serve_client<S>(
 where
     S: ClientStream + Send + 'static,
 {
-    let mut stream = Guarded::new(stream, Arc::clone(&connection));
+    let mut stream = TimeoutStream::new(stream, Arc::clone(&connection));
     let is_http2 = tokio::select! {
         biased;
-        is_http2 = stream.speaks_http2() => is_http2?,
-        // It has asked for nothing yet.
+        is_http2 = stream.detect_http2() => is_http2?,
+        // No request has been received yet.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
     if is_http2 {
-        // In memory of its own: it takes more than the other, which most connections are.
+        // Boxed because this future is larger than that of HTTP/1, which most connections use.
         return Ok(Box::pin(http2::serve(stream, connection, stop)).await?);
     }
-    let service = service_fn(move |request| exchange::answer(Arc::clone(&connection), request));
-    let serving = pin!(http1.serve_connection(TokioIo::new(stream), service));
-    Ok(serve_until(serving, stop).await?)
+    let service = service_fn(move |request| exchange::handle_http1(Arc::clone(&connection), request));
+    let connection_future = pin!(http1.serve_connection(TokioIo::new(stream), service));
+    Ok(serve_until(connection_future, stop).await?)
 }
 
-/// Serves a connection until it ends, or `stop` turns true and the request in progress is answered.
+/// Serves a connection until it closes, or until `stop` becomes true and the current request has completed.
 async fn serve_until<C: GracefulConnection>(
-    mut serving: Pin<&mut C>,
+    mut connection: Pin<&mut C>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
     tokio::select! {
-        // In this order: told to stop before it has read anything, hyper closes at once. But the client's first request
-        // may be there already, read to see which version it speaks.
+        // Poll the connection first. hyper closes immediately if it is shut down before it has read anything, but protocol detection may already have buffered the first request.
         biased;
-        ended = serving.as_mut() => return ended,
-        _ = stop.wait_for(|stop| *stop) => serving.as_mut().graceful_shutdown(),
+        result = connection.as_mut() => return result,
+        _ = stop.wait_for(|stop| *stop) => connection.as_mut().graceful_shutdown(),
     }
-    serving.await
+    connection.await
 }
 
-/// Connections that the kernel has taken and that nobody has accepted yet.
-struct Queue {
+/// The kernel's queue of established connections that have not been accepted yet.
+struct AcceptQueue {
     listener: TcpListener,
-    absence: Arc<Absence>,
-    /// None of them is older.
+    pause_detector: Arc<PauseDetector>,
+    /// Earliest possible arrival time of any queued connection.
     since: Instant,
 }
 
-impl Queue {
+impl AcceptQueue {
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        let mut absent_when_empty = None;
+        let mut paused_when_empty = None;
         let accepted = poll_fn(|cx| {
             let accepted = self.listener.poll_accept(cx);
             if accepted.is_pending() {
-                absent_when_empty = Some(self.absence.until(Instant::now()));
+                paused_when_empty = Some(self.pause_detector.total_paused(Instant::now()));
             }
             accepted
         });
         let accepted = accepted.await;
-        if let Some(absent) = absent_when_empty {
-            // This process is woken at once, unless it was absent.
+        if let Some(paused) = paused_when_empty {
+            // The task wakes as soon as a connection arrives, unless the process was paused.
             let now = Instant::now();
-            self.since = now - self.absence.until(now).saturating_sub(absent);
+            self.since = now - self.pause_detector.total_paused(now).saturating_sub(paused);
         }
         accepted
     }
 }
 
-/// Something that is told now and then, however often it happens.
+/// Rate limiter for a recurring warning.
 #[derive(Default)]
-struct News {
-    told_at: Option<Instant>,
+struct LogThrottle {
+    logged_at: Option<Instant>,
 }
 
-impl News {
-    /// Whether it was not told lately; it is now.
-    fn is_due(&mut self) -> bool {
-        let is_due = self.told_at.is_none_or(|at| at.elapsed() >= TOLD_INTERVAL);
+impl LogThrottle {
+    /// Returns whether the warning should be logged now, and if so, restarts the interval.
+    fn should_log(&mut self) -> bool {
+        let is_due = self.logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
         if is_due {
-            self.told_at = Some(Instant::now());
+            self.logged_at = Some(Instant::now());
         }
         is_due
     }
@@ -219,9 +214,9 @@ impl News {
 
 fn http1_builder(limits: &RequestLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
-    // The stream keeps the time.
+    // `TimeoutStream` enforces the timeouts.
     builder.header_read_timeout(None).keep_alive(true);
-    // Who has sent all that there is to send may say so, and still wants the answer.
+    // A client may shut down its write side after the request and still expect the response.
     builder.half_close(true);
     builder.max_header_size(limits.head_bytes_max).max_buf_size(limits.head_bytes_max.max(BUFFER_BYTES));
     if limits.headers_max > HYPER_HEADERS {
@@ -239,15 +234,15 @@ mod tests {
     use axum::http::Response;
 
     #[tokio::test]
-    async fn a_request_that_came_before_the_stop_is_answered() {
+    async fn completes_request_received_before_shutdown() {
         let (mut client, server) = tokio::io::duplex(1024);
         client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         let service = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
-        let serving = pin!(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+        let connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(server), service));
         let (_stop, stopped) = watch::channel(true);
-        serve_until(serving, stopped).await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("yes"), "{answer:?}");
+        serve_until(connection, stopped).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("yes"), "{response:?}");
     }
 }

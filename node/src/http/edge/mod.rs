@@ -1,9 +1,6 @@
-//! Connections, and what surrounds every request: what a handler never sees.
+//! The HTTP server: connection handling, and the processing common to all requests that handlers never see.
 //!
-//! [`listener`] accepts connections. [`guarded`] is the stream of one under the clock, [`http2`] keeps the time of one
-//! with several requests at once. [`exchange`] gives a request its id, has it answered, counts and times it. Before that
-//! [`Edge`] bounds its head, [`protocol`] refuses what is not what it seems, and [`hosts`] what pages of other sites may
-//! not do.
+//! [`listener`] accepts connections. [`guarded`] enforces timeouts on a connection's stream, and [`http2`] does so for multiplexed connections. [`exchange`] assigns a request ID, dispatches the request and records metrics. Before dispatch, [`HttpServer`] enforces the header limits, [`protocol`] rejects malformed or ambiguous requests, and [`hosts`] rejects cross-site writes.
 
 mod absence;
 mod body;
@@ -30,212 +27,210 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
-use crate::addresses::Trust;
+use crate::addresses::TrustConfig;
 use crate::audit::AuditRecord;
 use crate::http::app::App;
-use crate::http::app::access::Holder;
+use crate::http::app::access::ClientIdentity;
 use crate::http::edge::cors::Cors;
-use crate::http::edge::hosts::Hosts;
-use crate::http::edge::proxies::Proxies;
+use crate::http::edge::hosts::AllowedHosts;
+use crate::http::edge::proxies::TrustedProxies;
 use crate::http::edge::request_id::new_request_id;
 use crate::http::problem::{Code, PROBLEM_JSON, Problem};
 use crate::http::refusals::Limit;
-use crate::http::rights::Right;
+use crate::http::rights::Permission;
 use crate::http::routes::{self, Route, Routes};
 use crate::http::{endpoints, openapi};
 use crate::limits::RequestLimits;
-use crate::security::https::{Certified, Https};
+use crate::security::https::{ClientCertIdentity, Https};
 use crate::security::tokens::redact;
 
-/// What all connections share.
-pub(crate) struct Edge {
+/// State shared by all connections of one HTTP listener.
+pub(crate) struct HttpServer {
     app: Arc<App>,
     limits: RequestLimits,
     routes: Routes,
     cors: Cors,
-    hosts: Hosts,
-    proxies: Proxies,
-    /// `None`: requests come in the clear.
+    hosts: AllowedHosts,
+    proxies: TrustedProxies,
+    /// TLS configuration, or `None` for plaintext.
     https: Option<Arc<Https>>,
-    surface: Surface,
+    surface: ApiSurface,
     node: HeaderValue,
-    /// Whether a peer that connects to this port was told of.
-    peer_noted: Once,
+    /// Ensures that the warning about a peer connecting to this port is logged only once.
+    peer_warning: Once,
 }
 
-/// What is answered at an address.
+/// Set of endpoints that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Surface {
-    /// Everything.
-    Whole,
-    /// All but what is for who operates the cluster, which has an address of its own.
-    Clients,
+pub(crate) enum ApiSurface {
+    /// All endpoints.
+    Full,
+    /// All except the admin endpoints, which have their own listener.
+    ClientOnly,
 }
 
-impl Edge {
-    /// For a node that listens on `address`.
+impl HttpServer {
+    /// Creates the server for a listener on `address`.
     ///
     /// # Errors
-    /// When two handlers claim the same method of the same path, or an origin cannot be a header.
+    /// Fails if two handlers have the same method and path, or if an origin is not a valid header value.
     pub(crate) fn new(
         app: Arc<App>,
         limits: RequestLimits,
-        trust: Trust,
+        trust: TrustConfig,
         https: Option<Arc<Https>>,
         address: IpAddr,
-        surface: Surface,
+        surface: ApiSurface,
     ) -> anyhow::Result<Arc<Self>> {
         let metrics = |template: &str| app.http_metrics.route(template);
-        let (routes, operations) = Routes::new(endpoints::all(), &endpoints::WHOLE_TAILS, metrics)?;
-        app.set_document(openapi::json(operations, app.access.is_some())?);
+        let (routes, operations) = Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, metrics)?;
+        app.set_openapi_document(openapi::json(operations, app.access.is_some())?);
         let cors = Cors::new(&trust.cors_origins)?;
         let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
-        let hosts = Hosts::new(is_checked.then_some(trust.hosts));
-        let proxies = Proxies::new(trust.proxies);
+        let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
+        let proxies = TrustedProxies::new(trust.proxies);
         let node = HeaderValue::from_str(&app.name)?;
-        let peer_noted = Once::new();
-        Ok(Arc::new(Self { app, limits, routes, cors, hosts, proxies, https, surface, node, peer_noted }))
+        let peer_warning = Once::new();
+        Ok(Arc::new(Self { app, limits, routes, cors, hosts, proxies, https, surface, node, peer_warning }))
     }
 
-    /// Says, once, that another node takes this port for that of peers. It tries again and again, and is answered
-    /// as anybody who does not speak HTTP.
-    fn note_peer(&self) {
-        self.peer_noted.call_once(|| {
+    /// Warns, once, that another node is using this port as a peer port. That node keeps retrying, and is rejected like any other non-HTTP client.
+    fn warn_peer_on_http_port(&self) {
+        self.peer_warning.call_once(|| {
             tracing::warn!(
-                "another node looks for peers at http_listen: initial_cluster needs the port of peer_listen"
+                "a peer connected to the http_listen port. Use the peer_listen port in initial_cluster"
             );
         });
     }
 
-    /// Routes and authorizes a request, and fills in `audit`. `certified` is its connection's client certificate.
+    /// Routes and authorizes a request, and fills in `audit`. `client_identity` comes from the connection's client certificate.
     async fn respond(
         &self,
-        certified: &Certified,
+        client_identity: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
         route: Option<&Route>,
         mut request: Request,
     ) -> Response {
-        if let Err(problem) = self.check_head(&request) {
+        if let Err(problem) = self.validate_headers(&request) {
             return problem.into_response();
         }
         let Some(route) = route else {
             if request.method() == Method::OPTIONS && request.uri().path() == "*" {
-                return routes::no_content(HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE, OPTIONS"));
+                return routes::options_response(HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE, OPTIONS"));
             }
-            let detail = format!("there is nothing at {}", request.uri().path());
+            let detail = format!("no endpoint at {}", request.uri().path());
             return Problem::new(Code::NotFound, detail).into_response();
         };
         let is_preflight = cors::is_preflight(request.method(), request.headers());
         if is_preflight && self.cors.allowed(request.headers()).is_some() {
             return cors::preflight(route.allow());
         }
-        let holder = match route.right(request.method()) {
-            Some(right) => {
-                match self.check_right(right, certified, audit, request.headers(), request.uri()).await {
-                    Ok(holder) => {
-                        audit.object = right.is_audited().then(|| redact(&request.uri().to_string()));
-                        holder
+        let credentials = match route.permission(request.method()) {
+            Some(permission) => {
+                match self.authorize(permission, client_identity, audit, request.headers(), request.uri()).await {
+                    Ok(credentials) => {
+                        audit.object = permission.is_audited().then(|| redact(&request.uri().to_string()));
+                        credentials
                     }
                     Err(problem) => return problem.into_response(),
                 }
             }
             None => None,
         };
-        let Some(holder) = holder else { return route.answer(request, &self.app).await };
-        request.extensions_mut().insert(holder.clone());
-        let request = revocable::bind_request(request, &self.app, &holder);
-        revocable::bind_response(route.answer(request, &self.app).await, &self.app, &holder)
+        let Some(credentials) = credentials else { return route.handle(request, &self.app).await };
+        request.extensions_mut().insert(credentials.clone());
+        let request = revocable::bind_request(request, &self.app, &credentials);
+        revocable::bind_response(route.handle(request, &self.app).await, &self.app, &credentials)
     }
 
-    /// Who asks, when that matters; nobody where everybody may do everything.
-    async fn check_right(
+    /// Authenticates and authorizes the caller. Returns `None` if authentication is disabled or the endpoint is public.
+    async fn authorize(
         &self,
-        right: Right,
-        certified: &Certified,
+        permission: Permission,
+        client_identity: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
         headers: &HeaderMap,
         uri: &Uri,
-    ) -> Result<Option<Holder>, Problem> {
-        if self.surface == Surface::Clients && matches!(right, Right::Operate(_)) {
-            let detail = format!("{} is answered at http.admin_listen", uri.path());
+    ) -> Result<Option<ClientIdentity>, Problem> {
+        if self.surface == ApiSurface::ClientOnly && matches!(permission, Permission::Operator(_)) {
+            let detail = format!("{} is served only on http.admin_listen", uri.path());
             return Err(Problem::new(Code::NotFound, detail));
         }
-        let (Some(access), Some(_)) = (&self.app.access, right.role()) else { return Ok(None) };
-        let holder = access.holder(headers, certified, audit.address, &self.app.store).await?;
-        audit.principal = Some(Arc::clone(&holder.principal));
-        right.check(access, &holder, uri, headers)?;
-        Ok(Some(holder))
+        let (Some(access), Some(_)) = (&self.app.access, permission.role()) else { return Ok(None) };
+        let credentials = access.authenticate(headers, client_identity, audit.address, &self.app.store).await?;
+        audit.principal = Some(Arc::clone(&credentials.principal));
+        permission.check(access, &credentials, uri, headers)?;
+        Ok(Some(credentials))
     }
 
-    /// What hyper does not bound, or less tightly.
-    fn check_head(&self, request: &Request) -> Result<(), Problem> {
+    /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates the headers.
+    fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
         let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
         let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {
-            let detail = format!("path and query: {uri_bytes} bytes, more than {uri_bytes_max}");
-            return Err(Problem::new(Code::UriTooLong, detail).at(Limit::UriBytes));
+            let detail = format!("path and query: {uri_bytes} bytes exceeds the limit of {uri_bytes_max}");
+            return Err(Problem::new(Code::UriTooLong, detail).with_limit(Limit::UriBytes));
         }
         let headers = request.headers().len();
         if headers > headers_max {
-            let detail = format!("{headers} headers, more than {headers_max}");
-            return Err(Problem::new(Code::HeadersTooLarge, detail).at(Limit::Headers));
+            let detail = format!("the request has {headers} headers; the limit is {headers_max}");
+            return Err(Problem::new(Code::HeadersTooLarge, detail).with_limit(Limit::Headers));
         }
         let (method, uri, headers) = (request.method(), request.uri(), request.headers());
         protocol::check(method, request.version(), uri, headers)?;
         let host = protocol::host(uri, headers);
         self.hosts.check(host)?;
-        match hosts::may_change(method, uri.path()) {
-            true => hosts::check_page(headers, host, &self.cors),
+        match hosts::is_mutating(method, uri.path()) {
+            true => hosts::check_origin(headers, host, &self.cors),
             false => Ok(()),
         }
     }
 
-    fn note_refusal(&self, limit: Option<Limit>) {
+    fn record_rejection(&self, limit: Option<Limit>) {
         if let Some(limit) = limit {
-            self.app.http_metrics.refusals.count(limit);
+            self.app.http_metrics.rejections.record(limit);
         }
     }
 
-    /// The whole answer, as bytes, to what hyper could not take for a request: its status is known, and
-    /// nothing else. Closes the connection.
+    /// Returns the serialized response to a request that hyper could not parse, of which only the status is known. The response closes the connection.
     fn reject(&self, status: StatusCode) -> Bytes {
         let RequestLimits { head_bytes_max, headers_max, header_timeout, .. } = self.limits;
         let problem = match status {
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Problem::new(
                 Code::HeadersTooLarge,
-                format!("first line and headers: more than {head_bytes_max} bytes or {headers_max} headers"),
+                format!("request line and headers exceed the limit of {head_bytes_max} bytes or {headers_max} headers"),
             )
-            .at(Limit::HeadBytes),
+            .with_limit(Limit::HeadBytes),
             StatusCode::URI_TOO_LONG => Problem::new(
                 Code::UriTooLong,
-                format!("path and query: more than {} bytes", self.limits.uri_bytes_max),
+                format!("path and query exceed the limit of {} bytes", self.limits.uri_bytes_max),
             )
-            .at(Limit::UriBytes),
+            .with_limit(Limit::UriBytes),
             StatusCode::REQUEST_TIMEOUT => Problem::new(
                 Code::ClientTimeout,
-                format!("first line and headers: not complete within {header_timeout:?}"),
+                format!("request line and headers were not received within {header_timeout:?}"),
             ),
             _ => Problem::new(
                 Code::InvalidRequest,
-                "first line or headers: not HTTP/1.1, or a character that may not be there unencoded",
+                "request line or headers are not valid HTTP/1.1, or contain a character that must be encoded",
             ),
         };
-        self.written_out(&problem, status)
+        self.serialize_problem(&problem, status)
     }
 
-    /// The whole answer to a client that speaks HTTP where TLS is spoken.
-    fn reject_plain(&self) -> Bytes {
-        let detail = "this port speaks TLS: ask https://";
-        self.written_out(&Problem::new(Code::InvalidRequest, detail), StatusCode::BAD_REQUEST)
+    /// Returns the serialized response to a plaintext request on a TLS port.
+    fn reject_plaintext(&self) -> Bytes {
+        let detail = "this port requires TLS. Use https://";
+        self.serialize_problem(&Problem::new(Code::InvalidRequest, detail), StatusCode::BAD_REQUEST)
     }
 
-    fn written_out(&self, problem: &Problem, status: StatusCode) -> Bytes {
+    fn serialize_problem(&self, problem: &Problem, status: StatusCode) -> Bytes {
         let request_id = new_request_id();
         let id = request_id.to_str().unwrap_or_default();
-        let body = problem.json(id);
-        self.routes.unknown.count(None, status, Duration::ZERO, None);
-        self.note_refusal(problem.limit());
-        tracing::debug!(request_id = id, status = status.as_u16(), "refused what is not a request");
+        let body = problem.to_json(id);
+        self.routes.unknown.record(None, status, Duration::ZERO, None);
+        self.record_rejection(problem.limit());
+        tracing::debug!(request_id = id, status = status.as_u16(), "rejected a malformed request");
         let text = format!(
             "HTTP/1.1 {status}\r\ncontent-type: {PROBLEM_JSON}\r\ncontent-length: {}\r\nconnection: close\r\n\
              cache-control: no-store\r\ndate: {}\r\nhearth-node: {}\r\nhearth-request-id: {id}\r\n\r\n{body}",

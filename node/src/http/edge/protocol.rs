@@ -1,4 +1,4 @@
-//! Requests that hyper takes and that are not what they seem: RFC 9110 and 9112 have them refused.
+//! Rejects requests that hyper accepts but that RFC 9110 and RFC 9112 require a server to reject.
 
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_RANGE, HOST, TRANSFER_ENCODING};
 use axum::http::uri::Authority;
@@ -6,10 +6,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, Uri, Version};
 
 use crate::http::problem::{Code, Problem};
 
-/// Checks what must hold of every request, whatever it asks.
+/// Checks the protocol rules that apply to every request.
 ///
 /// # Errors
-/// 400, 415 or 501, naming the header.
+/// Returns a 400, 415 or 501 problem that names the header.
 pub(super) fn check(
     method: &Method,
     version: Version,
@@ -24,8 +24,7 @@ pub(super) fn check(
     }
 }
 
-/// The host that a request is for, with its port: what the target says counts, then `Host` (RFC 9112, section 3.3).
-/// Empty when nothing does.
+/// Returns the request's host and port: the authority of the target if present, otherwise `Host` (RFC 9112, section 3.3). Returns an empty string if there is neither.
 pub(super) fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     match uri.authority() {
         Some(authority) => authority.as_str(),
@@ -33,33 +32,32 @@ pub(super) fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     }
 }
 
-/// RFC 9112, section 3.2: exactly one, or another server than the one that was meant may answer. HTTP/2 has it in the
-/// target, and may have the same in `Host` (RFC 9113, section 8.3.1).
+/// Requires exactly one `Host` header, since otherwise the request could reach the wrong server (RFC 9112, section 3.2). HTTP/2 carries the host in the target and may repeat it in `Host` (RFC 9113, section 8.3.1).
 fn check_host(version: Version, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
-    let wrong = |what: &str| Err(Problem::new(Code::InvalidHeader, format!("Host: {what}")));
+    let invalid = |reason: &str| Err(Problem::new(Code::InvalidHeader, format!("Host: {reason}")));
     let target = uri.authority().filter(|_| version >= Version::HTTP_2);
     let mut hosts = headers.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
         (None, _) if version < Version::HTTP_11 || target.is_some() => Ok(()),
-        (None, _) => wrong("missing"),
-        (Some(_), Some(_)) => wrong("given twice"),
+        (None, _) => invalid("missing"),
+        (Some(_), Some(_)) => invalid("specified more than once"),
         (Some(host), None)
             if target
                 .is_some_and(|target| !host.as_bytes().eq_ignore_ascii_case(target.as_str().as_bytes())) =>
         {
-            wrong("another one than in :authority")
+            invalid("does not match :authority")
         }
-        // Empty when the address has none.
-        (Some(host), None) if host.is_empty() || is_host(host) => Ok(()),
-        _ => wrong("not a host name or an address, with or without a port"),
+        // `Host` is empty if the target URI has no authority.
+        (Some(host), None) if host.is_empty() || is_valid_host(host) => Ok(()),
+        _ => invalid("expected a host name or IP address, with an optional port"),
     }
 }
 
-fn is_host(host: &HeaderValue) -> bool {
+fn is_valid_host(host: &HeaderValue) -> bool {
     Authority::try_from(host.as_bytes()).is_ok_and(|host| !host.as_str().contains('@'))
 }
 
-/// RFC 9112, section 6.1: what is not decoded must not be taken for the content.
+/// Rejects unsupported transfer codings, so that undecoded data is not mistaken for content (RFC 9112, section 6.1).
 fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Problem> {
     let values = headers.get_all(TRANSFER_ENCODING).iter();
     let codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
@@ -67,31 +65,31 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Problem> {
     for coding in codings.map(<[u8]>::trim_ascii).filter(|coding| !coding.is_empty()) {
         if !coding.eq_ignore_ascii_case(b"chunked") {
             let detail =
-                format!("Transfer-Encoding: {:?}, only chunked is known", String::from_utf8_lossy(coding));
+                format!("Transfer-Encoding: {:?} is not supported. Use chunked", String::from_utf8_lossy(coding));
             return Err(Problem::new(Code::UnknownTransferCoding, detail));
         }
         chunked += 1;
     }
     match chunked {
         0 | 1 => Ok(()),
-        _ => Err(Problem::new(Code::InvalidHeader, "Transfer-Encoding: chunked more than once")),
+        _ => Err(Problem::new(Code::InvalidHeader, "Transfer-Encoding: chunked specified more than once")),
     }
 }
 
-/// What is written has to be the whole, as it is read again.
+/// Rejects partial or encoded content: a value must be written in full, exactly as it will be read back.
 fn check_content(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(CONTENT_RANGE) {
-        let detail = "Content-Range: a part would take the place of the whole; send all of it without";
+        let detail = "Content-Range: partial writes are not supported. Send the complete value without this header";
         return Err(Problem::new(Code::InvalidHeader, detail));
     }
-    let is_plain =
+    let is_identity =
         |coding: &HeaderValue| coding.is_empty() || coding.as_bytes().eq_ignore_ascii_case(b"identity");
-    match headers.get_all(CONTENT_ENCODING).iter().find(|coding| !is_plain(coding)) {
+    match headers.get_all(CONTENT_ENCODING).iter().find(|coding| !is_identity(coding)) {
         None => Ok(()),
         Some(coding) => {
             let coding = String::from_utf8_lossy(coding.as_bytes());
             let detail =
-                format!("Content-Encoding: {coding:?}, and it would not be kept; send the content as it is");
+                format!("Content-Encoding: {coding:?} is not supported. Send the content unencoded");
             let accepted = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
             Err(Problem::new(Code::UnsupportedEncoding, detail).with_headers(accepted))
         }
@@ -107,7 +105,7 @@ mod tests {
     type Case = (Vec<(HeaderName, &'static str)>, Option<Code>);
 
     #[test]
-    fn what_must_hold_of_a_request() {
+    fn enforces_protocol_rules() {
         let host = (HOST, "a:1");
         let coding = |text| vec![host.clone(), (TRANSFER_ENCODING, text)];
         let content = |name: HeaderName, text| vec![host.clone(), (name, text)];
@@ -132,21 +130,21 @@ mod tests {
             for (name, value) in &headers {
                 map.append(name, HeaderValue::from_static(value));
             }
-            let found = check(&Method::PUT, Version::HTTP_11, &Uri::default(), &map)
+            let actual = check(&Method::PUT, Version::HTTP_11, &Uri::default(), &map)
                 .err()
                 .map(|problem| problem.code());
-            assert_eq!(found, expected, "{headers:?}");
+            assert_eq!(actual, expected, "{headers:?}");
         }
         check(&Method::GET, Version::HTTP_10, &Uri::default(), &HeaderMap::new()).unwrap();
-        // HTTP/2 has the host in the target.
+        // HTTP/2 carries the host in the target.
         let target = Uri::from_static("http://a:1/");
-        for (hosts, is_right) in
+        for (hosts, is_valid) in
             [(&[][..], true), (&["A:1"], true), (&["b"], false), (&["a:1", "a:1"], false)]
         {
             let hosts = hosts.iter().map(|host| (HOST, HeaderValue::from_static(host)));
             let mut map = HeaderMap::new();
             hosts.for_each(|(name, host)| _ = map.append(name, host));
-            assert_eq!(check(&Method::GET, Version::HTTP_2, &target, &map).is_ok(), is_right, "{map:?}");
+            assert_eq!(check(&Method::GET, Version::HTTP_2, &target, &map).is_ok(), is_valid, "{map:?}");
         }
     }
 }

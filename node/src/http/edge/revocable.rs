@@ -12,41 +12,41 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use crate::http::app::App;
-use crate::http::app::access::{Holder, REVALIDATION_INTERVAL};
+use crate::http::app::access::{ClientIdentity, REVALIDATION_INTERVAL};
 
 /// A body whose credentials are checked after each frame is produced. An event reaches a stream only after it
 /// was applied, so that check sees every revocation that precedes the event in the log.
-struct Revocable {
+struct RevocableBody {
     body: Body,
     app: Arc<App>,
-    holder: Holder,
+    credentials: ClientIdentity,
     /// Wakes an idle body for the next check.
     idle: Option<Pin<Box<Sleep>>>,
 }
 
-impl Revocable {
-    fn around(body: Body, app: &Arc<App>, holder: &Holder) -> Body {
-        Body::new(Self { body, app: Arc::clone(app), holder: holder.clone(), idle: None })
+impl RevocableBody {
+    fn wrap(body: Body, app: &Arc<App>, credentials: &ClientIdentity) -> Body {
+        Body::new(Self { body, app: Arc::clone(app), credentials: credentials.clone(), idle: None })
     }
 }
 
-/// Has `request` end with the token of `holder`: a write whose last byte comes afterwards is none.
-pub(super) fn bind_request(request: Request, app: &Arc<App>, holder: &Holder) -> Request {
+/// Aborts the body of `request` when `credentials` become invalid. A write whose last byte arrives after that is not applied.
+pub(super) fn bind_request(request: Request, app: &Arc<App>, credentials: &ClientIdentity) -> Request {
     if request.body().is_end_stream() {
         return request;
     }
-    request.map(|body| Revocable::around(body, app, holder))
+    request.map(|body| RevocableBody::wrap(body, app, credentials))
 }
 
-/// Has `response` end with the token of `holder`, unless it is there as a whole already.
-pub(super) fn bind_response(response: Response, app: &Arc<App>, holder: &Holder) -> Response {
+/// Aborts the body of `response` when `credentials` become invalid, unless the body is already complete.
+pub(super) fn bind_response(response: Response, app: &Arc<App>, credentials: &ClientIdentity) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
-    response.map(|body| Revocable::around(body, app, holder))
+    response.map(|body| RevocableBody::wrap(body, app, credentials))
 }
 
-impl HttpBody for Revocable {
+impl HttpBody for RevocableBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -61,7 +61,7 @@ impl HttpBody for Revocable {
             self.idle = None;
             cx.waker().wake_by_ref();
         }
-        match self.app.access.as_ref().map(|access| access.revalidate(&self.holder, self.app.store.get())) {
+        match self.app.access.as_ref().map(|access| access.revalidate(&self.credentials, self.app.store.get())) {
             // An error, because a regular end would make a partial body look complete.
             Some(Err(error)) => Poll::Ready(Some(Err(axum::Error::new(error)))),
             _ => frame,

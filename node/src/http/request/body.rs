@@ -1,4 +1,4 @@
-//! Bodies: received within their bounds, and what JSON in them is taken for.
+//! Receives request bodies within their limits, and parses JSON bodies.
 
 use std::time::Duration;
 
@@ -16,42 +16,40 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
 use crate::http::request::caller::Caller;
 
-/// Bytes of a JSON body; a name of 256 bytes takes at most six times that, escaped.
+/// Maximum size of a JSON body. A 256-byte name takes at most six times that when escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 64 * 1024;
 
-/// Memory for each byte of a body: as it was received, parsed, encoded as a command, and on its way to the
-/// leader.
+/// Number of copies of a body held in memory: as received, parsed, encoded as a command, and in transit to the leader.
 const BODY_COPIES: usize = 4;
 
-/// The body of a write, with the memory that it and the write take.
-pub(crate) struct Received {
-    /// All of it.
+/// Body of a write, with the memory reservation that covers the body and the write.
+pub(crate) struct ReceivedBody {
+    /// The complete body.
     pub(crate) bytes: Bytes,
-    /// To be kept until the write is done.
+    /// Must be held until the write completes.
     pub(crate) reservation: Reservation,
 }
 
-/// The whole body of a write, when it has at most `bytes_max`; more is not read, and neither is the body of a
-/// write that has no chance now.
+/// Receives the complete body of a write, reading at most `bytes_max` bytes. The body is not read at all if the write cannot currently be admitted.
 pub(crate) async fn receive(
     caller: &Caller,
     field: &str,
     headers: &HeaderMap,
     body: Body,
     bytes_max: usize,
-) -> Result<Received, Problem> {
+) -> Result<ReceivedBody, Problem> {
     let too_large = |bytes: &str| {
-        Problem::new(Code::BodyTooLarge, format!("{field}: {bytes} bytes, more than {bytes_max}"))
+        Problem::new(Code::BodyTooLarge, format!("{field}: {bytes} bytes; the limit is {bytes_max}"))
     };
-    let announced = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    if let Some(announced) = announced.filter(|announced| *announced > bytes_max as u64) {
-        return Err(too_large(&announced.to_string()));
+    let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    if let Some(content_length) = content_length.filter(|content_length| *content_length > bytes_max as u64) {
+        return Err(too_large(&content_length.to_string()));
     }
     let store = caller.store().await?;
-    store.expect_write()?;
+    store.precheck_write()?;
     let mut reservation = store.buffers.reserve(caller.name(), 0).await?;
     let mut body = Limited::new(body, bytes_max);
-    let mut pieces = Pieces::default();
+    let mut chunks = ChunkBuffer::default();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| match error {
             error if error.is::<LengthLimitError>() => too_large("too many"),
@@ -61,15 +59,15 @@ pub(crate) async fn receive(
             error if is_caused_by::<CredentialError>(&*error) => Problem::unauthenticated(error.to_string()),
             error => Problem::new(Code::InvalidBody, format!("{field}: {error}")),
         })?;
-        // Trailers are not asked for.
+        // Ignore trailers.
         let Ok(data) = frame.into_data() else { continue };
         store.buffers.grow(caller.name(), &mut reservation, data.len() * BODY_COPIES).await?;
-        pieces.push(data);
+        chunks.push(data);
     }
-    let bytes = pieces.into_bytes();
+    let bytes = chunks.into_bytes();
     // Before parsing, which is expensive even if the body is then rejected.
     caller.pace(Cost::of_bytes(bytes.len())).await?;
-    Ok(Received { bytes, reservation })
+    Ok(ReceivedBody { bytes, reservation })
 }
 
 /// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients always send it.
@@ -83,103 +81,101 @@ pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
     }
 }
 
-/// A body as JSON; an empty one is an object without fields.
+/// Receives a body and parses it as JSON. An empty body is treated as `{}`.
 pub(crate) async fn read<T: for<'a> Deserialize<'a>>(
     caller: &Caller,
     head: &RequestHead,
     body: Body,
 ) -> Result<T, Problem> {
     let received = receive(caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
-    parse(json_text(&received.bytes)?)
+    parse(strip_bom(&received.bytes)?)
 }
 
-/// As [`read`], of what has been received.
+/// Parses a body that has already been received, in the same way as [`read`].
 pub(crate) fn parse<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
     let body = if body.is_empty() { b"{}" } else { body };
     serde_json::from_slice(body).map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
 }
 
-/// A body piece by piece. A single piece stays as it came; several are put together at once: each would keep the
-/// buffer that it was read into, so that many small ones would take many times their length.
+/// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are copied together immediately, because each one pins its read buffer and many small chunks would use far more memory than their length.
 #[derive(Default)]
-struct Pieces {
-    /// The only one so far; empty when there are more.
+struct ChunkBuffer {
+    /// The only chunk so far. Empty once a second chunk has arrived.
     first: Bytes,
-    all: Vec<u8>,
+    joined: Vec<u8>,
 }
 
-impl Pieces {
-    fn push(&mut self, piece: Bytes) {
-        if self.all.is_empty() && self.first.is_empty() {
-            self.first = piece;
+impl ChunkBuffer {
+    fn push(&mut self, chunk: Bytes) {
+        if self.joined.is_empty() && self.first.is_empty() {
+            self.first = chunk;
             return;
         }
-        self.all.extend_from_slice(&std::mem::take(&mut self.first));
-        self.all.extend_from_slice(&piece);
+        self.joined.extend_from_slice(&std::mem::take(&mut self.first));
+        self.joined.extend_from_slice(&chunk);
     }
 
     fn into_bytes(self) -> Bytes {
-        if self.all.is_empty() { self.first } else { self.all.into() }
+        if self.joined.is_empty() { self.first } else { self.joined.into() }
     }
 }
 
-/// Refuses a body that its client takes for something else than JSON. One without a type is taken, and so is a form:
-/// `curl -d` says that of everything.
+/// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is the form type, which `curl -d` sends for any body.
 ///
 /// # Errors
-/// 415, naming the type.
+/// Returns a 415 problem that names the type.
 pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
     const FORM: &[u8] = b"application/x-www-form-urlencoded";
-    let Some(given) = headers.get(CONTENT_TYPE) else { return Ok(()) };
-    let media_type = given.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-    let is = |other: &[u8]| media_type.eq_ignore_ascii_case(other);
-    let is_derived =
+    let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(()) };
+    let media_type = content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+    let is_type = |other: &[u8]| media_type.eq_ignore_ascii_case(other);
+    let has_json_suffix =
         media_type.len() >= 5 && media_type[media_type.len() - 5..].eq_ignore_ascii_case(b"+json");
-    if media_type.is_empty() || is(b"application/json") || is(b"text/json") || is_derived || is(FORM) {
+    if media_type.is_empty() || is_type(b"application/json") || is_type(b"text/json") || has_json_suffix || is_type(FORM) {
         return Ok(());
     }
     let detail =
-        format!("Content-Type: {:?}; send application/json", String::from_utf8_lossy(given.as_bytes()));
+        format!("Content-Type: {:?} is not supported. Use application/json", String::from_utf8_lossy(content_type.as_bytes()));
     let accepted = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
     Err(Problem::new(Code::UnsupportedMediaType, detail).with_headers(accepted))
 }
 
-/// A body of JSON without the byte order mark that some editors put before it (RFC 8259, section 8.1).
+/// Strips the byte order mark that some editors add to JSON (RFC 8259, section 8.1).
 ///
 /// # Errors
-/// 400 for UTF-16, in which older PowerShells write files.
-pub(crate) fn json_text(body: &[u8]) -> Result<&[u8], Problem> {
+/// Returns 400 for UTF-16, which older versions of PowerShell write by default.
+pub(crate) fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(Problem::new(Code::InvalidBody, "body: UTF-16; send UTF-8"));
+        return Err(Problem::new(Code::InvalidBody, "body: UTF-16 is not supported. Use UTF-8"));
     }
     Ok(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body))
 }
 
-/// An integer in JSON, also when it is written `1.0`: JSON Schema makes no difference, and some languages write so.
+/// JSON integer that may also be written as `1.0`. JSON Schema treats both forms as equal, and some languages emit the latter.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(try_from = "Number", bound(deserialize = "T: TryFrom<i128>"))]
-pub(crate) struct Whole<T>(pub(crate) T);
+pub(crate) struct JsonInteger<T>(pub(crate) T);
 
-impl<T: TryFrom<i128>> TryFrom<Number> for Whole<T> {
+impl<T: TryFrom<i128>> TryFrom<Number> for JsonInteger<T> {
     type Error = String;
 
     fn try_from(number: Number) -> Result<Self, String> {
-        /// Up to here every integer has a floating-point number of its own.
+        /// Limit up to which an `f64` represents every integer exactly.
         const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
         let exact = |number: &f64| number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-        #[allow(clippy::cast_possible_truncation, reason = "it has no fraction, and fits")]
-        let whole = number.as_i128().or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
-        let fitting = whole.and_then(|whole| T::try_from(whole).ok());
-        fitting.map(Self).ok_or_else(|| format!("{number} is not an integer, or is out of range"))
+        #[allow(clippy::cast_possible_truncation, reason = "the number has no fractional part and is in range")]
+        let integer = number.as_i128().or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
+        let in_range = integer.and_then(|integer| T::try_from(integer).ok());
+        in_range.map(Self).ok_or_else(|| format!("{number} is not an integer, or is out of range"))
     }
 }
 
-/// A request's body took longer than `http.body_timeout`.
+/// Error for a request body that took longer than `http.body_timeout` to arrive.
 #[derive(Debug, thiserror::Error)]
-#[error("not complete within {0:?}")]
+#[error("not fully received within {0:?}")]
 pub(crate) struct BodyTimeout(pub(crate) Duration);
 
-/// Whether an `E` is behind it.
+/// Returns whether `error` or any of its sources is an `E`.
 fn is_caused_by<E: std::error::Error + 'static>(error: &(dyn std::error::Error + 'static)) -> bool {
     error.is::<E>() || error.source().is_some_and(is_caused_by::<E>)
 }
@@ -189,33 +185,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_of_many_pieces_take_little_more_than_their_bytes() {
-        let mut pieces = Pieces::default();
-        assert_eq!(Pieces::default().into_bytes(), "");
-        let whole: Bytes = (0..100_000).map(|number: u32| number.to_le_bytes()[0]).collect();
-        // Empty ones come too.
-        for piece in [0..0, 0..1, 1..1].into_iter().chain((1..whole.len()).map(|at| at..at + 1)) {
-            pieces.push(whole.slice(piece));
+    fn many_small_chunks_use_bounded_memory() {
+        let mut chunks = ChunkBuffer::default();
+        assert_eq!(ChunkBuffer::default().into_bytes(), "");
+        let body: Bytes = (0..100_000).map(|number: u32| number.to_le_bytes()[0]).collect();
+        // Include empty chunks.
+        for range in [0..0, 0..1, 1..1].into_iter().chain((1..body.len()).map(|at| at..at + 1)) {
+            chunks.push(body.slice(range));
         }
-        assert!(pieces.first.is_empty() && pieces.all.capacity() <= 2 * whole.len());
-        assert_eq!(pieces.into_bytes(), whole);
-        let mut single = Pieces::default();
-        single.push(whole.clone());
-        assert_eq!(single.into_bytes().as_ptr(), whole.as_ptr(), "it was copied");
+        assert!(chunks.first.is_empty() && chunks.joined.capacity() <= 2 * body.len());
+        assert_eq!(chunks.into_bytes(), body);
+        let mut single = ChunkBuffer::default();
+        single.push(body.clone());
+        assert_eq!(single.into_bytes().as_ptr(), body.as_ptr(), "a single chunk must not be copied");
     }
 
-    /// Each level would take room on the stack.
+    /// Each nesting level would use stack space.
     #[test]
-    fn a_body_that_is_nested_deeply_is_refused() {
+    fn rejects_deeply_nested_body() {
         let levels = JSON_BYTES_MAX / 2;
         let body = "[".repeat(levels) + &"]".repeat(levels);
-        let refused = parse::<serde_json::Value>(body.as_bytes()).unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidBody);
+        let problem = parse::<serde_json::Value>(body.as_bytes()).unwrap_err();
+        assert_eq!(problem.code(), Code::InvalidBody);
     }
 
     #[test]
-    fn integers_of_json() {
-        let read = |text: &str| serde_json::from_str::<Whole<i64>>(text).ok().map(|whole| whole.0);
+    fn parses_json_integers() {
+        let read = |text: &str| serde_json::from_str::<JsonInteger<i64>>(text).ok().map(|integer| integer.0);
         for (text, expected) in [
             ("1", Some(1)),
             ("-1.0", Some(-1)),
@@ -231,8 +227,8 @@ mod tests {
     }
 
     #[test]
-    fn types_of_json() {
-        let with = |given| HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(given))]);
+    fn accepts_only_json_content_types() {
+        let with = |content_type| HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))]);
         for good in [
             "application/json",
             "Application/JSON; charset=utf-8",

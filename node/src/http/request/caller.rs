@@ -10,8 +10,8 @@ use axum::http::request::Parts;
 use hearth_raft::{Principal, State, View};
 
 use crate::http::app::App;
-use crate::http::app::access::Holder;
-use crate::http::app::admission::Gate;
+use crate::http::app::access::ClientIdentity;
+use crate::http::app::admission::AdmissionGate;
 use crate::http::app::buffers::Reservation;
 use crate::http::app::pacer::{BulkPermit, Cost};
 use crate::http::problem::{Code, Problem};
@@ -19,7 +19,7 @@ use crate::http::problem::{Code, Problem};
 /// The client of one request. It has no principal if authentication is disabled.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
-    holder: Option<Holder>,
+    credentials: Option<ClientIdentity>,
     /// Set when the request turns out to be a bulk request.
     bulk: OnceLock<BulkPermit>,
 }
@@ -29,18 +29,18 @@ impl FromRequestParts<Arc<App>> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
         match parts.extensions.remove() {
-            // Fail closed if a route was declared open by mistake.
+            // Fail closed if a route was declared public by mistake.
             None if app.access.is_some() => {
                 Err(Problem::new(Code::Internal, "the request was not authenticated"))
             }
-            holder => Ok(Self { app: Arc::clone(app), holder, bulk: OnceLock::new() }),
+            credentials => Ok(Self { app: Arc::clone(app), credentials, bulk: OnceLock::new() }),
         }
     }
 }
 
 impl Caller {
     pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.holder.as_ref().map(|holder| &*holder.principal)
+        self.credentials.as_ref().map(|holder| &*holder.principal)
     }
 
     /// Returns the name of the principal.
@@ -49,15 +49,15 @@ impl Caller {
     }
 
     /// Returns the store, or 503 if it does not open in time.
-    pub(crate) async fn store(&self) -> Result<&Gate, Problem> {
+    pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
         self.app.store().await
     }
 
     /// Fails with 401 if this node knows that the credentials are no longer valid.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
-        let (Some(holder), Some(access)) = (&self.holder, &self.app.access) else { return Ok(()) };
+        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else { return Ok(()) };
         access
-            .revalidate(holder, self.app.store.get())
+            .revalidate(credentials, self.app.store.get())
             .map_err(|error| Problem::unauthenticated(error.to_string()))
     }
 
@@ -70,16 +70,16 @@ impl Caller {
         self.revalidate()
     }
 
-    /// Fails with 403 unless the principal may use all `keys`. Each comes with the name of its field.
+    /// Fails with 403 unless the principal may access all `keys`. Each key is paired with its field name.
     pub(crate) fn check<'a, F: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = (F, &'a str)>,
     ) -> Result<(), Problem> {
-        let (Some(holder), Some(access)) = (&self.holder, &self.app.access) else { return Ok(()) };
-        if holder.grant.prefixes.is_empty() {
+        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else { return Ok(()) };
+        if credentials.grant.prefixes.is_empty() {
             return Ok(());
         }
-        keys.into_iter().try_for_each(|(field, key)| access.check_start(holder, field.as_ref(), key))
+        keys.into_iter().try_for_each(|(field, key)| access.check_prefix(credentials, field.as_ref(), key))
     }
 
     /// Returns whether the principal may use a session that `owner` opened.
@@ -96,7 +96,7 @@ impl Caller {
     /// Returns a local view, at `revision` or later, in which the credentials are valid.
     pub(crate) async fn view_from(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
-        let view = store.view_from(store.own_view(), revision).await?;
+        let view = store.view_at_least(store.unchecked_view(), revision).await?;
         self.revalidate().map(|()| view)
     }
 

@@ -1,64 +1,63 @@
-//! Conditions on the entity tag of a key or a list, its revision in quotes (RFC 9110, section 13).
+//! Preconditions on the entity tag of a key or list, which is its quoted revision (RFC 9110, section 13).
 
 use std::fmt::Write;
 
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::BytesMut;
-use hearth_raft::{Expect, FENCES_MAX, Fence};
+use hearth_raft::{Precondition, FENCES_MAX, Fence};
 use utoipa::IntoParams;
 
 use crate::http::problem::{Code, Problem};
-use crate::http::request::path::{checked_lock, percent_decoded};
+use crate::http::request::path::{validate_lock_name, percent_decode};
 
-/// The longest revision, in quotes.
+/// Maximum length of a quoted revision.
 const ETAG_BYTES_MAX: usize = 22;
-/// A lock that must be held, and its token.
+/// Header that names a lock that must be held, and its fencing token.
 const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 pub(super) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
-/// Entity tags that one header may list.
+/// Maximum number of entity tags in one header.
 const TAGS_MAX: usize = 64;
 
-/// The conditions of a read, as [`OfRead`] reads them.
+/// OpenAPI description of the headers that [`ReadPreconditions`] parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "says what is accepted; several header lines count as one")]
+#[allow(dead_code, reason = "only documents the headers; the parser combines repeated header lines")]
 pub(crate) struct ReadConditions {
-    /// Answer only if one of these ETags is the current one, like `"5"`; with `*` if there is any.
+    /// Succeed only if the current ETag is one of these, such as `"5"`. `*` matches any existing resource.
     #[param(rename = "If-Match", pattern = r#"^(\*|(W/)?"[!#-~]*"( ?, ?(W/)?"[!#-~]*"){0,63})$"#)]
     if_match: Option<String>,
-    /// ETags that the client has, like `"5"`, or `*`: the answer is 304 when the current one is among them.
+    /// Return 304 if the current ETag is one of these, such as `"5"`. `*` matches any existing resource.
     #[param(rename = "If-None-Match", pattern = r#"^(\*|(W/)?"[!#-~]*"( ?, ?(W/)?"[!#-~]*"){0,63})$"#)]
     if_none_match: Option<String>,
 }
 
-/// The conditions of a write, as [`of_write`] reads them.
+/// OpenAPI description of the headers that [`write_preconditions`] parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "says what is accepted; several header lines count as one")]
+#[allow(dead_code, reason = "only documents the headers; the parser combines repeated header lines")]
 pub(crate) struct WriteConditions {
-    /// Write only if the key has one of these ETags, like `"5"`; with `*` if it exists.
+    /// Write only if the key has one of these ETags, such as `"5"`. With `*`, write only if the key exists.
     #[param(rename = "If-Match", pattern = r#"^(\*|(W/)?"[!#-~]*"( ?, ?(W/)?"[!#-~]*"){0,63})$"#)]
     if_match: Option<String>,
-    /// Write only if the key has none of these ETags; with `*` if it does not exist.
+    /// Write only if the key has none of these ETags. With `*`, write only if the key does not exist.
     #[param(rename = "If-None-Match", pattern = r#"^(\*|(W/)?"[!#-~]*"( ?, ?(W/)?"[!#-~]*"){0,63})$"#)]
     if_none_match: Option<String>,
 }
 
-/// The conditions that an operation reads. A request with another one is refused: ignored, a write would overwrite what
-/// its client wanted to keep.
+/// Precondition headers that an operation supports. A request with any other is rejected, because ignoring it could overwrite data that the client meant to protect.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Honoured {
+pub(crate) struct SupportedPreconditions {
     if_match: bool,
     if_none_match: bool,
     if_fence: bool,
     idempotency_key: bool,
 }
 
-impl Honoured {
-    /// Of an operation that has these headers as parameters.
-    pub(crate) fn among(has: impl Fn(&str) -> bool) -> Self {
+impl SupportedPreconditions {
+    /// Builds the set from a predicate that reports whether the operation declares a header.
+    pub(crate) fn from_declared(has: impl Fn(&str) -> bool) -> Self {
         Self {
             if_match: has("If-Match"),
             if_none_match: has("If-None-Match"),
@@ -67,196 +66,197 @@ impl Honoured {
         }
     }
 
+    /// Rejects a request that has an unsupported precondition header.
+    ///
     /// # Errors
-    /// 400, naming the header.
+    /// Returns a 400 problem that names the header.
     pub(crate) fn check(self, method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
-        let wrong = |what: &'static str| Err(Problem::new(Code::InvalidHeader, what));
+        let reject = |detail: &'static str| Err(Problem::new(Code::InvalidHeader, detail));
         if !self.if_match && headers.contains_key(IF_MATCH) {
-            return wrong("If-Match: not taken here; nothing was done");
+            return reject("If-Match: not supported by this route. The request was not applied");
         }
         if !self.if_fence && headers.contains_key(IF_FENCE) {
-            return wrong("If-Fence: not taken here; nothing was done");
+            return reject("If-Fence: not supported by this route. The request was not applied");
         }
-        // What has no ETag is none of those that the reader has.
+        // A read can ignore `If-None-Match`: a resource without an ETag matches none of the client's tags.
         if method.is_safe() {
             return Ok(());
         }
         if !self.if_none_match && headers.contains_key(IF_NONE_MATCH) {
-            return wrong("If-None-Match: not taken here; nothing was done");
+            return reject("If-None-Match: not supported by this route. The request was not applied");
         }
         if !self.idempotency_key
             && (headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(IDEMPOTENCY_KEY_AGE))
         {
-            return wrong("Idempotency-Key: this route does not deduplicate requests. Remove the header");
+            return reject("Idempotency-Key: this route does not deduplicate requests. Remove the header");
         }
-        // RFC 9110, section 13.1.4: If-Match says the same more exactly.
+        // RFC 9110, section 13.1.4: If-Match is more precise and takes precedence.
         if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
-            return wrong(
-                "If-Unmodified-Since: no date of a change is kept; use If-Match where there is an ETag",
+            return reject(
+                "If-Unmodified-Since: modification times are not stored. Use If-Match with an ETag instead",
             );
         }
         Ok(())
     }
 }
 
-/// What the conditions of a read come to.
+/// Result of evaluating the preconditions of a read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Reading {
-    /// The client gets what it asks for.
+pub(crate) enum PreconditionResult {
+    /// Send the resource.
     Send,
-    /// It has that already.
+    /// The client already has the current revision.
     NotModified,
-    /// It wants another revision than there is.
+    /// The client requires a revision other than the current one.
     Failed,
 }
 
-/// What `If-Match` or `If-None-Match` lists.
-enum Tags {
-    /// `*`: whatever there is.
+/// Parsed value of `If-Match` or `If-None-Match`.
+enum EntityTags {
+    /// `*`, which matches any existing resource.
     Any,
-    /// Revisions; `true` for a weak tag. Tags that are no revisions are left out: they match nothing.
-    These(Vec<(u64, bool)>),
+    /// Revisions, each with `true` if its tag is weak. Tags that are not revisions never match and are omitted.
+    List(Vec<(u64, bool)>),
 }
 
-/// A revision as an entity tag.
+/// Formats a revision as an entity tag.
 pub(crate) fn etag(revision: u64) -> HeaderValue {
-    // One piece of memory: every answer about a key has one.
+    // Use a single allocation, because every response for a key has an ETag.
     let mut text = BytesMut::with_capacity(ETAG_BYTES_MAX);
     match write!(text, "\"{revision}\"").map(|()| HeaderValue::from_maybe_shared(text.freeze())) {
         Ok(Ok(etag)) => etag,
-        // It is digits between quotes.
+        // Unreachable: quoted digits are a valid header value.
         _ => HeaderValue::from(revision),
     }
 }
 
 /// Returns the write preconditions from `If-Match` and `If-None-Match`.
-pub(crate) fn of_write(headers: &HeaderMap) -> Result<Vec<Expect>, Problem> {
+pub(crate) fn write_preconditions(headers: &HeaderMap) -> Result<Vec<Precondition>, Problem> {
     let mut only_if = Vec::new();
-    match tags(headers, &IF_MATCH)? {
+    match parse_tags(headers, &IF_MATCH)? {
         None => {}
-        Some(Tags::Any) => only_if.push(Expect::Exists),
-        Some(Tags::These(tags)) => {
-            // Compared strongly: a weak tag never matches.
+        Some(EntityTags::Any) => only_if.push(Precondition::Exists),
+        Some(EntityTags::List(tags)) => {
+            // Strong comparison: a weak tag never matches.
             let strong = tags.into_iter().filter(|(_, weak)| !weak);
-            only_if.push(Expect::Revisions(strong.map(|(revision, _)| revision).collect()));
+            only_if.push(Precondition::Revisions(strong.map(|(revision, _)| revision).collect()));
         }
     }
-    match tags(headers, &IF_NONE_MATCH)? {
+    match parse_tags(headers, &IF_NONE_MATCH)? {
         None => {}
-        Some(Tags::Any) => only_if.push(Expect::Absent),
-        Some(Tags::These(tags)) => {
-            only_if.push(Expect::NotRevisions(tags.into_iter().map(|(revision, _)| revision).collect()));
+        Some(EntityTags::Any) => only_if.push(Precondition::Absent),
+        Some(EntityTags::List(tags)) => {
+            only_if.push(Precondition::NotRevisions(tags.into_iter().map(|(revision, _)| revision).collect()));
         }
     }
     Ok(only_if)
 }
 
-/// The locks that `If-Fence` names, and their tokens.
+/// Parses the locks and fencing tokens in `If-Fence`.
 pub(crate) fn fences(headers: &HeaderMap) -> Result<Vec<Fence>, Problem> {
     let fences = headers.get_all(IF_FENCE);
     if fences.iter().nth(FENCES_MAX).is_some() {
-        return Err(Problem::new(Code::InvalidHeader, format!("If-Fence: more than {FENCES_MAX}")));
+        return Err(Problem::new(Code::InvalidHeader, format!("If-Fence: too many fences; the limit is {FENCES_MAX}")));
     }
-    fences.iter().map(lock_and_token).collect()
+    fences.iter().map(parse_fence).collect()
 }
 
-/// The lock and token in `name/token`.
-fn lock_and_token(fence: &HeaderValue) -> Result<Fence, Problem> {
-    let wrong = || {
-        let detail = "If-Fence: not the name of a lock, percent-encoded, and a token, like jobs/17";
+/// Parses a fence of the form `name/token`.
+fn parse_fence(fence: &HeaderValue) -> Result<Fence, Problem> {
+    let malformed = || {
+        let detail = "If-Fence: expected a percent-encoded lock name and a fencing token, such as jobs/17";
         Problem::new(Code::InvalidHeader, detail)
     };
-    let (name, token) = fence.to_str().ok().and_then(|fence| fence.rsplit_once('/')).ok_or_else(wrong)?;
+    let (name, token) = fence.to_str().ok().and_then(|fence| fence.rsplit_once('/')).ok_or_else(malformed)?;
     let digits = Some(token).filter(|token| token.bytes().all(|byte| byte.is_ascii_digit()));
-    let token = digits.and_then(|token| token.parse().ok()).ok_or_else(wrong)?;
-    let name = percent_decoded("If-Fence", Code::InvalidHeader, name)?.into_owned();
-    Ok(Fence { lock: checked_lock("If-Fence", name)?, token })
+    let token = digits.and_then(|token| token.parse().ok()).ok_or_else(malformed)?;
+    let name = percent_decode("If-Fence", Code::InvalidHeader, name)?.into_owned();
+    Ok(Fence { lock: validate_lock_name("If-Fence", name)?, token })
 }
 
-/// The conditions of a read.
-pub(crate) struct OfRead {
-    if_match: Option<Tags>,
-    if_none_match: Option<Tags>,
+/// Preconditions of a read.
+pub(crate) struct ReadPreconditions {
+    if_match: Option<EntityTags>,
+    if_none_match: Option<EntityTags>,
 }
 
-impl OfRead {
-    /// From `If-Match` and `If-None-Match`.
+impl ReadPreconditions {
+    /// Parses `If-Match` and `If-None-Match`.
     pub(crate) fn new(headers: &HeaderMap) -> Result<Self, Problem> {
-        Ok(Self { if_match: tags(headers, &IF_MATCH)?, if_none_match: tags(headers, &IF_NONE_MATCH)? })
+        Ok(Self { if_match: parse_tags(headers, &IF_MATCH)?, if_none_match: parse_tags(headers, &IF_NONE_MATCH)? })
     }
 
-    /// What they come to when `revision` is there.
-    pub(crate) fn reading(&self, revision: Option<u64>) -> Reading {
-        let is_wanted = match &self.if_match {
+    /// Evaluates the preconditions against the current `revision`, which is `None` if the resource does not exist.
+    pub(crate) fn evaluate(&self, revision: Option<u64>) -> PreconditionResult {
+        let if_match_holds = match &self.if_match {
             None => true,
-            Some(Tags::Any) => revision.is_some(),
-            // Compared strongly: a weak tag never matches.
-            Some(Tags::These(tags)) => tags.iter().any(|(tag, weak)| Some(*tag) == revision && !weak),
+            Some(EntityTags::Any) => revision.is_some(),
+            // Strong comparison: a weak tag never matches.
+            Some(EntityTags::List(tags)) => tags.iter().any(|(tag, weak)| Some(*tag) == revision && !weak),
         };
-        let is_there = match &self.if_none_match {
+        let is_cached = match &self.if_none_match {
             None => false,
-            Some(Tags::Any) => revision.is_some(),
-            Some(Tags::These(tags)) => tags.iter().any(|(tag, _)| Some(*tag) == revision),
+            Some(EntityTags::Any) => revision.is_some(),
+            Some(EntityTags::List(tags)) => tags.iter().any(|(tag, _)| Some(*tag) == revision),
         };
-        match (is_wanted, is_there) {
-            (false, _) => Reading::Failed,
-            (true, true) => Reading::NotModified,
-            (true, false) => Reading::Send,
+        match (if_match_holds, is_cached) {
+            (false, _) => PreconditionResult::Failed,
+            (true, true) => PreconditionResult::NotModified,
+            (true, false) => PreconditionResult::Send,
         }
     }
 }
 
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
-    let mut given = headers.get_all(name).iter().peekable();
-    if given.peek().is_none() {
+fn parse_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, Problem> {
+    let mut lines = headers.get_all(name).iter().peekable();
+    if lines.peek().is_none() {
         return Ok(None);
     }
-    let wrong = |what: &str| Problem::new(Code::InvalidHeader, format!("{name}: {what}"));
+    let invalid = |reason: &str| Problem::new(Code::InvalidHeader, format!("{name}: {reason}"));
     let mut tags = Vec::new();
     let mut count = 0;
-    for line in given {
+    for line in lines {
         let mut rest = line.as_bytes().trim_ascii();
         if rest == b"*" {
-            return Ok(Some(Tags::Any));
+            return Ok(Some(EntityTags::Any));
         }
-        while let Some(more) = next_of_list(rest) {
+        while let Some(element) = skip_separators(rest) {
             count += 1;
             if count > TAGS_MAX {
-                return Err(wrong(&format!("more than {TAGS_MAX} entity tags")));
+                return Err(invalid(&format!("too many entity tags; the limit is {TAGS_MAX}")));
             }
-            let Some((inner, is_weak, behind)) = entity_tag(more) else {
-                let tag = String::from_utf8_lossy(more);
-                return Err(wrong(&format!("{tag} is not an entity tag in quotes, like \"5\"")));
+            let Some((inner, is_weak, remainder)) = parse_entity_tag(element) else {
+                let tag = String::from_utf8_lossy(element);
+                return Err(invalid(&format!("{tag} is not a quoted entity tag, such as \"5\"")));
             };
-            // "05" is another tag than "5".
+            // "05" and "5" are different tags.
             let revision = std::str::from_utf8(inner)
                 .ok()
                 .and_then(|inner| inner.parse().ok().filter(|revision: &u64| revision.to_string() == inner));
             tags.extend(revision.map(|revision| (revision, is_weak)));
-            rest = behind;
+            rest = remainder;
         }
     }
     if count == 0 {
-        return Err(wrong("empty"));
+        return Err(invalid("must not be empty"));
     }
-    Ok(Some(Tags::These(tags)))
+    Ok(Some(EntityTags::List(tags)))
 }
 
-/// What follows the commas and spaces between two members of a list, when there is anything.
-fn next_of_list(text: &[u8]) -> Option<&[u8]> {
-    let begin = text.iter().position(|byte| !matches!(byte, b',' | b' ' | b'\t'))?;
-    Some(&text[begin..])
+/// Skips the commas and whitespace between list elements. Returns `None` at the end of the list.
+fn skip_separators(text: &[u8]) -> Option<&[u8]> {
+    let start = text.iter().position(|byte| !matches!(byte, b',' | b' ' | b'\t'))?;
+    Some(&text[start..])
 }
 
-/// What is in the quotes of the entity tag that `text` begins with, whether it is weak, and what follows. A comma in the
-/// quotes belongs to the tag (RFC 9110, section 8.8.3).
-fn entity_tag(text: &[u8]) -> Option<(&[u8], bool, &[u8])> {
+/// Parses the entity tag at the start of `text`. Returns its unquoted value, whether it is weak, and the remaining input. A comma inside the quotes is part of the tag (RFC 9110, section 8.8.3).
+fn parse_entity_tag(text: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     let weak = text.strip_prefix(b"W/");
     let quoted = weak.unwrap_or(text).strip_prefix(b"\"")?;
     let end = quoted.iter().position(|byte| *byte == b'"')?;
-    let (inner, behind) = (&quoted[..end], quoted[end + 1..].trim_ascii_start());
+    let (inner, remainder) = (&quoted[..end], quoted[end + 1..].trim_ascii_start());
     let is_tag = inner.iter().all(|byte| *byte > b' ' && *byte != 0x7f);
-    (is_tag && (behind.is_empty() || behind[0] == b',')).then_some((inner, weak.is_some(), behind))
+    (is_tag && (remainder.is_empty() || remainder[0] == b',')).then_some((inner, weak.is_some(), remainder))
 }
 
 #[cfg(test)]
@@ -273,82 +273,82 @@ mod tests {
     }
 
     #[test]
-    fn of_writes() {
+    fn parses_write_preconditions() {
         let cases = [
             (vec![], Ok(vec![])),
-            (vec![(IF_MATCH, "\"5\"")], Ok(vec![Expect::Revisions(vec![5])])),
-            (vec![(IF_MATCH, "\"5\", \"7\" ,\"x\",\"05\"")], Ok(vec![Expect::Revisions(vec![5, 7])])),
-            (vec![(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")], Ok(vec![Expect::Revisions(vec![5, 6])])),
-            (vec![(IF_MATCH, "W/\"5\"")], Ok(vec![Expect::Revisions(vec![])])),
-            (vec![(IF_MATCH, "\"a,5\", ,\"6\"")], Ok(vec![Expect::Revisions(vec![6])])),
-            (vec![(IF_MATCH, "\"a, \"5\"")], Err("is not an entity tag")),
-            (vec![(IF_MATCH, "\"5\"\"6\"")], Err("is not an entity tag")),
-            (vec![(IF_MATCH, "*")], Ok(vec![Expect::Exists])),
-            (vec![(IF_NONE_MATCH, "*")], Ok(vec![Expect::Absent])),
-            (vec![(IF_NONE_MATCH, "W/\"5\"")], Ok(vec![Expect::NotRevisions(vec![5])])),
+            (vec![(IF_MATCH, "\"5\"")], Ok(vec![Precondition::Revisions(vec![5])])),
+            (vec![(IF_MATCH, "\"5\", \"7\" ,\"x\",\"05\"")], Ok(vec![Precondition::Revisions(vec![5, 7])])),
+            (vec![(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")], Ok(vec![Precondition::Revisions(vec![5, 6])])),
+            (vec![(IF_MATCH, "W/\"5\"")], Ok(vec![Precondition::Revisions(vec![])])),
+            (vec![(IF_MATCH, "\"a,5\", ,\"6\"")], Ok(vec![Precondition::Revisions(vec![6])])),
+            (vec![(IF_MATCH, "\"a, \"5\"")], Err("is not a quoted entity tag")),
+            (vec![(IF_MATCH, "\"5\"\"6\"")], Err("is not a quoted entity tag")),
+            (vec![(IF_MATCH, "*")], Ok(vec![Precondition::Exists])),
+            (vec![(IF_NONE_MATCH, "*")], Ok(vec![Precondition::Absent])),
+            (vec![(IF_NONE_MATCH, "W/\"5\"")], Ok(vec![Precondition::NotRevisions(vec![5])])),
             (
                 vec![(IF_MATCH, "*"), (IF_NONE_MATCH, "\"5\"")],
-                Ok(vec![Expect::Exists, Expect::NotRevisions(vec![5])]),
+                Ok(vec![Precondition::Exists, Precondition::NotRevisions(vec![5])]),
             ),
-            (vec![(IF_MATCH, "5")], Err("if-match: 5 is not an entity tag in quotes, like")),
-            (vec![(IF_MATCH, "")], Err("if-match: empty")),
-            (vec![(IF_NONE_MATCH, "\"")], Err("is not an entity tag in quotes, like")),
+            (vec![(IF_MATCH, "5")], Err("if-match: 5 is not a quoted entity tag, such as")),
+            (vec![(IF_MATCH, "")], Err("if-match: must not be empty")),
+            (vec![(IF_NONE_MATCH, "\"")], Err("is not a quoted entity tag, such as")),
         ];
-        for (given, expected) in cases {
-            match (of_write(&headers(&given)), expected) {
-                (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{given:?}"),
+        for (input, expected) in cases {
+            match (write_preconditions(&headers(&input)), expected) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{input:?}"),
                 (Err(problem), Err(expected)) => {
-                    assert!(format!("{problem:?}").contains(expected), "{given:?}: {problem:?}");
+                    assert!(format!("{problem:?}").contains(expected), "{input:?}: {problem:?}");
                 }
-                (got, _) => panic!("{given:?}: {got:?}"),
+                (actual, _) => panic!("{input:?}: {actual:?}"),
             }
         }
         let many = HeaderValue::try_from(vec!["\"1\""; 65].join(",")).unwrap();
         let headers = HeaderMap::from_iter([(IF_MATCH, many)]);
-        assert!(format!("{:?}", of_write(&headers).unwrap_err()).contains("more than 64 entity tags"));
+        assert!(format!("{:?}", write_preconditions(&headers).unwrap_err()).contains("too many entity tags; the limit is 64"));
     }
 
     #[test]
-    fn of_reads() {
-        for (given, expected) in [
-            (vec![], Reading::Send),
-            (vec![(IF_NONE_MATCH, "\"5\"")], Reading::NotModified),
-            (vec![(IF_NONE_MATCH, "\"4\", W/\"5\"")], Reading::NotModified),
-            (vec![(IF_NONE_MATCH, "*")], Reading::NotModified),
-            (vec![(IF_NONE_MATCH, "\"4\"")], Reading::Send),
-            (vec![(IF_NONE_MATCH, "\"abc\"")], Reading::Send),
-            (vec![(IF_MATCH, "\"4\", \"5\"")], Reading::Send),
-            (vec![(IF_MATCH, "*")], Reading::Send),
-            (vec![(IF_MATCH, "\"4\"")], Reading::Failed),
-            (vec![(IF_MATCH, "W/\"5\"")], Reading::Failed),
+    fn evaluates_read_preconditions() {
+        for (input, expected) in [
+            (vec![], PreconditionResult::Send),
+            (vec![(IF_NONE_MATCH, "\"5\"")], PreconditionResult::NotModified),
+            (vec![(IF_NONE_MATCH, "\"4\", W/\"5\"")], PreconditionResult::NotModified),
+            (vec![(IF_NONE_MATCH, "*")], PreconditionResult::NotModified),
+            (vec![(IF_NONE_MATCH, "\"4\"")], PreconditionResult::Send),
+            (vec![(IF_NONE_MATCH, "\"abc\"")], PreconditionResult::Send),
+            (vec![(IF_MATCH, "\"4\", \"5\"")], PreconditionResult::Send),
+            (vec![(IF_MATCH, "*")], PreconditionResult::Send),
+            (vec![(IF_MATCH, "\"4\"")], PreconditionResult::Failed),
+            (vec![(IF_MATCH, "W/\"5\"")], PreconditionResult::Failed),
             // RFC 9110, section 13.2.2: If-Match comes first.
-            (vec![(IF_MATCH, "\"4\""), (IF_NONE_MATCH, "\"5\"")], Reading::Failed),
-            (vec![(IF_MATCH, "\"5\""), (IF_NONE_MATCH, "\"5\"")], Reading::NotModified),
+            (vec![(IF_MATCH, "\"4\""), (IF_NONE_MATCH, "\"5\"")], PreconditionResult::Failed),
+            (vec![(IF_MATCH, "\"5\""), (IF_NONE_MATCH, "\"5\"")], PreconditionResult::NotModified),
         ] {
-            assert_eq!(OfRead::new(&headers(&given)).unwrap().reading(Some(5)), expected, "{given:?}");
+            assert_eq!(ReadPreconditions::new(&headers(&input)).unwrap().evaluate(Some(5)), expected, "{input:?}");
         }
-        assert_eq!(OfRead::new(&headers(&[(IF_MATCH, "*")])).unwrap().reading(None), Reading::Failed);
-        assert_eq!(OfRead::new(&headers(&[(IF_NONE_MATCH, "*")])).unwrap().reading(None), Reading::Send);
+        assert_eq!(ReadPreconditions::new(&headers(&[(IF_MATCH, "*")])).unwrap().evaluate(None), PreconditionResult::Failed);
+        assert_eq!(ReadPreconditions::new(&headers(&[(IF_NONE_MATCH, "*")])).unwrap().evaluate(None), PreconditionResult::Send);
     }
 
     #[test]
-    fn what_an_operation_does_not_read_is_refused() {
-        let (none, both) = (Honoured::among(|_| false), Honoured::among(|_| true));
-        for (method, name, refused) in [
+    fn rejects_unsupported_preconditions() {
+        let (none, all) = (SupportedPreconditions::from_declared(|_| false), SupportedPreconditions::from_declared(|_| true));
+        for (method, name, is_rejected) in [
             (Method::GET, IF_MATCH, true),
             (Method::GET, IF_NONE_MATCH, false),
             (Method::GET, IF_UNMODIFIED_SINCE, false),
             (Method::DELETE, IF_MATCH, true),
             (Method::PUT, IF_NONE_MATCH, true),
         ] {
-            let given = headers(&[(name.clone(), "\"5\"")]);
-            assert_eq!(none.check(&method, &given).is_err(), refused, "{method} {name}");
-            both.check(&method, &given).unwrap();
+            let input = headers(&[(name.clone(), "\"5\"")]);
+            assert_eq!(none.check(&method, &input).is_err(), is_rejected, "{method} {name}");
+            all.check(&method, &input).unwrap();
         }
         let date = headers(&[(IF_UNMODIFIED_SINCE, "x")]);
-        assert!(both.check(&Method::PUT, &date).is_err());
+        assert!(all.check(&Method::PUT, &date).is_err());
         let with_tag = headers(&[(IF_UNMODIFIED_SINCE, "x"), (IF_MATCH, "\"5\"")]);
-        both.check(&Method::PUT, &with_tag).unwrap();
+        all.check(&Method::PUT, &with_tag).unwrap();
         assert!(none.check(&Method::PUT, &with_tag).is_err());
     }
 }

@@ -1,5 +1,4 @@
-//! Questions about the nodes themselves, not about the store. Any node answers them for any member: it asks that one
-//! over the peer port, so that a client needs to reach a single node, and gets the others' reasons when they are silent.
+//! Requests about individual nodes rather than the store. Any node can serve them for any member by forwarding them over the peer port. A client therefore needs to reach only one node, and is told why if another member does not respond.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::http::problem::Problem;
 use crate::http::request::parameters::{Parameters, invalid};
 
 impl App {
-    /// The names of all members; of this node alone until its store is open.
+    /// Returns the names of all members, or only this node's name until the store is open.
     pub(crate) fn member_names(&self) -> Vec<String> {
         let members = self.store.get().map(|store| store.member_names()).unwrap_or_default();
         let mut names: Vec<String> = members.into_iter().map(|(_, name)| name).collect();
@@ -21,30 +20,30 @@ impl App {
         names
     }
 
-    /// The member that is named by the parameter `node`, if any is.
-    pub(crate) fn chosen_member(&self, given: &Parameters) -> Result<Option<String>, Problem> {
-        let Some(name) = given.get("node") else { return Ok(None) };
+    /// Returns the member that the `node` parameter names, if it is present.
+    pub(crate) fn selected_member(&self, parameters: &Parameters) -> Result<Option<String>, Problem> {
+        let Some(name) = parameters.get("node") else { return Ok(None) };
         let names = self.member_names();
         if names.iter().any(|known| known == name) {
             return Ok(Some(name.to_owned()));
         }
-        Err(invalid(format!("node: {name:?} is not among the members: {}", names.join(", "))))
+        Err(invalid(format!("node: {name:?} is not a member. The members are: {}", names.join(", "))))
     }
 
-    /// Asks another member. `topic` is a word that [`answer_member`](crate::http::endpoints::answer_member) knows.
+    /// Sends an RPC to another member. `topic` must be one that [`handle_member_request`](crate::http::endpoints::handle_member_request) handles.
     ///
     /// # Errors
-    /// Why there is no answer, as a phrase.
-    pub(crate) async fn ask_member(
+    /// Returns a message that describes the failure.
+    pub(crate) async fn call_member(
         &self,
         name: &str,
         topic: &str,
-        question: Bytes,
+        request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, String> {
-        let store = self.store.get().ok_or("this node is starting, and does not know the others yet")?;
+        let store = self.store.get().ok_or("this node is starting and does not know the other members yet")?;
         let members = store.member_names();
-        let (id, _) = members.iter().find(|(_, known)| known == name).ok_or("it is no member any more")?;
-        store.ask(*id, topic, question, timeout).await
+        let (id, _) = members.iter().find(|(_, known)| known == name).ok_or("the node is no longer a member")?;
+        store.query_member(*id, topic, request, timeout).await
     }
 }

@@ -1,4 +1,4 @@
-//! What a request asks: read once, bounded, and refused with the name of what is wrong.
+//! Request parsing and validation. Input is read once and checked against its limits, and errors name the invalid field.
 
 pub(crate) mod body;
 pub(crate) mod caller;
@@ -18,23 +18,23 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 
-/// A request but for its body. Taken out of the request: axum's own extractors copy.
+/// URI and headers of a request. They are moved out of the request, whereas axum's own extractors clone them.
 pub(crate) struct RequestHead {
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
-    /// The client sent it then at the earliest.
+    /// Earliest time at which the client may have sent the request.
     pub(crate) sent: Instant,
 }
 
-/// On a request that may have waited to be read: when it can have been sent.
+/// Request extension with the earliest possible send time. Present if the request may have waited to be read.
 #[derive(Clone, Copy)]
-pub(crate) struct SentBefore(pub(crate) Instant);
+pub(crate) struct EarliestSendTime(pub(crate) Instant);
 
 impl<S: Sync> FromRequestParts<S> for RequestHead {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let sent = parts.extensions.get().map_or_else(Instant::now, |SentBefore(sent)| *sent);
+        let sent = parts.extensions.get().map_or_else(Instant::now, |EarliestSendTime(sent)| *sent);
         Ok(Self { uri: std::mem::take(&mut parts.uri), headers: std::mem::take(&mut parts.headers), sent })
     }
 }

@@ -1,7 +1,6 @@
-//! One operation of a transaction or of a batch, as a client writes it.
+//! Wire format of one operation in a transaction or batch.
 //!
-//! serde reads an object whose kind is told by a field into memory first, whatever is in it, and looks at it then: a long list in
-//! there would take many times the bytes of the body. Here each field has its type at once.
+//! serde buffers an internally tagged enum in full before inspecting it, so a long array inside one would use many times the size of the body. The flat struct here parses each field directly into its type.
 
 use std::fmt;
 
@@ -12,56 +11,58 @@ use bytes::Bytes;
 use serde::de::{Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::http::request::body::Whole;
+use crate::http::request::body::JsonInteger;
 
-/// All that any operation has. Whoever makes one of it takes its fields out; none may be left.
+/// Union of the fields of all operations. The caller takes the fields that its operation uses, and any left over are an error.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Fields {
-    /// What it does.
+pub(crate) struct OperationFields {
+    /// Name of the operation.
     pub(crate) op: String,
     key: Option<String>,
     name: Option<String>,
-    #[serde(default, deserialize_with = "given")]
-    age: Option<Whole<u8>>,
+    #[serde(default, deserialize_with = "deserialize_non_null")]
+    age: Option<JsonInteger<u8>>,
     pub(crate) value: Option<Binary>,
     pub(crate) text: Option<String>,
     pub(crate) content_type: Option<String>,
     pub(crate) ttl: Option<String>,
-    pub(crate) session: Option<Whole<u64>>,
-    #[serde(default, deserialize_with = "given")]
-    pub(crate) by: Option<Whole<i64>>,
+    pub(crate) session: Option<JsonInteger<u64>>,
+    #[serde(default, deserialize_with = "deserialize_non_null")]
+    pub(crate) by: Option<JsonInteger<i64>>,
     pub(crate) exists: Option<bool>,
-    pub(crate) revision: Option<Whole<u64>>,
+    pub(crate) revision: Option<JsonInteger<u64>>,
     pub(crate) idempotency_key: Option<String>,
 }
 
-impl Fields {
+impl OperationFields {
     pub(crate) fn key(&mut self) -> Result<String, String> {
-        needed("key", self.key.take())
+        required("key", self.key.take())
     }
 
     pub(crate) fn name(&mut self) -> Result<String, String> {
-        needed("name", self.name.take())
+        required("name", self.name.take())
     }
 
-    pub(crate) fn age(&mut self) -> Result<Whole<u8>, String> {
-        needed("age", self.age.take())
+    pub(crate) fn age(&mut self) -> Result<JsonInteger<u8>, String> {
+        required("age", self.age.take())
     }
 
-    /// What is added; one when nothing is said.
-    pub(crate) fn by(&mut self) -> Whole<i64> {
-        self.by.take().unwrap_or(Whole(1))
+    /// Takes the increment, which defaults to 1.
+    pub(crate) fn by(&mut self) -> JsonInteger<i64> {
+        self.by.take().unwrap_or(JsonInteger(1))
     }
 
-    /// For an operation that is none of `known`.
-    pub(crate) fn unknown(&self, known: &str) -> String {
+    /// Returns the error message for an operation that is not one of `known`.
+    pub(crate) fn unknown_op_error(&self, known: &str) -> String {
         format!("unknown variant `{}`, expected one of {known}", self.op)
     }
 
+    /// Checks that all fields have been taken.
+    ///
     /// # Errors
-    /// When a field is left: this operation has none of that name.
-    pub(crate) fn end(self) -> Result<(), String> {
+    /// Fails if a field remains, which means that the operation does not accept it.
+    pub(crate) fn finish(self) -> Result<(), String> {
         let Self {
             op,
             key,
@@ -77,7 +78,7 @@ impl Fields {
             revision,
             idempotency_key,
         } = self;
-        let left = [
+        let remaining = [
             ("key", key.is_some()),
             ("name", name.is_some()),
             ("age", age.is_some()),
@@ -91,24 +92,23 @@ impl Fields {
             ("revision", revision.is_some()),
             ("idempotency_key", idempotency_key.is_some()),
         ];
-        match left.into_iter().find(|(_, is_left)| *is_left) {
-            Some((name, _)) => Err(format!("unknown field `{name}` of `{op}`")),
+        match remaining.into_iter().find(|(_, is_present)| *is_present) {
+            Some((name, _)) => Err(format!("unknown field `{name}` for operation `{op}`")),
             None => Ok(()),
         }
     }
 }
 
-fn needed<T>(name: &str, value: Option<T>) -> Result<T, String> {
+fn required<T>(name: &str, value: Option<T>) -> Result<T, String> {
     value.ok_or_else(|| format!("missing field `{name}`"))
 }
 
-/// A field that has a default, but may not be null.
-fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+/// Deserializes a field that may be omitted but must not be null.
+fn deserialize_non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
-/// An array of which at most `MAX` items are parsed. Further items are only counted: parsed, they would take
-/// many times the memory that was reserved for the body.
+/// An array of which at most `MAX` items are parsed. Additional items are only counted, because parsing them would use many times the memory reserved for the body.
 #[derive(Debug)]
 pub(crate) struct BoundedList<T, const MAX: usize> {
     pub(crate) items: Vec<T>,
@@ -148,15 +148,15 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedList<T,
     }
 }
 
-/// Any bytes: as they are in CBOR, and base64 where they are text.
+/// Binary data: a CBOR byte string, or base64 text.
 #[derive(Debug)]
 pub(crate) struct Binary(pub(crate) Result<Bytes, DecodeError>);
 
 impl<'de> Deserialize<'de> for Binary {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
+        struct BinaryVisitor;
 
-        impl Visitor<'_> for Either {
+        impl Visitor<'_> for BinaryVisitor {
             type Value = Binary;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -176,6 +176,6 @@ impl<'de> Deserialize<'de> for Binary {
             }
         }
 
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(BinaryVisitor)
     }
 }

@@ -1,4 +1,4 @@
-//! Query parameters: each known by name, given once, percent-decoded.
+//! Query parameter parsing. Parameters are percent-decoded, and unknown or repeated ones are rejected.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -6,135 +6,134 @@ use std::time::Duration;
 use axum::http::Uri;
 
 use crate::http::problem::{Code, Problem};
-use crate::http::request::path::percent_decoded;
+use crate::http::request::path::percent_decode;
 
-/// The parameters of one request.
+/// Query parameters of one request.
 pub(crate) struct Parameters(Vec<(&'static str, String)>);
 
 impl Parameters {
-    /// Reads the query. A `+` is a space, as forms and most clients have it.
+    /// Parses the query. A `+` is decoded as a space, as in HTML forms and most clients.
     ///
     /// # Errors
-    /// Names the parameter that is not among `known`, given twice, or badly encoded: a misspelt one must
-    /// not pass as if it had worked.
-    pub(crate) fn of(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
+    /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A misspelled parameter must not be silently ignored.
+    pub(crate) fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
         Self::with_repeated(uri, known, &[])
     }
 
-    /// The same, where those in `repeated` may be given several times.
+    /// Parses the query, allowing the parameters in `repeated` to occur more than once.
     ///
     /// # Errors
-    /// As [`Parameters::of`].
+    /// See [`Parameters::parse`].
     pub(crate) fn with_repeated(
         uri: &Uri,
         known: &[&'static str],
         repeated: &[&str],
     ) -> Result<Self, Problem> {
-        let mut given: Vec<(&'static str, String)> = Vec::new();
+        let mut parsed: Vec<(&'static str, String)> = Vec::new();
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = percent_decoded("parameter", Code::InvalidParameter, raw_name)?;
+            let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
             let Some(name) = known.iter().find(|known| **known == name) else {
-                return Err(invalid(format!("{name}: not known here")));
+                return Err(invalid(format!("{name}: unknown parameter")));
             };
-            if !repeated.contains(name) && given.iter().any(|(other, _)| other == name) {
-                return Err(invalid(format!("{name}: given twice")));
+            if !repeated.contains(name) && parsed.iter().any(|(other, _)| other == name) {
+                return Err(invalid(format!("{name}: specified more than once")));
             }
-            given.push((name, decoded(name, raw_value)?));
+            parsed.push((name, decode_value(name, raw_value)?));
         }
-        Ok(Self(given))
+        Ok(Self(parsed))
     }
 
-    /// What was given as `name`.
+    /// Returns the value of `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(given, _)| *given == name).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Everything that was given as `name`.
+    /// Returns all values of `name`.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(move |(given, _)| *given == name).map(|(_, value)| value.as_str())
+        self.0.iter().filter(move |(key, _)| *key == name).map(|(_, value)| value.as_str())
     }
 
-    /// `true` or `false`; false when it is absent.
+    /// Parses `name` as `true` or `false`, defaulting to false.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid(format!("{name}: {other:?} is neither true nor false"))),
+            Some(other) => Err(invalid(format!("{name}: expected true or false, got {other:?}"))),
         }
     }
 
-    /// A whole number between the bounds.
+    /// Parses `name` as an integer from `min` to `max`.
     pub(crate) fn number(&self, name: &str, min: u64, max: u64) -> Result<Option<u64>, Problem> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        // Rust takes a plus as well.
+        // `parse` would also accept a leading plus sign.
         let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
         match digits.and_then(|text| text.parse().ok()).filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
-            None => Err(invalid(format!("{name}: {text:?} is not a number from {min} to {max}"))),
+            None => Err(invalid(format!("{name}: {text:?} is not an integer from {min} to {max}"))),
         }
     }
 
-    /// A time such as `500ms`.
-    pub(crate) fn time(&self, name: &str) -> Result<Option<Duration>, Problem> {
+    /// Parses `name` as a duration, such as `500ms`.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        duration(text).map(Some).map_err(|error| invalid(format!("{name}: {error}; write it like 500ms")))
+        parse_duration(text).map(Some).map_err(|error| invalid(format!("{name}: {error}. Use a duration such as 500ms")))
     }
 }
 
-/// What is given first as `name`, whatever else there is.
+/// Returns the first value of `name`, ignoring all other parameters.
 ///
 /// # Errors
-/// When it is badly encoded.
-pub(crate) fn first(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
+/// Fails if the query is badly encoded.
+pub(crate) fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
     for pair in uri.query().unwrap_or_default().split('&') {
         let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
-        if percent_decoded("parameter", Code::InvalidParameter, raw_name)? == name {
-            return decoded(name, raw_value).map(Some);
+        if percent_decode("parameter", Code::InvalidParameter, raw_name)? == name {
+            return decode_value(name, raw_value).map(Some);
         }
     }
     Ok(None)
 }
 
-/// A value, in which a plus is a space.
-fn decoded(name: &str, raw: &str) -> Result<String, Problem> {
-    // Before it is decoded: an encoded one is a plus.
+/// Decodes a query value, treating `+` as a space.
+fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
+    // Replace before decoding, so that `%2B` stays a plus sign.
     let raw = match raw.contains('+') {
         true => Cow::Owned(raw.replace('+', " ")),
         false => Cow::Borrowed(raw),
     };
-    percent_decoded(name, Code::InvalidParameter, &raw).map(Cow::into_owned)
+    percent_decode(name, Code::InvalidParameter, &raw).map(Cow::into_owned)
 }
 
-/// Refuses any query: a misspelt parameter must not pass as if it had worked.
-pub(crate) fn no_query(uri: &Uri) -> Result<(), Problem> {
+/// Rejects any query, so that a misspelled parameter is not silently ignored.
+pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
     match uri.query() {
         None | Some("") => Ok(()),
         Some(query) => {
-            Err(Problem::new(Code::InvalidParameter, format!("{query}: no parameter is known here")))
+            Err(Problem::new(Code::InvalidParameter, format!("{query}: this route takes no query parameters")))
         }
     }
 }
 
-/// `500ms` or `1h30m`: whole numbers, each with its unit, as the document has it.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI document specifies.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     let numbers = text.split(|c: char| c.is_ascii_lowercase()).filter(|part| !part.is_empty());
     let mut units = text.split(|c: char| c.is_ascii_digit()).filter(|part| !part.is_empty());
-    let is_whole = |number: &str| {
+    let is_integer = |number: &str| {
         number.trim_start_matches('0').len() <= 12 && number.bytes().all(|byte| byte.is_ascii_digit())
     };
-    let are_whole = numbers.clone().all(is_whole);
-    // humantime takes a 0 without a unit.
+    let are_integers = numbers.clone().all(is_integer);
+    // humantime accepts 0 without a unit.
     let has_unit = text.ends_with(|c: char| c.is_ascii_lowercase());
-    match has_unit && are_whole && units.all(|unit| UNITS.contains(&unit)) {
+    match has_unit && are_integers && units.all(|unit| UNITS.contains(&unit)) {
         true => Ok(duration),
-        false => Err(format!("{text:?} is not whole numbers with the units {}", UNITS.join(", "))),
+        false => Err(format!("{text:?} must consist of integers with the units {}", UNITS.join(", "))),
     }
 }
 
-/// A parameter that is not valid.
+/// Returns an `invalid_parameter` problem.
 pub(crate) fn invalid(detail: String) -> Problem {
     Problem::new(Code::InvalidParameter, detail)
 }
@@ -143,42 +142,42 @@ pub(crate) fn invalid(detail: String) -> Problem {
 mod tests {
     use super::*;
 
-    fn of(uri: &str) -> Result<Parameters, Problem> {
-        Parameters::of(&uri.parse().unwrap(), &["prefix", "limit", "values", "max_staleness", "consistency"])
+    fn parse(uri: &str) -> Result<Parameters, Problem> {
+        Parameters::parse(&uri.parse().unwrap(), &["prefix", "limit", "values", "max_staleness", "consistency"])
     }
 
     #[test]
-    fn values_are_decoded_and_checked() {
-        let given = of("/?prefix=a%2Fb+c%2B&limit=10&&values=true").unwrap();
-        assert_eq!(given.get("prefix"), Some("a/b c+"));
-        assert_eq!(given.number("limit", 1, 10).unwrap(), Some(10));
-        assert!(given.flag("values").unwrap());
-        assert_eq!(given.get("consistency"), None);
+    fn decodes_and_validates_values() {
+        let parameters = parse("/?prefix=a%2Fb+c%2B&limit=10&&values=true").unwrap();
+        assert_eq!(parameters.get("prefix"), Some("a/b c+"));
+        assert_eq!(parameters.number("limit", 1, 10).unwrap(), Some(10));
+        assert!(parameters.flag("values").unwrap());
+        assert_eq!(parameters.get("consistency"), None);
 
-        let absent = of("/").unwrap();
+        let absent = parse("/").unwrap();
         assert_eq!((absent.number("limit", 1, 10).unwrap(), absent.flag("values").unwrap()), (None, false));
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_parameter() {
         for (uri, expected) in [
-            ("/?prefx=a", "prefx: not known here"),
-            ("/?prefix=a&prefix=b", "prefix: given twice"),
-            ("/?prefix=%f", "prefix: a % without two"),
-            ("/?prefix=%ff", "prefix: not UTF-8"),
+            ("/?prefx=a", "prefx: unknown parameter"),
+            ("/?prefix=a&prefix=b", "prefix: specified more than once"),
+            ("/?prefix=%f", "prefix: % must be followed by two"),
+            ("/?prefix=%ff", "prefix: not valid UTF-8"),
         ] {
-            let problem = of(uri).err().map(|problem| format!("{problem:?}")).unwrap();
+            let problem = parse(uri).err().map(|problem| format!("{problem:?}")).unwrap();
             assert!(problem.contains(expected), "{uri}: {problem}");
         }
         for (uri, expected) in [
-            ("/?limit=0", "limit: \\\"0\\\" is not a number from 1 to 10"),
+            ("/?limit=0", "limit: \\\"0\\\" is not an integer from 1 to 10"),
             ("/?limit=11", "from 1 to 10"),
             ("/?limit=-1", "from 1 to 10"),
         ] {
-            let problem = format!("{:?}", of(uri).unwrap().number("limit", 1, 10).unwrap_err());
+            let problem = format!("{:?}", parse(uri).unwrap().number("limit", 1, 10).unwrap_err());
             assert!(problem.contains(expected), "{uri}: {problem}");
         }
-        let problem = format!("{:?}", of("/?values=yes").unwrap().flag("values").unwrap_err());
-        assert!(problem.contains("neither true nor false"), "{problem}");
+        let problem = format!("{:?}", parse("/?values=yes").unwrap().flag("values").unwrap_err());
+        assert!(problem.contains("expected true or false"), "{problem}");
     }
 }

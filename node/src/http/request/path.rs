@@ -1,78 +1,78 @@
-//! Keys and names, as they are in a path or a query: percent-encoded UTF-8 of bounded length.
+//! Parses keys and names from paths and queries: percent-encoded UTF-8 of limited length.
 
 use std::borrow::Cow;
 
 use axum::http::Uri;
-use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, OWN_KEYS};
+use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, INTERNAL_KEY_PREFIX};
 use percent_encoding::percent_decode_str;
 
 use crate::http::problem::{Code, Problem};
 
-/// The key in a path, whatever follows `/v1/kv/`, percent-decoded.
+/// Returns the percent-decoded key that follows `/v1/kv/` in the path.
 pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
-    not_too_long("key", decoded("key", Code::InvalidKey, uri, "/v1/kv/")?)
+    validate_key("key", decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?)
 }
 
-/// A key, or the beginning of one, of at most [`KEY_BYTES_MAX`] bytes.
-pub(crate) fn not_too_long(field: &str, key: String) -> Result<String, Problem> {
+/// Validates a key or key prefix: at most [`KEY_BYTES_MAX`] bytes, and outside the internal keys.
+pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
     if key.len() > KEY_BYTES_MAX {
-        let detail = format!("{field}: {} bytes, more than {KEY_BYTES_MAX}", key.len());
+        let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
         return Err(Problem::new(Code::KeyTooLong, detail));
     }
-    // Also a prefix of them: it would stand for them as well.
-    if key.starts_with('\0') && (key.starts_with(OWN_KEYS) || OWN_KEYS.starts_with(key.as_str())) {
+    // Also reject a prefix of the reserved prefix, since it would match the internal keys.
+    if key.starts_with('\0') && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(key.as_str())) {
         let code = if field == "prefix" { Code::InvalidParameter } else { Code::InvalidKey };
-        return Err(Problem::new(code, format!("{field}: what begins with {OWN_KEYS:?} is the store's own")));
+        return Err(Problem::new(code, format!("{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal use")));
     }
     Ok(key)
 }
 
-/// The name in a path, whatever follows `/age/`, percent-decoded.
+/// Returns the percent-decoded name that follows `/age/` in the path.
 pub(crate) fn name(uri: &Uri) -> Result<String, Problem> {
-    checked_name("name", decoded("name", Code::InvalidName, uri, "/age/")?)
+    validate_name("name", decode_path_suffix("name", Code::InvalidName, uri, "/age/")?)
 }
 
-/// The name of a lock in a path, whatever follows `/v1/locks/` or `/v1/elections/`, percent-decoded.
+/// Returns the percent-decoded lock name that follows `/v1/locks/` or `/v1/elections/` in the path.
 pub(crate) fn lock(uri: &Uri) -> Result<String, Problem> {
     let prefix = if uri.path().starts_with("/v1/elections/") { "/v1/elections/" } else { "/v1/locks/" };
-    checked_lock("name", decoded("name", Code::InvalidName, uri, prefix)?)
+    validate_lock_name("name", decode_path_suffix("name", Code::InvalidName, uri, prefix)?)
 }
 
-/// The name of a lock: as a name, without zeros.
-pub(crate) fn checked_lock(field: &str, name: String) -> Result<String, Problem> {
+/// Validates a lock name, which must be a valid name without NUL bytes.
+pub(crate) fn validate_lock_name(field: &str, name: String) -> Result<String, Problem> {
     if name.contains('\0') {
-        return Err(Problem::new(Code::InvalidName, format!("{field}: has a zero byte")));
+        return Err(Problem::new(Code::InvalidName, format!("{field}: must not contain a NUL byte")));
     }
-    checked_name(field, name)
+    validate_name(field, name)
 }
 
-/// A name of 1 to [`NAME_BYTES_MAX`] bytes.
-pub(crate) fn checked_name(field: &str, name: String) -> Result<String, Problem> {
+/// Validates that a name is 1 to [`NAME_BYTES_MAX`] bytes long.
+pub(crate) fn validate_name(field: &str, name: String) -> Result<String, Problem> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(name);
     }
-    let detail = format!("{field}: {} bytes, not 1 to {NAME_BYTES_MAX}", name.len());
+    let detail = format!("{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}", name.len());
     Err(Problem::new(Code::InvalidName, detail))
 }
 
-fn decoded(field: &str, code: Code, uri: &Uri, prefix: &str) -> Result<String, Problem> {
-    match percent_decoded(field, code, uri.path().strip_prefix(prefix).unwrap_or_default())? {
-        text if text.is_empty() => Err(Problem::new(code, format!("{field}: empty"))),
+fn decode_path_suffix(field: &str, code: Code, uri: &Uri, prefix: &str) -> Result<String, Problem> {
+    match percent_decode(field, code, uri.path().strip_prefix(prefix).unwrap_or_default())? {
+        text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
         text => Ok(text.into_owned()),
     }
 }
 
-/// Percent-decoded text, of any length.
-pub(crate) fn percent_decoded<'a>(field: &str, code: Code, raw: &'a str) -> Result<Cow<'a, str>, Problem> {
-    // A percent sign without two hex digits would be taken literally: refuse it instead.
+/// Percent-decodes `raw`, without checking its length.
+pub(crate) fn percent_decode<'a>(field: &str, code: Code, raw: &'a str) -> Result<Cow<'a, str>, Problem> {
+    // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
     let mut rest = raw.as_bytes();
     while let Some(at) = rest.iter().position(|byte| *byte == b'%') {
         if !rest.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit)) {
-            return Err(Problem::new(code, format!("{field}: a % without two hexadecimal digits")));
+            return Err(Problem::new(code, format!("{field}: % must be followed by two hexadecimal digits")));
         }
         rest = &rest[at + 3..];
     }
-    percent_decode_str(raw).decode_utf8().map_err(|_| Problem::new(code, format!("{field}: not UTF-8")))
+    percent_decode_str(raw).decode_utf8().map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_names() {
+    fn decodes_and_validates_keys_and_names() {
         let long = "x".repeat(1025);
         let cases = [
             ("/v1/kv/a/b", "a/b"),
@@ -99,19 +99,19 @@ mod tests {
             ("/v1/kv//a", "/a"),
             ("/v1/kv/%F0%9F%94%A5+%20", "🔥+ "),
             ("/v1/kv/..%2F..", "../.."),
-            ("/v1/kv/%zz", "key: a % without two"),
-            ("/v1/kv/a%", "key: a % without two"),
-            ("/v1/kv/%ff", "key: not UTF-8"),
+            ("/v1/kv/%zz", "key: % must be followed by two"),
+            ("/v1/kv/a%", "key: % must be followed by two"),
+            ("/v1/kv/%ff", "key: not valid UTF-8"),
         ];
         for (path, expected) in cases {
-            let got = detail(key(&path.parse().unwrap()));
-            assert!(got == expected || got.contains(expected) && got.contains("InvalidKey"), "{path}: {got}");
+            let actual = detail(key(&path.parse().unwrap()));
+            assert!(actual == expected || actual.contains(expected) && actual.contains("InvalidKey"), "{path}: {actual}");
         }
-        let got = detail(key(&format!("/v1/kv/{long}").parse().unwrap()));
-        assert!(got.contains("key: 1025 bytes, more than 1024"), "{got}");
+        let actual = detail(key(&format!("/v1/kv/{long}").parse().unwrap()));
+        assert!(actual.contains("key: 1025 bytes; the limit is 1024"), "{actual}");
         assert_eq!(detail(name(&"/age/O'Brien%22;--".parse().unwrap())), "O'Brien\";--");
-        let got = detail(name(&format!("/age/{}", "é".repeat(129)).parse().unwrap_or_default()));
-        assert!(got.contains("name: "), "{got}");
+        let actual = detail(name(&format!("/age/{}", "é".repeat(129)).parse().unwrap_or_default()));
+        assert!(actual.contains("name: "), "{actual}");
     }
 
     fn encoded(text: &str, keep_slashes: bool) -> String {
@@ -120,14 +120,14 @@ mod tests {
     }
 
     proptest! {
-        /// Every key there may be comes out as it went in, encoded or with its slashes as they are.
+        /// Every valid key round-trips, whether or not its slashes are encoded.
         #[test]
         fn keys_round_trip(key_in in "\\PC{1,256}|[\u{0}-\u{7f}]{1,64}|[/.%]{1,16}", slashes: bool) {
             let uri = format!("/v1/kv/{}", encoded(&key_in, slashes)).parse().unwrap();
             prop_assert_eq!(key(&uri).unwrap(), key_in);
         }
 
-        /// The same of names, up to their limit.
+        /// Names round-trip, up to their length limit.
         #[test]
         fn names_round_trip(name_in in "\\PC{1,100}") {
             let uri = format!("/age/{}", encoded(&name_in, false)).parse().unwrap();
@@ -137,19 +137,18 @@ mod tests {
             }
         }
 
-        /// No path makes the parsers panic; what they take is within its bounds, and encoded anew it is
-        /// taken for the same.
+        /// No path makes the parsers panic. Accepted values are within the limits, and accepted keys round-trip.
         #[test]
-        fn any_path(tail in vec(prop_oneof![Just(b'%'), Just(b'/'), any::<u8>()], 0..80)) {
+        fn arbitrary_paths_parse_safely(tail in vec(prop_oneof![Just(b'%'), Just(b'/'), any::<u8>()], 0..80)) {
             for prefix in ["/v1/kv/", "/age/", "/"] {
                 let Ok(uri) = Uri::try_from([prefix.as_bytes(), &tail].concat()) else { continue };
-                if let Ok(taken) = key(&uri) {
-                    prop_assert!((1..=KEY_BYTES_MAX).contains(&taken.len()));
-                    let again = format!("/v1/kv/{}", encoded(&taken, true)).parse().unwrap();
-                    prop_assert_eq!(key(&again).unwrap(), taken);
+                if let Ok(parsed) = key(&uri) {
+                    prop_assert!((1..=KEY_BYTES_MAX).contains(&parsed.len()));
+                    let reencoded = format!("/v1/kv/{}", encoded(&parsed, true)).parse().unwrap();
+                    prop_assert_eq!(key(&reencoded).unwrap(), parsed);
                 }
-                if let Ok(taken) = name(&uri) {
-                    prop_assert!((1..=NAME_BYTES_MAX).contains(&taken.len()));
+                if let Ok(parsed) = name(&uri) {
+                    prop_assert!((1..=NAME_BYTES_MAX).contains(&parsed.len()));
                 }
             }
         }

@@ -1,46 +1,46 @@
-//! Session IDs in requests, and the errors about sessions.
+//! Session ID parsing and session errors.
 
-use hearth_raft::SessionRefusal;
+use hearth_raft::SessionError;
 
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameters::invalid;
 
-/// An id of a session, given as `field`.
+/// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {
     let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     let id = digits.and_then(|text| text.parse().ok()).filter(|id| (1..1 << 63).contains(id));
-    id.ok_or_else(|| invalid(format!("{field}: {text:?} is not the id of a session")))
+    id.ok_or_else(|| invalid(format!("{field}: {text:?} is not a valid session ID")))
 }
 
-/// 404 for session `id`.
+/// Returns the 404 problem for session `id`.
 pub(crate) fn not_found(id: u64) -> Problem {
-    Problem::new(Code::SessionNotFound, format!("session: {id} has ended, or never was"))
+    Problem::new(Code::SessionNotFound, format!("session: {id} does not exist. It may have expired or been closed"))
 }
 
-/// Why nothing was done with session `id`, or for it.
-pub(crate) fn refusal(id: u64, refusal: SessionRefusal) -> Problem {
-    match refusal {
-        SessionRefusal::NoSession => not_found(id),
-        SessionRefusal::SessionFull { keys_max } => {
-            let detail = format!("session: {id} has {keys_max} keys and places at locks, as many as it may");
+/// Converts a rejected operation on session `id` into a problem.
+pub(crate) fn rejection_problem(id: u64, rejection: SessionError) -> Problem {
+    match rejection {
+        SessionError::NoSession => not_found(id),
+        SessionError::SessionFull { keys_max } => {
+            let detail = format!("session: {id} has reached the limit of {keys_max} keys and lock queue entries");
             Problem::new(Code::SessionFull, detail)
         }
-        SessionRefusal::LockTaken => {
-            Problem::new(Code::LockTaken, "lock: others hold it; wait=30s waits for it")
+        SessionError::LockTaken => {
+            Problem::new(Code::LockTaken, "lock: held by another session. Add wait=30s to wait for it")
         }
-        SessionRefusal::OtherPermits { permits } => {
-            let detail = format!("permits: those who hold the lock, or wait for it, say {permits}");
+        SessionError::PermitsMismatch { permits } => {
+            let detail = format!("permits: the current holders and waiters of this lock use permits={permits}");
             Problem::new(Code::OtherPermits, detail)
         }
-        SessionRefusal::TooManyWait { waiting_max } => {
-            Problem::new(Code::Overloaded, format!("lock: {waiting_max} wait for it, as many as may"))
+        SessionError::TooManyWaiters { waiting_max } => {
+            Problem::new(Code::Overloaded, format!("lock: the limit of {waiting_max} waiters has been reached"))
         }
-        SessionRefusal::NotHeld => not_held(),
+        SessionError::NotHeld => not_held(),
     }
 }
 
-/// A write came with the token of a lock that is not held by it.
+/// Returns the problem for a write whose fencing token does not hold the lock.
 pub(crate) fn not_held() -> Problem {
-    let detail = "If-Fence: the lock is not held by this token: it has moved on, and nothing was written";
+    let detail = "If-Fence: the lock is not held with this fencing token. The write was not applied";
     Problem::new(Code::LockLost, detail)
 }

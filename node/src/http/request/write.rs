@@ -1,9 +1,9 @@
-//! The headers that every write to the store accepts, and the submission of a write.
+//! Headers that every write accepts, and submission of writes to the store.
 
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use hearth_raft::{IdempotencyKey, Op, Reply, SessionRefusal, WriteContext, Written};
+use hearth_raft::{IdempotencyKey, Op, Reply, SessionError, WriteContext, CommittedWrite};
 use utoipa::IntoParams;
 
 use crate::http::answer::data_headers;
@@ -15,19 +15,18 @@ use crate::http::request::session::not_held;
 /// Marks a response that was replayed from the idempotency table.
 pub(crate) const HEARTH_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("hearth-idempotent-replay");
 
-/// The headers that [`WriteOptions`] reads.
+/// OpenAPI description of the headers that [`WriteOptions`] parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "says what is accepted; hearth_raft parses it")]
+#[allow(dead_code, reason = "only documents the headers; hearth_raft parses them")]
 pub(crate) struct WriteHeaders {
-    /// The same request with the same key is applied once, and gets the first one's answer again.
+    /// Makes the request safe to retry. A repeated request with the same key is applied only once and returns the original response.
     #[param(rename = "Idempotency-Key", min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
     idempotency_key: Option<String>,
-    /// On a repeated request: the seconds since the first one with this key was sent. When that is longer than answers
-    /// are kept, it gets `outcome_unknown` and is not applied.
+    /// On a retry, the number of seconds since the first attempt with this key was sent. If this exceeds the time for which responses are cached, the request fails with `outcome_unknown` and is not applied.
     #[param(rename = "Idempotency-Key-Age", maximum = 4_294_967_295_u64)]
     idempotency_key_age: Option<u64>,
-    /// Write only if a lock is held with this fencing token: the percent-encoded lock name and the token, like `jobs/17`.
+    /// Write only if a lock is held with this fencing token: the percent-encoded lock name and the token, such as `jobs/17`.
     #[param(rename = "If-Fence", pattern = "^([!-$&-~]|%[0-7][1-9A-Fa-f]){1,256}/[1-9][0-9]{0,18}$")]
     if_fence: Option<String>,
 }
@@ -53,7 +52,7 @@ impl WriteOptions {
         Ok(Self { context, key: key(headers)?, age: age(headers)?, sent })
     }
 
-    /// Fails with 400 if a request without idempotency keys has an age: its client expects deduplication.
+    /// Fails with 400 if a request has an age but no idempotency key, because the client expects deduplication.
     pub(crate) fn reject_age(&self) -> Result<(), Problem> {
         if self.age.is_zero() {
             return Ok(());
@@ -65,7 +64,7 @@ impl WriteOptions {
     }
 
     /// Admits and writes `op`, and returns the result with the response headers.
-    pub(crate) async fn write(&mut self, caller: &Caller, op: &Op) -> Result<(Written, HeaderMap), Problem> {
+    pub(crate) async fn write(&mut self, caller: &Caller, op: &Op) -> Result<(CommittedWrite, HeaderMap), Problem> {
         if self.key.is_none() {
             self.reject_age()?;
         }
@@ -79,10 +78,10 @@ impl WriteOptions {
         }
         match written.reply {
             Reply::KeyReused => {
-                let detail = "Idempotency-Key: it was used for another request; each needs a key of its own";
+                let detail = "Idempotency-Key: already used for a different request. Use a unique key for each request";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail).with_headers(headers))
             }
-            Reply::SessionRefused(SessionRefusal::NotHeld) => Err(not_held().with_headers(headers)),
+            Reply::SessionFailed(SessionError::NotHeld) => Err(not_held().with_headers(headers)),
             _ => Ok((written, headers)),
         }
     }
@@ -93,40 +92,40 @@ impl WriteOptions {
         caller: &Caller,
         op: &Op,
         key: Option<&IdempotencyKey>,
-    ) -> Result<Written, Problem> {
+    ) -> Result<CommittedWrite, Problem> {
         let store = caller.store().await?;
         // The state machine cannot check credentials from this node's configuration.
         if caller.principal().is_some_and(|principal| principal.token_id.is_none()) {
             caller.revalidate()?;
         }
         Ok(match key {
-            Some(key) => store.write_once(&self.context, op, key, self.age + self.sent.elapsed()).await?,
+            Some(key) => store.write_idempotent(&self.context, op, key, self.age + self.sent.elapsed()).await?,
             None => store.write_with(&self.context, op).await?,
         })
     }
 }
 
-/// The key of a request.
+/// Parses the `Idempotency-Key` header.
 fn key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
-    let wrong = |what: &str| Problem::new(Code::InvalidHeader, format!("Idempotency-Key: {what}"));
-    let mut given = headers.get_all(IDEMPOTENCY_KEY).iter();
-    let Some(key) = given.next() else { return Ok(None) };
-    if given.next().is_some() {
-        return Err(wrong("given twice"));
+    let invalid = |reason: &str| Problem::new(Code::InvalidHeader, format!("Idempotency-Key: {reason}"));
+    let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
+    let Some(key) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(invalid("specified more than once"));
     }
-    let key = key.to_str().map_err(|_| wrong("only visible ASCII without spaces"))?;
-    key.parse().map(Some).map_err(|error: String| wrong(&error))
+    let key = key.to_str().map_err(|_| invalid("only visible ASCII characters are allowed, without spaces"))?;
+    key.parse().map(Some).map_err(|error: String| invalid(&error))
 }
 
-/// How long before this request the client sent the first one with the key.
+/// Parses `Idempotency-Key-Age`: the time since the client first sent a request with this key.
 fn age(headers: &HeaderMap) -> Result<Duration, Problem> {
-    let mut given = headers.get_all(IDEMPOTENCY_KEY_AGE).iter();
-    let Some(age) = given.next() else { return Ok(Duration::ZERO) };
+    let mut values = headers.get_all(IDEMPOTENCY_KEY_AGE).iter();
+    let Some(age) = values.next() else { return Ok(Duration::ZERO) };
     let digits = age.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     let seconds: Option<u32> = digits.and_then(|text| text.parse().ok());
-    match (seconds, given.next()) {
+    match (seconds, values.next()) {
         (Some(seconds), None) => Ok(Duration::from_secs(seconds.into())),
-        _ => Err(Problem::new(Code::InvalidHeader, "Idempotency-Key-Age: not one whole number of seconds")),
+        _ => Err(Problem::new(Code::InvalidHeader, "Idempotency-Key-Age: expected a single integer number of seconds")),
     }
 }
 
@@ -135,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys() {
+    fn parses_idempotency_key() {
         let with = |values: &[&'static str]| {
             let pairs = values.iter().map(|value| (IDEMPOTENCY_KEY, HeaderValue::from_static(value)));
             let mut headers = HeaderMap::new();
@@ -147,8 +146,8 @@ mod tests {
         assert_eq!(key(&with(&[])).unwrap(), None);
         assert_eq!(key(&with(&["order-1"])).unwrap().unwrap().as_str(), "order-1");
         for (values, expected) in [
-            (&["a", "a"][..], "Idempotency-Key: given twice"),
-            (&[""], "Idempotency-Key: 0 bytes, not 1 to 128"),
+            (&["a", "a"][..], "Idempotency-Key: specified more than once"),
+            (&[""], "Idempotency-Key: 0 bytes; must be 1 to 128"),
             (&["a b"], "Idempotency-Key: only visible ASCII"),
         ] {
             let problem = format!("{:?}", key(&with(values)).unwrap_err());
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_of_keys() {
+    fn parses_idempotency_key_age() {
         let with = |values: &[&'static str]| {
             let pairs = values.iter().map(|value| (IDEMPOTENCY_KEY_AGE, HeaderValue::from_static(value)));
             let mut headers = HeaderMap::new();

@@ -1,32 +1,30 @@
-//! Stands in for the crate `base2histogram` 0.2.3, on which openraft 0.10.0-alpha.37 cannot be built without.
+//! No-op replacement for the `base2histogram` 0.2.3 crate, a mandatory dependency of openraft 0.10.0-alpha.37.
 //!
-//! openraft counts the sizes of its batches in such histograms, and has them read only with its feature `runtime-stats`, which
-//! Hearth does not use. The first one made takes 27 MiB for tables of all precisions: two thirds of what an idle node takes.
-//! These keep nothing, and every figure is 0.
+//! openraft records batch sizes in these histograms, but exposes them only with its `runtime-stats` feature, which Hearth does not use. The first real histogram allocates 27 MiB of tables for all precisions, two thirds of an idle node's memory. This replacement stores nothing and reports 0 for every statistic.
 //!
-//! To be removed when openraft no longer needs it, or when the tables are made as they are needed.
+//! Remove it when openraft no longer requires the crate, or when the tables are built lazily.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Counts nothing.
+/// A histogram that records nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 
 impl<T> Histogram<T> {
-    /// One that stays empty.
+    /// Creates a histogram, which always stays empty.
     #[must_use]
     pub const fn new() -> Self {
         Self(PhantomData)
     }
 
-    /// Forgets a value.
+    /// Discards a value.
     pub const fn record(&mut self, _value: u64) {}
 
-    /// Forgets a value that came several times.
+    /// Discards a value that occurred multiple times.
     pub const fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// Those of no values.
+    /// Returns all-zero statistics.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
@@ -40,10 +38,10 @@ impl<T> Default for Histogram<T> {
 }
 
 /// Percentiles, each named by its percentage.
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PercentileStats {
-    /// How many values there were.
+    /// Number of recorded values.
     pub samples: u64,
     pub p0_1: u64,
     pub p1: u64,
@@ -57,24 +55,24 @@ pub struct PercentileStats {
 
 impl fmt::Display for PercentileStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not counted")
+        f.write_str("not recorded")
     }
 }
 
-/// Draws nothing.
+/// A chart that renders nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty chart.
     #[must_use]
     pub const fn new() -> Self {
         Self
     }
 
-    /// Leaves a histogram out.
+    /// Discards the histogram.
     #[must_use]
-    #[allow(clippy::needless_pass_by_value, reason = "as the crate that this stands for has it")]
+    #[allow(clippy::needless_pass_by_value, reason = "matches the signature in the original crate")]
     pub fn add<T>(self, _name: impl Into<String>, _histogram: Histogram<T>) -> Self {
         self
     }
@@ -82,6 +80,6 @@ impl AsciiChart {
 
 impl fmt::Display for AsciiChart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not counted")
+        f.write_str("not recorded")
     }
 }

@@ -1,41 +1,40 @@
-//! What sled does to a directory that was written once.
+//! Tests of sled's behaviour on write-once directories.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::*;
 
-/// Set for a process that opens and reads a state until it is killed.
+/// Environment variable that makes the test process reopen a state in a loop until it is killed.
 const READER_DIR: &str = "HEARTH_TEST_READER_DIR";
 
-fn filled(dir: &Path) -> State {
+fn write_sample_bases(dir: &Path) -> State {
     let (checkpoints, _) = open(dir).unwrap();
     let long = "p".repeat(1000);
     let keys = (0..300).map(|n| put(&format!("{long}{n:06}"), &[7; 64]));
     let sizes = [0, 1, 3583, 3584, 3585, 100_000, 1 << 20].iter().cycle().take(21).enumerate();
     let values = sizes.map(|(n, size)| put(&format!("{n:03}"), &vec![1; *size]));
     let mut state = state_after(keys.chain(values));
-    checkpoints.write_now(state.freeze()).unwrap();
-    checkpoints.rewrite_all(&state);
-    assert_eq!(checkpoints.counts().1, 0);
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_all(&state);
+    assert_eq!(checkpoints.base_and_journal_counts().1, 0);
     state
 }
 
-/// sled puts pages above a bound into files of their own that it never syncs. Neither the longest keys with a long
-/// common prefix nor the largest values must get there; and a row is written just once.
+/// sled stores oversized pages in separate files that it never syncs. Neither maximum-length keys with a long common prefix nor the largest values may end up there. Each row must also be written only once.
 #[test]
-fn no_length_matters_and_nothing_is_written_twice() {
+fn avoids_blob_files_and_write_amplification() {
     let dir = TempDir::new().unwrap();
-    let state = filled(dir.path());
+    let state = write_sample_bases(dir.path());
     let files = files(dir.path());
     assert!(files.keys().all(|path| !path.to_str().unwrap().contains("blobs")), "{:?}", files.keys());
     let bytes: usize = files.values().map(Vec::len).sum();
-    let times = bytes as f64 / state.data_bytes as f64;
-    println!("{} bytes take {bytes}, {times:.2} times", state.data_bytes);
-    assert!(times < 1.5, "{times}");
+    let amplification = bytes as f64 / state.data_bytes as f64;
+    println!("{} bytes of data take {bytes} bytes on disk ({amplification:.2}x)", state.data_bytes);
+    assert!(amplification < 1.5, "{amplification}");
 }
 
-/// Opening and reading leave every byte as it is, also when they are killed in the middle.
+/// Opening and reading a base changes no byte, even if the process is killed midway.
 #[test]
 fn reading_changes_no_byte() {
     // The test executes itself as the reader that it kills.
@@ -46,13 +45,13 @@ fn reading_changes_no_byte() {
         }
     }
     let dir = TempDir::new().unwrap();
-    let state = filled(dir.path());
+    let state = write_sample_bases(dir.path());
     let before = files(dir.path());
     for _ in 0..3 {
         assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
         assert!(files(dir.path()) == before);
     }
-    let mut random = StdRng::seed_from_u64(seed());
+    let mut rng = StdRng::seed_from_u64(seed());
     for _ in 0..15 {
         let mut reader = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "checkpoint::tests::base::reading_changes_no_byte", "--nocapture"])
@@ -60,30 +59,30 @@ fn reading_changes_no_byte() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // It says when it begins.
-        let mut said = String::new();
+        // Wait until the reader reports that it has started.
+        let mut output = String::new();
         let mut lines = io::BufReader::new(reader.stdout.take().unwrap());
-        while !said.contains("reader started") {
-            assert!(io::BufRead::read_line(&mut lines, &mut said).unwrap() > 0, "{said}");
+        while !output.contains("reader started") {
+            assert!(io::BufRead::read_line(&mut lines, &mut output).unwrap() > 0, "{output}");
         }
-        std::thread::sleep(Duration::from_micros(random.random_range(0..60_000)));
+        std::thread::sleep(Duration::from_micros(rng.random_range(0..60_000)));
         reader.kill().unwrap();
         reader.wait().unwrap();
-        // Beside them there may be files of sled's that it had not finished.
+        // sled may have left additional, unfinished files.
         let after = files(dir.path());
         for (path, content) in &before {
-            assert!(after.get(path) == Some(content), "{} is changed", path.display());
+            assert!(after.get(path) == Some(content), "{} was modified", path.display());
         }
     }
     assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
     assert!(files(dir.path()) == before);
 }
 
-/// sled would take it for a finished one, and find it damaged.
+/// sled would treat the unfinished file as finished, and report it as corrupt.
 #[test]
-fn an_unfinished_file_of_a_start_that_was_killed_does_no_harm() {
+fn removes_unfinished_sled_file_on_startup() {
     let dir = TempDir::new().unwrap();
-    let state = filled(dir.path());
+    let state = write_sample_bases(dir.path());
     let before = files(dir.path());
     let base = names(dir.path()).into_iter().find(|name| name.starts_with("base-")).unwrap();
     fs::write(dir.path().join(base).join("snap.FFFFFFFFFFFFFFF0.generating"), b"half").unwrap();

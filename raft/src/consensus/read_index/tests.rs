@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::consensus::member::Member;
 use crate::consensus::types::Membership;
-use crate::peer::announced::Announced;
+use crate::peer::announced::AdvertisedCommitIndex;
 
 fn voters(configs: &[&[u64]]) -> StoredMembership {
     let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
@@ -12,7 +12,7 @@ fn voters(configs: &[&[u64]]) -> StoredMembership {
 }
 
 #[test]
-fn a_majority_of_the_voters_and_of_the_new_ones_as_well() {
+fn quorum_requires_majority_of_every_voter_set() {
     type Case = (&'static [&'static [u64]], &'static [u64], bool);
     let cases: [Case; 11] = [
         (&[&[1]], &[1], true),
@@ -32,15 +32,15 @@ fn a_majority_of_the_voters_and_of_the_new_ones_as_well() {
         let votes = votes.iter().copied().collect();
         assert_eq!(is_quorum(&voters(configs), &votes), expected, "{votes:?} of {configs:?}");
     }
-    // Before the cluster is formed.
+    // There is no quorum before the cluster is bootstrapped.
     assert!(!is_quorum(&StoredMembership::default(), &BTreeSet::from([1])));
 }
 
 #[test]
-fn what_was_told_only_grows() {
-    let told = Announced::default();
+fn advertised_commit_index_is_monotonic() {
+    let advertised = AdvertisedCommitIndex::default();
     for (committed, index) in [(0, 0), (7, 7), (3, 7), (8, 8)] {
-        told.note(committed);
-        assert_eq!(told.index(), index);
+        advertised.record(committed);
+        assert_eq!(advertised.index(), index);
     }
 }

@@ -17,20 +17,19 @@ fn mount(parent: &TempDir) -> Volume {
     volume
 }
 
-/// What a process that is killed has written and not synced is in the page cache: it is read at the next start,
-/// and openraft takes it for durable.
+/// A killed process can leave unsynced writes in the page cache. The next startup reads them, and openraft treats them as durable.
 #[tokio::test]
 #[ignore = "needs root: mounts an ext4 file system on a loop device"]
-async fn what_a_killed_process_left_in_the_page_cache_is_synced_at_the_start() {
+async fn startup_syncs_dirty_pages_left_by_killed_process() {
     let parent = TempDir::new().unwrap();
     let dir = mount(&parent);
-    let mut log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
     append(&mut log, (0..50).map(|index| entry(index, 1000)).collect()).await.unwrap();
     drop(log);
     let files = || segment::files(&dir.path().join("log")).unwrap().into_values();
     let unwritten = || files().map(|path| unwritten_pages(&path)).sum::<io::Result<u64>>();
     assert_eq!(unwritten().unwrap(), 0, "after an append");
-    // The same bytes once more, as if they had been the last thing that the process did.
+    // Rewrite the same bytes, as if this had been the process's last action before it was killed.
     for path in files() {
         let bytes = std::fs::read(&path).unwrap();
         std::os::unix::fs::FileExt::write_all_at(
@@ -42,20 +41,20 @@ async fn what_a_killed_process_left_in_the_page_cache_is_synced_at_the_start() {
     }
     let before = unwritten().unwrap();
     assert_ne!(before, 0, "rewriting the files must dirty their pages");
-    let log = opened(dir.path(), &LogOptions::default()).unwrap();
+    let log = open_log(dir.path(), &LogOptions::default()).unwrap();
     assert_eq!(unwritten().unwrap(), 0, "of {before} pages");
     drop(log);
 }
 
-/// What is reported durable is not in the page cache only.
+/// Data that is reported durable has left no dirty pages.
 #[tokio::test]
 #[ignore = "needs root: mounts an ext4 file system on a loop device"]
-async fn what_is_reported_is_on_the_disk() {
+async fn data_reported_durable_is_on_disk() {
     let parent = TempDir::new().unwrap();
     let dir = mount(&parent);
     let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
-    let mut log = opened(dir.path(), &options).unwrap();
-    // A file that is full is cut off, which only changes what is behind its end.
+    let mut log = open_log(dir.path(), &options).unwrap();
+    // Check only the newest segment. Full segments are truncated, which only affects bytes after their last frame.
     let unwritten = || unwritten_pages(wal_files(dir.path()).last().unwrap()).unwrap();
     for index in 0..200 {
         append(&mut log, vec![entry(index, 1000)]).await.unwrap();
@@ -67,15 +66,15 @@ async fn what_is_reported_is_on_the_disk() {
     assert_eq!(unwritten(), 0, "after a truncation");
 }
 
-/// How many pages of a file are not on the disk yet: cachestat(2).
+/// Returns the number of dirty or in-writeback pages of a file, using cachestat(2).
 fn unwritten_pages(path: &Path) -> io::Result<u64> {
     use std::os::fd::AsRawFd;
-    /// Its number, the same on every architecture.
+    /// The syscall number, which is the same on every architecture.
     const CACHESTAT: libc::c_long = 451;
     let file = std::fs::File::open(path)?;
-    // Offset and length; 0 is the rest of the file.
+    // Offset and length. A length of 0 means the rest of the file.
     let range = [0u64; 2];
-    // Cached, dirty, in writeback, evicted, evicted lately.
+    // Cached, dirty, in writeback, evicted, recently evicted.
     let mut counts = [0u64; 5];
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: both arrays have the layout that the kernel reads and writes, and outlive the call.

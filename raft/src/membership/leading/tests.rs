@@ -1,4 +1,4 @@
-//! What openraft is asked for, and what a new leader makes of a change that was half done.
+//! Tests of the changes submitted to openraft, and of how a new leader completes an interrupted change.
 
 use super::*;
 
@@ -7,23 +7,23 @@ fn members(voters: &[u64], all: &[u64]) -> Members {
     Members { voters: voters.iter().copied().collect(), all: all.iter().map(member).collect() }
 }
 
-/// The joint membership that leads from `old` to `next`.
+/// Returns the joint configuration for the transition from `old` to `next`.
 fn joint(old: &Members, next: &Members) -> Membership {
-    let (changes, _) = in_steps(old, next.clone());
+    let (changes, _) = to_raft_changes(old, next.clone());
     let ChangeMembers::Batch(steps) = changes else { panic!("{changes:?}") };
     let Some(ChangeMembers::ReplaceAllNodes(all)) = steps.first().cloned() else { panic!("{steps:?}") };
     Membership::new(vec![old.voters.clone(), next.voters.clone()], all).unwrap()
 }
 
 #[test]
-fn whoever_finishes_a_change_comes_to_the_same_members() {
+fn any_leader_completes_joint_change_identically() {
     let old = members(&[1, 2, 3], &[1, 2, 3, 4]);
     let removed = members(&[1, 2], &[1, 2, 4]);
     let replaced = members(&[1, 2, 4], &[1, 2, 4]);
     let mut demoted = members(&[1, 2], &[1, 2, 3, 4]);
     demoted.all.get_mut(&3).unwrap().role = Role::Learner;
     for (next, retain) in [(removed, false), (replaced, false), (demoted, true)] {
-        assert_eq!(in_steps(&old, next.clone()).1, retain);
-        assert_eq!(finished(&joint(&old, &next)), next);
+        assert_eq!(to_raft_changes(&old, next.clone()).1, retain);
+        assert_eq!(resolve_joint(&joint(&old, &next)), next);
     }
 }

@@ -1,37 +1,37 @@
-//! Tables of what is planned and what is refused.
+//! Table-driven tests of planned and rejected changes.
 
 use super::*;
 
-/// Members n1, n2, … of which the first `voters` vote and those in `down` do not answer. n1 leads.
-fn seen(members: u64, voters: u64, down: &[u64]) -> Seen {
+/// Builds a view of members n1, n2, …, led by n1. The first `voters` are voters, and those in `down` are unreachable.
+fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
     let member = |id| Member { level: LEVEL_LATEST, ..Member::new(format!("n{id}"), format!("h{id}:7080")) };
-    Seen {
+    MembershipView {
         leader: 1,
-        membership: None,
+        membership_log_id: None,
         members: Members {
             voters: (1..=voters).collect(),
             all: (1..=members).map(|id| (id, member(id))).collect(),
         },
         reachable: (1..=members).filter(|id| !down.contains(id)).collect(),
-        places: BTreeMap::new(),
+        advertised: BTreeMap::new(),
         lag_entries: (1..=members).map(|id| (id, 0)).collect(),
-        behind: BTreeSet::new(),
+        outdated: BTreeSet::new(),
     }
 }
 
 fn request(change: Change) -> ChangeRequest {
-    ChangeRequest { change, accepted: None, step: crate::membership::change::Step::Make }
+    ChangeRequest { change, accepted: None, step: crate::membership::change::ChangeMode::Apply }
 }
 
-/// What `change` comes to: the voters by id, or why not.
-fn voters(seen: &Seen, change: Change, accepted: Option<Risk>) -> String {
+/// Plans `change` and describes the resulting voters or the rejection.
+fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -> String {
     let request = ChangeRequest { accepted, ..request(change) };
-    match seen.plan(&request, 200, 10) {
-        Ok(Planned::Members(next)) => format!("{:?} of {}", next.voters, next.all.len()),
-        Ok(Planned::AfterHandover(next)) => format!("another leads, {:?} of {}", next.voters, next.all.len()),
-        Ok(Planned::Leader(to)) => format!("leader {to:?}"),
-        Err(ChangeRefusal::Risky { risk, .. }) => format!("risk {risk}"),
-        Err(refusal) => format!("{refusal}"),
+    match view.plan(&request, 200, 10) {
+        Ok(ChangePlan::Members(next)) => format!("{:?} of {}", next.voters, next.all.len()),
+        Ok(ChangePlan::MembersAfterTransfer(next)) => format!("after transfer, {:?} of {}", next.voters, next.all.len()),
+        Ok(ChangePlan::TransferLeadership(to)) => format!("leader {to:?}"),
+        Err(ChangeError::Risky { risk, .. }) => format!("risk {risk}"),
+        Err(rejection) => format!("{rejection}"),
     }
 }
 
@@ -52,50 +52,50 @@ fn transfer(member: &str) -> Change {
 }
 
 #[test]
-fn who_votes_after_a_change() {
+fn plans_or_rejects_voter_changes() {
     let cases = [
-        (seen(3, 3, &[]), remove("n3"), None, "risk even-voters"),
-        (seen(3, 3, &[]), remove("n3"), Some(Risk::EvenVoters), "{1, 2} of 2"),
-        (seen(3, 3, &[]), remove("n3"), Some(Risk::Quorum), "risk even-voters"),
-        (seen(3, 3, &[3]), remove("n3"), None, "{1, 2} of 2"),
-        (seen(3, 3, &[3]), remove("n2"), None, "1 of 2 voters answer the leader, and a change needs 2"),
-        (seen(3, 3, &[2, 3]), remove("n3"), None, "1 of 3 voters answer the leader, and a change needs 2"),
-        (seen(5, 5, &[]), remove("5"), None, "{1, 2, 3, 4} of 4"),
-        (seen(5, 5, &[5]), remove("n4"), None, "risk quorum"),
-        (seen(5, 5, &[5]), remove("n4"), Some(Risk::Quorum), "{1, 2, 3, 5} of 4"),
-        (seen(5, 5, &[]), remove("n1"), None, "another leads, {2, 3, 4, 5} of 4"),
-        (seen(1, 1, &[]), remove("n1"), None, "it is the last voter: without it there is no cluster"),
-        (seen(4, 3, &[4]), remove("n4"), None, "{1, 2, 3} of 3"),
-        (seen(3, 3, &[]), remove("n9"), None, "there is no member n9; the members are n1, n2, n3"),
-        (seen(2, 1, &[]), promote("n2"), None, "risk even-voters"),
-        (seen(2, 1, &[]), promote("n2"), Some(Risk::EvenVoters), "{1, 2} of 2"),
-        (seen(4, 3, &[]), promote("n4"), None, "{1, 2, 3, 4} of 4"),
-        (seen(4, 3, &[4]), promote("n4"), None, "n4 does not answer the leader"),
-        (seen(3, 3, &[]), promote("n3"), None, "n3 votes already"),
-        (seen(4, 4, &[]), demote("n4"), None, "{1, 2, 3} of 4"),
-        (seen(4, 3, &[]), demote("n4"), None, "n4 does not vote"),
-        (seen(3, 3, &[]), transfer("n2"), None, "leader Some(2)"),
-        (seen(3, 3, &[]), transfer("n1"), None, "n1 leads already"),
-        (seen(4, 3, &[]), transfer("n4"), None, "n4 does not vote, so it cannot lead"),
-        (seen(3, 3, &[2]), transfer("n2"), None, "n2 does not answer the leader"),
-        (seen(3, 3, &[]), Change::Transfer { to: None }, None, "leader None"),
-        (seen(1, 1, &[]), Change::Transfer { to: None }, None, "no other voter answers the leader"),
-        (seen(3, 3, &[]), Change::Upgrade, None, "the cluster is at level 5, the newest there is"),
+        (make_view(3, 3, &[]), remove("n3"), None, "risk even-voters"),
+        (make_view(3, 3, &[]), remove("n3"), Some(Risk::EvenVoters), "{1, 2} of 2"),
+        (make_view(3, 3, &[]), remove("n3"), Some(Risk::Quorum), "risk even-voters"),
+        (make_view(3, 3, &[3]), remove("n3"), None, "{1, 2} of 2"),
+        (make_view(3, 3, &[3]), remove("n2"), None, "no quorum: 1 of 2 voters are reachable from the leader, but the change requires 2"),
+        (make_view(3, 3, &[2, 3]), remove("n3"), None, "no quorum: 1 of 3 voters are reachable from the leader, but the change requires 2"),
+        (make_view(5, 5, &[]), remove("5"), None, "{1, 2, 3, 4} of 4"),
+        (make_view(5, 5, &[5]), remove("n4"), None, "risk quorum"),
+        (make_view(5, 5, &[5]), remove("n4"), Some(Risk::Quorum), "{1, 2, 3, 5} of 4"),
+        (make_view(5, 5, &[]), remove("n1"), None, "after transfer, {2, 3, 4, 5} of 4"),
+        (make_view(1, 1, &[]), remove("n1"), None, "cannot remove or demote the last voter"),
+        (make_view(4, 3, &[4]), remove("n4"), None, "{1, 2, 3} of 3"),
+        (make_view(3, 3, &[]), remove("n9"), None, "member n9 not found; the members are n1, n2, n3"),
+        (make_view(2, 1, &[]), promote("n2"), None, "risk even-voters"),
+        (make_view(2, 1, &[]), promote("n2"), Some(Risk::EvenVoters), "{1, 2} of 2"),
+        (make_view(4, 3, &[]), promote("n4"), None, "{1, 2, 3, 4} of 4"),
+        (make_view(4, 3, &[4]), promote("n4"), None, "n4 is not reachable from the leader"),
+        (make_view(3, 3, &[]), promote("n3"), None, "n3 is already a voter"),
+        (make_view(4, 4, &[]), demote("n4"), None, "{1, 2, 3} of 4"),
+        (make_view(4, 3, &[]), demote("n4"), None, "n4 is not a voter"),
+        (make_view(3, 3, &[]), transfer("n2"), None, "leader Some(2)"),
+        (make_view(3, 3, &[]), transfer("n1"), None, "n1 is already the leader"),
+        (make_view(4, 3, &[]), transfer("n4"), None, "n4 is not a voter, so it cannot become the leader"),
+        (make_view(3, 3, &[2]), transfer("n2"), None, "n2 is not reachable from the leader"),
+        (make_view(3, 3, &[]), Change::Transfer { to: None }, None, "leader None"),
+        (make_view(1, 1, &[]), Change::Transfer { to: None }, None, "no other voter is reachable from the leader"),
+        (make_view(3, 3, &[]), Change::Upgrade, None, "the cluster is already at the latest feature level, 5"),
     ];
-    for (seen, change, accepted, expected) in cases {
-        let said = voters(&seen, change.clone(), accepted);
-        assert_eq!(said, expected, "{change}, down: {:?}", seen.members.all.len() - seen.reachable.len());
+    for (view, change, accepted, expected) in cases {
+        let outcome = plan_outcome(&view, change.clone(), accepted);
+        assert_eq!(outcome, expected, "{change}, down: {:?}", view.members.all.len() - view.reachable.len());
     }
 }
 
 #[test]
-fn a_learner_that_lags_gets_no_vote() {
-    let mut lagging = seen(4, 3, &[]);
+fn rejects_promotion_of_lagging_learner() {
+    let mut lagging = make_view(4, 3, &[]);
     lagging.lag_entries.insert(4, 11);
-    let said = voters(&lagging, promote("n4"), None);
-    assert_eq!(said, "n4 lacks 11 entries of the log, and may lack 10 at most to get a vote");
+    let outcome = plan_outcome(&lagging, promote("n4"), None);
+    assert_eq!(outcome, "n4 lags by 11 log entries, but the maximum for promotion is 10. Retry after it has caught up");
     lagging.lag_entries.insert(4, 10);
-    assert_eq!(voters(&lagging, promote("n4"), None), "{1, 2, 3, 4} of 4");
+    assert_eq!(plan_outcome(&lagging, promote("n4"), None), "{1, 2, 3, 4} of 4");
 }
 
 fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
@@ -104,7 +104,7 @@ fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
 }
 
 #[test]
-fn a_place_is_for_a_name_and_an_address_that_nobody_has() {
+fn add_requires_valid_unused_name_and_address() {
     let cases = [
         (add("n4", "", None), "{1, 2, 3} of 4"),
         (add("n4", "h4:7080", None), "{1, 2, 3} of 4"),
@@ -114,98 +114,98 @@ fn a_place_is_for_a_name_and_an_address_that_nobody_has() {
             add("n3", "", None),
             "n3 is already a member (ID 3). If it lost its disk, start it once with --rejoin",
         ),
-        (add("n4", "h3:7080", None), "h3:7080 is the address of n3"),
+        (add("n4", "h3:7080", None), "address h3:7080 is already used by member n3"),
         (add("n4", "h4", None), "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)"),
-        (add("n 4", "", None), "name: \"n 4\" is not 1 to 64 letters, digits, dots, dashes and underscores"),
-        (add("n4", "", Some("n9")), "there is no member n9; the members are n1, n2, n3"),
-        (add("2", "", None), "name: 2 is the id of n2, and would mean both: take another name"),
-        (add("2", "", Some("n2")), "name: 2 is the id of n2, and would mean both: take another name"),
+        (add("n 4", "", None), "name: \"n 4\" must consist of 1 to 64 letters, digits, dots, dashes and underscores"),
+        (add("n4", "", Some("n9")), "member n9 not found; the members are n1, n2, n3"),
+        (add("2", "", None), "name: 2 is ambiguous because it is also the ID of member n2. Choose another name"),
+        (add("2", "", Some("n2")), "name: 2 is ambiguous because it is also the ID of member n2. Choose another name"),
         (add("4", "", None), "{1, 2, 3} of 4"),
     ];
     for (change, expected) in cases {
-        assert_eq!(voters(&seen(3, 3, &[]), change.clone(), None), expected, "{change}");
+        assert_eq!(plan_outcome(&make_view(3, 3, &[]), change.clone(), None), expected, "{change}");
     }
-    let full = seen(MEMBERS_MAX as u64, 3, &[]);
-    let said = voters(&full, add("n99", "", None), None);
-    assert_eq!(said, "the cluster has 64 members, and may not have more");
+    let full = make_view(MEMBERS_MAX as u64, 3, &[]);
+    let outcome = plan_outcome(&full, add("n99", "", None), None);
+    assert_eq!(outcome, "the cluster already has the maximum of 64 members");
 }
 
-/// Clusters may have been formed with such names.
+/// Existing clusters may have been bootstrapped with numeric names.
 #[test]
-fn who_is_named_like_an_id_can_take_its_own_place() {
-    let mut numbered = seen(3, 3, &[]);
+fn member_with_numeric_name_can_replace_itself() {
+    let mut numbered = make_view(3, 3, &[]);
     for (id, member) in &mut numbered.members.all {
         member.name = (id - 1).to_string();
     }
-    assert_eq!(voters(&numbered, add("1", "", Some("1")), None), "{1, 2, 3} of 4");
-    let said = voters(&numbered, add("3", "", None), None);
-    assert_eq!(said, "name: 3 is the id of 2, and would mean both: take another name");
+    assert_eq!(plan_outcome(&numbered, add("1", "", Some("1")), None), "{1, 2, 3} of 4");
+    let outcome = plan_outcome(&numbered, add("3", "", None), None);
+    assert_eq!(outcome, "name: 3 is ambiguous because it is also the ID of member 2. Choose another name");
 }
 
 #[test]
-fn a_second_successor_takes_the_place_of_the_first() {
-    let mut members = seen(3, 3, &[]);
+fn second_successor_supersedes_first() {
+    let mut members = make_view(3, 3, &[]);
     for id in [200, 201] {
         let planned = members.plan(&request(add("n3", "", Some("n3"))), id, 10).unwrap();
-        let Planned::Members(next) = planned else { panic!("{planned:?}") };
+        let ChangePlan::Members(next) = planned else { panic!("{planned:?}") };
         assert_eq!(next.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, id]);
         let member = &next.all[&id];
-        assert!(member.awaited && member.replaces == Some(3) && member.level == LEVEL_LATEST);
+        assert!(member.reserved && member.replaces == Some(3) && member.level == LEVEL_LATEST);
         members.members = next;
-        assert_eq!(members.find("n3").unwrap(), 3, "the name is that of the old one still");
+        assert_eq!(members.find("n3").unwrap(), 3, "the name must still resolve to the old member");
     }
 }
 
 #[test]
-fn the_level_is_raised_only_when_every_member_supports_it() {
-    let mut first = seen(3, 3, &[]);
-    first.members.all.values_mut().for_each(|member| member.level = LEVEL_LATEST - 1);
-    assert_eq!(voters(&first, Change::Upgrade, None), "risk no-downgrade");
-    first.behind.insert(2);
-    let said = voters(&first, Change::Upgrade, Some(Risk::Downgrade));
-    let behind = "n2 does not answer, or runs an earlier release: upgrade every member first, and remove who is lost for good";
-    assert_eq!(said, behind);
-    first.behind.clear();
-    // It knew the newest level, and may be stopped to go back.
-    first.reachable.remove(&2);
-    assert_eq!(voters(&first, Change::Upgrade, Some(Risk::Downgrade)), behind);
-    // That is the way out when it does not come back.
-    assert_eq!(voters(&first, remove("n2"), None), "{1, 3} of 2");
-    first.reachable.insert(2);
-    assert_eq!(voters(&first, Change::Upgrade, Some(Risk::Downgrade)), "{1, 2, 3} of 3");
+fn raises_feature_level_only_if_all_members_support_it() {
+    let mut view = make_view(3, 3, &[]);
+    view.members.all.values_mut().for_each(|member| member.level = LEVEL_LATEST - 1);
+    assert_eq!(plan_outcome(&view, Change::Upgrade, None), "risk no-downgrade");
+    view.outdated.insert(2);
+    let outcome = plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade));
+    let expected = "some members are unreachable or run an older release: n2. Upgrade every member first, and remove any that are permanently lost";
+    assert_eq!(outcome, expected);
+    view.outdated.clear();
+    // n2 supported the latest level, but may have been stopped for a downgrade.
+    view.reachable.remove(&2);
+    assert_eq!(plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)), expected);
+    // If n2 never returns, removing it unblocks the upgrade.
+    assert_eq!(plan_outcome(&view, remove("n2"), None), "{1, 3} of 2");
+    view.reachable.insert(2);
+    assert_eq!(plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)), "{1, 2, 3} of 3");
     let upgrade = ChangeRequest { accepted: Some(Risk::Downgrade), ..request(Change::Upgrade) };
-    let Ok(Planned::Members(next)) = first.plan(&upgrade, 200, 10) else { panic!("not planned") };
-    assert_eq!(level_of(&next), LEVEL_LATEST);
+    let Ok(ChangePlan::Members(next)) = view.plan(&upgrade, 200, 10) else { panic!("not planned") };
+    assert_eq!(feature_level(&next), LEVEL_LATEST);
 }
 
-/// The leader writes down where members say that they are: what is said by hand against that would not last.
+/// The leader stores the addresses that members advertise, so a conflicting manual update would be overwritten.
 #[test]
-fn an_address_is_set_by_hand_for_who_does_not_say_it() {
+fn manual_address_update_must_not_contradict_advertised_address() {
     let update = |peer: Option<&str>, http: Option<&str>| Change::UpdateAddress {
         member: "n3".to_owned(),
         peer: peer.map(ToOwned::to_owned),
         http: http.map(ToOwned::to_owned),
     };
-    let silent = seen(3, 3, &[3]);
-    let mut answers = seen(3, 3, &[]);
-    let says = Places { peer: "h3:7080".to_owned(), http: "h3:8080".to_owned() };
-    answers.places.insert(3, says);
-    let (made, refused) = (
+    let unreachable_view = make_view(3, 3, &[3]);
+    let mut reachable_view = make_view(3, 3, &[]);
+    let addresses = NodeAddresses { peer: "h3:7080".to_owned(), http: "h3:8080".to_owned() };
+    reachable_view.advertised.insert(3, addresses);
+    let (applied, rejected) = (
         "{1, 2, 3} of 3",
-        "n3 answers, and says itself where it is: set its peer_advertise and http_advertise, and restart it",
+        "n3 is reachable and advertises its own addresses. Set peer_advertise and http_advertise on that node and restart it",
     );
     let cases = [
-        (&silent, update(Some("h9:7080"), None), made),
-        (&silent, update(None, Some("h9:8080")), made),
-        (&silent, update(Some("h2:7080"), None), "h2:7080 is the address of n2"),
-        (&answers, update(Some("h9:7080"), None), refused),
-        (&answers, update(None, Some("h9:8080")), refused),
-        (&answers, update(None, Some("h3:8080")), made),
+        (&unreachable_view, update(Some("h9:7080"), None), applied),
+        (&unreachable_view, update(None, Some("h9:8080")), applied),
+        (&unreachable_view, update(Some("h2:7080"), None), "address h2:7080 is already used by member n2"),
+        (&reachable_view, update(Some("h9:7080"), None), rejected),
+        (&reachable_view, update(None, Some("h9:8080")), rejected),
+        (&reachable_view, update(None, Some("h3:8080")), applied),
     ];
-    for (seen, change, expected) in cases {
-        assert_eq!(voters(seen, change.clone(), None), expected, "{change:?}");
+    for (view, change, expected) in cases {
+        assert_eq!(plan_outcome(view, change.clone(), None), expected, "{change:?}");
     }
-    // With the copied configuration of n1 it cannot say where it is.
-    answers.places.insert(3, Places { peer: "h1:7080".to_owned(), http: "h3:8080".to_owned() });
-    assert_eq!(voters(&answers, update(Some("h9:7080"), None), None), made);
+    // If n3 runs with a copy of n1's configuration, its advertised address is ignored.
+    reachable_view.advertised.insert(3, NodeAddresses { peer: "h1:7080".to_owned(), http: "h3:8080".to_owned() });
+    assert_eq!(plan_outcome(&reachable_view, update(Some("h9:7080"), None), None), applied);
 }

@@ -1,4 +1,4 @@
-//! Every message in frozen bytes, and decoders under fire.
+//! Golden-byte tests for every peer message, and fuzz tests for the decoders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,20 @@ use rand::{Rng, RngExt, SeedableRng};
 use super::*;
 use crate::command::Command;
 use crate::command::op::Op;
-use crate::command::reply::{Got, Reply, SessionRefusal, TxnRefusal, TxnReply, TxnResult};
+use crate::command::reply::{TxnValue, Reply, SessionError, TxnError, TxnReply, TxnResult};
 use crate::consensus::member::{Member, Role};
 use crate::consensus::types::{LogId, Membership, Vote};
-use crate::membership::change::{Change, Changed, MemberSummary, Step};
-use crate::membership::join::{Join, JoinAnswer, PlaceV1};
-use crate::membership::refusal::{ChangeRefusal, Risk};
-use crate::peer::hello::{AdmissionV1, HelloAnswerV1, HelloV1, IntroductionV1, Lane, ProcessV1, Refusal};
+use crate::membership::change::{Change, ChangeOutcome, MemberSummary, ChangeMode};
+use crate::membership::join::{JoinRequest, JoinResponse, ReservationV1};
+use crate::membership::refusal::{ChangeError, Risk};
+use crate::peer::hello::{AdmissionV1, HandshakeResponseV1, HandshakeV1, IntroductionV1, Channel, ProcessV1, HandshakeRejection};
 use crate::seed::seed;
 use crate::snapshot::transfer;
-use crate::state::tests::{Nowhere, sample_state};
+use crate::state::tests::{NullSink, sample_state};
 use crate::{codec, golden};
 
 const VOTE: VoteV1 = VoteV1 { term: 3, node_id: 2, committed: true };
-const DIGEST: DigestV1 = DigestV1 { contents: 1, kept: 2 };
+const DIGEST: DigestV1 = DigestV1 { contents: 1, incremental: 2 };
 const ID: Option<LogIdV1> = Some(LogIdV1 { term: 3, index: 258 });
 
 fn requests() -> Vec<RequestV1<'static>> {
@@ -32,16 +32,16 @@ fn requests() -> Vec<RequestV1<'static>> {
     let voter = Member { http: "h:2".into(), ..Member::new("a", "h:1") };
     let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
     let membership = StoredMembershipV2 { log_id: ID, membership: (&membership).into() };
-    let change = |change| RequestV1::Change(ChangeRequest { change, accepted: None, step: Step::Make });
+    let change = |change| RequestV1::Change(ChangeRequest { change, accepted: None, step: ChangeMode::Apply });
     let member = || "a".to_owned();
-    let join = |place| {
-        RequestV1::Join(Join {
+    let join = |reserved_id| {
+        RequestV1::Join(JoinRequest {
             name: "a".into(),
             peer: "h:1".into(),
             http: "h:2".into(),
             role: Role::Learner,
             replaces: None,
-            place,
+            reserved_id,
             level: 4,
         })
     };
@@ -56,15 +56,15 @@ fn requests() -> Vec<RequestV1<'static>> {
             entries: vec![entry(0, b""), entry(1, b"a command")],
         }),
         RequestV1::TransferLeader { from: VOTE, to: 1, last_log_id: ID },
-        RequestV1::ReadIndex { held: VOTE },
+        RequestV1::ReadIndex { sender_vote: VOTE },
         RequestV1::Status,
         RequestV1::Write { command: b"a command" },
         RequestV1::SnapshotBegin { vote: VOTE, last_log_id: ID, membership },
         RequestV1::SnapshotChunk { bytes: b"some bytes" },
         RequestV1::SnapshotEnd,
-        RequestV1::Found(FoundV1 { cluster_id: None, members: members.clone() }),
-        RequestV1::Found(FoundV1 { cluster_id: Some(7), members }),
-        RequestV1::HeldVote,
+        RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: None, members: members.clone() }),
+        RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: Some(7), members }),
+        RequestV1::CurrentVote,
         RequestV1::Clock,
         change(Change::Add {
             name: "a".into(),
@@ -80,17 +80,17 @@ fn requests() -> Vec<RequestV1<'static>> {
         change(Change::Upgrade),
         join(None),
         join(Some(258)),
-        RequestV1::Ask { topic: "logs", question: b"a question" },
+        RequestV1::Admin { topic: "logs", payload: b"a question" },
         RequestV1::StateHash { index: 258 },
         RequestV1::StateDiffers { index: 258, agreed: DIGEST },
-        RequestV1::RenewSessions { held: VOTE, ids: vec![258] },
+        RequestV1::RenewSessions { sender_vote: VOTE, ids: vec![258] },
         RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 },
     ]
 }
 
-/// One of each.
+/// Returns one sample of each variant.
 fn txn_results() -> Vec<TxnResult> {
-    let got = Got {
+    let key_value = TxnValue {
         value: Bytes::from_static(b"v"),
         content_type: "t".into(),
         revision: 2,
@@ -100,8 +100,8 @@ fn txn_results() -> Vec<TxnResult> {
     vec![
         TxnResult::Put { created: true },
         TxnResult::Deleted { existed: true },
-        TxnResult::Got(None),
-        TxnResult::Got(Some(got)),
+        TxnResult::Get(None),
+        TxnResult::Get(Some(key_value)),
         TxnResult::Added(-258),
     ]
 }
@@ -119,8 +119,8 @@ fn responses() -> Vec<ResponseV1> {
         disk_free_bytes: 6,
         state_hash: 7,
     };
-    let written = |reply| ResponseV1::Write(Ok(WrittenV1 { revision: 258, reply, replayed: false }));
-    let refused = |refusal| ResponseV1::Write(Err(refusal));
+    let written = |reply| ResponseV1::Write(Ok(WriteOutcomeV1 { revision: 258, reply, replayed: false }));
+    let rejected = |rejection| ResponseV1::Write(Err(rejection));
     vec![
         ResponseV1::Vote(VoteResponseV1 { vote: VOTE, granted: true, last_log_id: ID }),
         ResponseV1::Append(AppendResultV1::Success),
@@ -132,8 +132,8 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
         ResponseV1::TransferLeader,
         ResponseV1::ReadIndex(Ok(258)),
-        ResponseV1::ReadIndex(Err(ReadRefusalV1::NotLeader(Some(2)))),
-        ResponseV1::ReadIndex(Err(ReadRefusalV1::NoQuorum)),
+        ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2)))),
+        ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum)),
         ResponseV1::Status(Box::new(status)),
         written(Reply::Nothing),
         written(Reply::Written { created: true }),
@@ -142,45 +142,45 @@ fn responses() -> Vec<ResponseV1> {
         written(Reply::PrefixTooLarge { keys_max: 258 }),
         written(Reply::PreconditionFailed { current: Some(258) }),
         written(Reply::Txn(Box::new(TxnReply { succeeded: true, results: txn_results() }))),
-        written(Reply::TxnRefused { succeeded: true, operation: 258, reason: TxnRefusal::NotAnInteger }),
+        written(Reply::TxnFailed { succeeded: true, operation: 258, reason: TxnError::NotAnInteger }),
         written(Reply::Expired { keys: 258 }),
         written(Reply::KeyReused),
         written(Reply::Lock { token: 258, granted: true }),
         written(Reply::Added(-258)),
         written(Reply::Rejected(crate::Rejection::QuotaExceeded(258))),
-        written(Reply::SessionRefused(SessionRefusal::NoSession)),
-        written(Reply::SessionRefused(SessionRefusal::SessionFull { keys_max: 258 })),
-        written(Reply::SessionRefused(SessionRefusal::LockTaken)),
-        written(Reply::SessionRefused(SessionRefusal::OtherPermits { permits: 258 })),
-        written(Reply::SessionRefused(SessionRefusal::TooManyWait { waiting_max: 258 })),
-        written(Reply::SessionRefused(SessionRefusal::NotHeld)),
-        refused(WriteRefusalV1::NotLeader(None)),
-        refused(WriteRefusalV1::StorageFull { data_bytes_max: 258 }),
-        refused(WriteRefusalV1::Overloaded),
-        refused(WriteRefusalV1::OutcomeUnknown("why".into())),
-        refused(WriteRefusalV1::DiskLow { free_bytes: 1, free_min: 2 }),
-        refused(WriteRefusalV1::AnswersFull { answers: 1, ends_in_ms: 2 }),
-        refused(WriteRefusalV1::Invalid { field: "key".into(), reason: "why".into() }),
+        written(Reply::SessionFailed(SessionError::NoSession)),
+        written(Reply::SessionFailed(SessionError::SessionFull { keys_max: 258 })),
+        written(Reply::SessionFailed(SessionError::LockTaken)),
+        written(Reply::SessionFailed(SessionError::PermitsMismatch { permits: 258 })),
+        written(Reply::SessionFailed(SessionError::TooManyWaiters { waiting_max: 258 })),
+        written(Reply::SessionFailed(SessionError::NotHeld)),
+        rejected(WriteRejectionV1::NotLeader(None)),
+        rejected(WriteRejectionV1::StorageFull { data_bytes_max: 258 }),
+        rejected(WriteRejectionV1::Overloaded),
+        rejected(WriteRejectionV1::OutcomeUnknown("why".into())),
+        rejected(WriteRejectionV1::DiskLow { free_bytes: 1, free_min: 2 }),
+        rejected(WriteRejectionV1::IdempotencyTableFull { cached_responses: 1, expires_in_ms: 2 }),
+        rejected(WriteRejectionV1::Invalid { field: "key".into(), reason: "why".into() }),
         ResponseV1::Snapshot { vote: VOTE },
-        ResponseV1::Found(FoundAnswerV1::Blank),
-        ResponseV1::Found(FoundAnswerV1::Member { cluster_id: 258 }),
-        ResponseV1::Found(FoundAnswerV1::OtherList("a=h:1".into())),
-        ResponseV1::Found(FoundAnswerV1::Invited { cluster_id: 258 }),
-        ResponseV1::Found(FoundAnswerV1::Admitted { cluster_id: 258 }),
-        ResponseV1::Found(FoundAnswerV1::Lost { cluster_id: 258 }),
-        ResponseV1::Found(FoundAnswerV1::FormedWith { cluster_id: 258, members: "a=h:1".into() }),
-        ResponseV1::Found(FoundAnswerV1::Restored),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Empty),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Member { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch("a=h:1".into())),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Invited { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Admitted { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Lost { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::FormedWith { cluster_id: 258, members: "a=h:1".into() }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Restored),
         ResponseV1::Failed("why".into()),
-        ResponseV1::HeldVote(VOTE),
+        ResponseV1::CurrentVote(VOTE),
         ResponseV1::Clock(ClockV1::Known(258)),
         ResponseV1::Clock(ClockV1::Estimated(258)),
-        ResponseV1::Change(Ok(changed())),
-        ResponseV1::Join(JoinAnswer::Ask("h:1".into())),
-        ResponseV1::Join(JoinAnswer::Wait("why".into())),
-        ResponseV1::Join(JoinAnswer::Place(place())),
-        ResponseV1::Join(JoinAnswer::Taken(place())),
-        ResponseV1::Join(JoinAnswer::Refused(ChangeRefusal::Pointless("why".into()))),
-        ResponseV1::Answer(Bytes::from_static(b"an answer")),
+        ResponseV1::Change(Ok(change_outcome())),
+        ResponseV1::Join(JoinResponse::Redirect("h:1".into())),
+        ResponseV1::Join(JoinResponse::RetryLater("why".into())),
+        ResponseV1::Join(JoinResponse::Reserved(reservation())),
+        ResponseV1::Join(JoinResponse::Claimed(reservation())),
+        ResponseV1::Join(JoinResponse::Rejected(ChangeError::NoEffect("why".into()))),
+        ResponseV1::Admin(Bytes::from_static(b"an answer")),
         ResponseV1::StateHash(StateHashV1::Hashed(DIGEST)),
         ResponseV1::StateHash(StateHashV1::Hashing),
         ResponseV1::StateHash(StateHashV1::Behind { applied: 258 }),
@@ -193,13 +193,13 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::Stopped,
     ]
     .into_iter()
-    .chain(change_refusals().map(|refusal| ResponseV1::Change(Err(refusal))))
+    .chain(change_errors().map(|rejection| ResponseV1::Change(Err(rejection))))
     .collect()
 }
 
-fn changed() -> Changed {
+fn change_outcome() -> ChangeOutcome {
     let member = MemberSummary { id: 1, name: "a".into(), is_voter: true, is_reachable: false };
-    Changed {
+    ChangeOutcome {
         before: vec![member],
         after: Vec::new(),
         leader_before: "a".into(),
@@ -208,52 +208,52 @@ fn changed() -> Changed {
     }
 }
 
-fn place() -> PlaceV1 {
-    PlaceV1 {
+fn reservation() -> ReservationV1 {
+    ReservationV1 {
         cluster_id: 258,
         id: 1,
         members: vec![(1, MemberAddressV1 { name: "a".into(), peer: "h:1".into() })],
     }
 }
 
-fn change_refusals() -> [ChangeRefusal; 14] {
-    let why = || "why".to_owned();
+fn change_errors() -> [ChangeError; 14] {
+    let reason = || "why".to_owned();
     [
-        ChangeRefusal::NotLeader(Some(2)),
-        ChangeRefusal::UnknownMember { member: "a".into(), members: "b, c".into() },
-        ChangeRefusal::NameTaken { name: "a".into(), id: 1 },
-        ChangeRefusal::AddressTaken { address: "h:1".into(), by: "a".into() },
-        ChangeRefusal::Invalid { field: "name".into(), reason: why() },
-        ChangeRefusal::Pointless(why()),
-        ChangeRefusal::Risky { risk: Risk::EvenVoters, explanation: why() },
-        ChangeRefusal::Impossible(why()),
-        ChangeRefusal::NotCaughtUp { member: "a".into(), lag_entries: 2, lag_max: 1 },
-        ChangeRefusal::Unreachable { member: "a".into() },
-        ChangeRefusal::Underway(why()),
-        ChangeRefusal::NoQuorum { reachable: 1, voters: 3, quorum: 2 },
-        ChangeRefusal::Level(why()),
-        ChangeRefusal::OutcomeUnknown(why()),
+        ChangeError::NotLeader(Some(2)),
+        ChangeError::UnknownMember { member: "a".into(), members: "b, c".into() },
+        ChangeError::NameTaken { name: "a".into(), id: 1 },
+        ChangeError::AddressTaken { address: "h:1".into(), by: "a".into() },
+        ChangeError::Invalid { field: "name".into(), reason: reason() },
+        ChangeError::NoEffect(reason()),
+        ChangeError::Risky { risk: Risk::EvenVoters, explanation: reason() },
+        ChangeError::Impossible(reason()),
+        ChangeError::NotCaughtUp { member: "a".into(), lag_entries: 2, lag_max: 1 },
+        ChangeError::Unreachable { member: "a".into() },
+        ChangeError::InProgress(reason()),
+        ChangeError::NoQuorum { reachable: 1, voters: 3, quorum: 2 },
+        ChangeError::LevelTooLow(reason()),
+        ChangeError::OutcomeUnknown(reason()),
     ]
 }
 
-fn hellos() -> Vec<HelloV1> {
-    let lanes = [Lane::Vital, Lane::Append, Lane::Forward, Lane::Snapshot, Lane::Found, Lane::Ask];
-    lanes.map(|lane| HelloV1::new(lane, 258, 1, "a", 2)).to_vec()
+fn handshakes() -> Vec<HandshakeV1> {
+    let channels = [Channel::Control, Channel::Append, Channel::Forward, Channel::Snapshot, Channel::Bootstrap, Channel::Admin];
+    channels.map(|channel| HandshakeV1::new(channel, 258, 1, "a", 2)).to_vec()
 }
 
-fn answers() -> Vec<HelloAnswerV1> {
-    let refused = HelloAnswerV1::Refused;
+fn handshake_responses() -> Vec<HandshakeResponseV1> {
+    let rejected = HandshakeResponseV1::Rejected;
     vec![
-        HelloAnswerV1::Accepted { version: 7 },
-        refused(Refusal::NotHearth),
-        refused(Refusal::Version { spoken_min: 1, spoken_max: 2 }),
-        refused(Refusal::OtherCluster),
-        refused(Refusal::OtherNode { name: "b".into(), id: 3 }),
-        refused(Refusal::Blank { name: "b".into() }),
-        refused(Refusal::NotMember { name: "b".into() }),
-        refused(Refusal::Copy { address: "h:1".into() }),
-        refused(Refusal::Exposed),
-        refused(Refusal::OtherName { name: "b".into() }),
+        HandshakeResponseV1::Accepted { version: 7 },
+        rejected(HandshakeRejection::NotHearth),
+        rejected(HandshakeRejection::Version { spoken_min: 1, spoken_max: 2 }),
+        rejected(HandshakeRejection::ClusterMismatch),
+        rejected(HandshakeRejection::NodeMismatch { name: "b".into(), id: 3 }),
+        rejected(HandshakeRejection::EmptyNode { name: "b".into() }),
+        rejected(HandshakeRejection::NotMember { name: "b".into() }),
+        rejected(HandshakeRejection::DuplicateProcess { address: "h:1".into() }),
+        rejected(HandshakeRejection::TlsRequired),
+        rejected(HandshakeRejection::CertificateMismatch { name: "b".into() }),
     ]
 }
 
@@ -264,11 +264,11 @@ fn introduction() -> IntroductionV1 {
 }
 
 fn admissions() -> [(&'static str, AdmissionV1); 2] {
-    let refusal = Refusal::Copy { address: "h:1".into() };
-    [("admitted", AdmissionV1::Admitted), ("refused", AdmissionV1::Refused(refusal))]
+    let rejection = HandshakeRejection::DuplicateProcess { address: "h:1".into() };
+    [("admitted", AdmissionV1::Admitted), ("refused", AdmissionV1::Rejected(rejection))]
 }
 
-/// Without a wildcard: a new variant does not compile until it is in the lists above.
+/// Returns the key of `request` in the golden file. The match has no wildcard, so a new variant fails to compile until it is covered.
 fn request_name(request: &RequestV1<'_>) -> &'static str {
     match request {
         RequestV1::Vote(_) => "vote",
@@ -281,9 +281,9 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::SnapshotBegin { .. } => "snapshot begin",
         RequestV1::SnapshotChunk { .. } => "snapshot chunk",
         RequestV1::SnapshotEnd => "snapshot end",
-        RequestV1::Found(FoundV1 { cluster_id: None, .. }) => "found, question",
-        RequestV1::Found(FoundV1 { cluster_id: Some(_), .. }) => "found, order",
-        RequestV1::HeldVote => "held vote",
+        RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: None, .. }) => "found, question",
+        RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: Some(_), .. }) => "found, order",
+        RequestV1::CurrentVote => "held vote",
         RequestV1::Clock => "clock",
         RequestV1::Change(request) => match request.change {
             Change::Add { .. } => "change, add",
@@ -294,9 +294,9 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
             Change::Transfer { .. } => "change, transfer",
             Change::Upgrade => "change, upgrade",
         },
-        RequestV1::Join(Join { place: None, .. }) => "join",
-        RequestV1::Join(Join { place: Some(_), .. }) => "join, with a place",
-        RequestV1::Ask { .. } => "ask",
+        RequestV1::Join(JoinRequest { reserved_id: None, .. }) => "join",
+        RequestV1::Join(JoinRequest { reserved_id: Some(_), .. }) => "join, with a place",
+        RequestV1::Admin { .. } => "ask",
         RequestV1::StateHash { .. } => "state hash",
         RequestV1::StateDiffers { .. } => "state differs",
         RequestV1::RenewSessions { .. } => "renew sessions",
@@ -321,11 +321,11 @@ fn response_name(response: &ResponseV1) -> &'static str {
         ResponseV1::TransferLeader => "transfer leader",
         ResponseV1::ReadIndex(result) => match result {
             Ok(_) => "read index",
-            Err(ReadRefusalV1::NotLeader(_)) => "read not leader",
-            Err(ReadRefusalV1::NoQuorum) => "read no quorum",
+            Err(ReadRejectionV1::NotLeader(_)) => "read not leader",
+            Err(ReadRejectionV1::NoQuorum) => "read no quorum",
         },
         ResponseV1::Status(_) => "status",
-        ResponseV1::Write(Ok(WrittenV1 { reply, .. })) => match reply {
+        ResponseV1::Write(Ok(WriteOutcomeV1 { reply, .. })) => match reply {
             Reply::Nothing => "written nothing",
             Reply::Written { .. } => "written",
             Reply::Deleted { .. } => "deleted",
@@ -333,70 +333,70 @@ fn response_name(response: &ResponseV1) -> &'static str {
             Reply::PrefixTooLarge { .. } => "prefix too large",
             Reply::PreconditionFailed { .. } => "precondition failed",
             Reply::Txn(_) => "txn",
-            Reply::TxnRefused { .. } => "txn refused",
+            Reply::TxnFailed { .. } => "txn refused",
             Reply::Expired { .. } => "expired",
             Reply::KeyReused => "key reused",
             Reply::Lock { .. } => "lock",
             Reply::Added(_) => "added",
             Reply::Rejected(_) => "rejected",
-            Reply::SessionRefused(refusal) => match refusal {
-                SessionRefusal::NoSession => "no session",
-                SessionRefusal::SessionFull { .. } => "session full",
-                SessionRefusal::LockTaken => "lock taken",
-                SessionRefusal::OtherPermits { .. } => "other permits",
-                SessionRefusal::TooManyWait { .. } => "too many wait",
-                SessionRefusal::NotHeld => "not held",
+            Reply::SessionFailed(rejection) => match rejection {
+                SessionError::NoSession => "no session",
+                SessionError::SessionFull { .. } => "session full",
+                SessionError::LockTaken => "lock taken",
+                SessionError::PermitsMismatch { .. } => "other permits",
+                SessionError::TooManyWaiters { .. } => "too many wait",
+                SessionError::NotHeld => "not held",
             },
         },
-        ResponseV1::Write(Err(refusal)) => match refusal {
-            WriteRefusalV1::NotLeader(_) => "write not leader",
-            WriteRefusalV1::StorageFull { .. } => "write storage full",
-            WriteRefusalV1::Overloaded => "write overloaded",
-            WriteRefusalV1::OutcomeUnknown(_) => "write unknown",
-            WriteRefusalV1::DiskLow { .. } => "write disk low",
-            WriteRefusalV1::AnswersFull { .. } => "write answers full",
-            WriteRefusalV1::Invalid { .. } => "write invalid",
+        ResponseV1::Write(Err(rejection)) => match rejection {
+            WriteRejectionV1::NotLeader(_) => "write not leader",
+            WriteRejectionV1::StorageFull { .. } => "write storage full",
+            WriteRejectionV1::Overloaded => "write overloaded",
+            WriteRejectionV1::OutcomeUnknown(_) => "write unknown",
+            WriteRejectionV1::DiskLow { .. } => "write disk low",
+            WriteRejectionV1::IdempotencyTableFull { .. } => "write answers full",
+            WriteRejectionV1::Invalid { .. } => "write invalid",
         },
         ResponseV1::Snapshot { .. } => "snapshot",
-        ResponseV1::Found(answer) => match answer {
-            FoundAnswerV1::Blank => "found blank",
-            FoundAnswerV1::Member { .. } => "found member",
-            FoundAnswerV1::OtherList(_) => "found other list",
-            FoundAnswerV1::Invited { .. } => "found invited",
-            FoundAnswerV1::Admitted { .. } => "found admitted",
-            FoundAnswerV1::Lost { .. } => "found lost",
-            FoundAnswerV1::FormedWith { .. } => "found formed with",
-            FoundAnswerV1::Restored => "found restored",
+        ResponseV1::Bootstrap(status) => match status {
+            BootstrapResponseV1::Empty => "found blank",
+            BootstrapResponseV1::Member { .. } => "found member",
+            BootstrapResponseV1::ListMismatch(_) => "found other list",
+            BootstrapResponseV1::Invited { .. } => "found invited",
+            BootstrapResponseV1::Admitted { .. } => "found admitted",
+            BootstrapResponseV1::Lost { .. } => "found lost",
+            BootstrapResponseV1::FormedWith { .. } => "found formed with",
+            BootstrapResponseV1::Restored => "found restored",
         },
         ResponseV1::Failed(_) => "failed",
-        ResponseV1::HeldVote(_) => "held vote",
+        ResponseV1::CurrentVote(_) => "held vote",
         ResponseV1::Clock(ClockV1::Known(_)) => "clock known",
         ResponseV1::Clock(ClockV1::Estimated(_)) => "clock estimated",
         ResponseV1::Change(Ok(_)) => "changed",
-        ResponseV1::Change(Err(refusal)) => match refusal {
-            ChangeRefusal::NotLeader(_) => "change not leader",
-            ChangeRefusal::UnknownMember { .. } => "change unknown member",
-            ChangeRefusal::NameTaken { .. } => "change name taken",
-            ChangeRefusal::AddressTaken { .. } => "change address taken",
-            ChangeRefusal::Invalid { .. } => "change invalid",
-            ChangeRefusal::Pointless(_) => "change pointless",
-            ChangeRefusal::Risky { .. } => "change risky",
-            ChangeRefusal::Impossible(_) => "change impossible",
-            ChangeRefusal::NotCaughtUp { .. } => "change not caught up",
-            ChangeRefusal::Unreachable { .. } => "change unreachable",
-            ChangeRefusal::Underway(_) => "change underway",
-            ChangeRefusal::NoQuorum { .. } => "change no quorum",
-            ChangeRefusal::Level(_) => "change level",
-            ChangeRefusal::OutcomeUnknown(_) => "change unknown",
+        ResponseV1::Change(Err(rejection)) => match rejection {
+            ChangeError::NotLeader(_) => "change not leader",
+            ChangeError::UnknownMember { .. } => "change unknown member",
+            ChangeError::NameTaken { .. } => "change name taken",
+            ChangeError::AddressTaken { .. } => "change address taken",
+            ChangeError::Invalid { .. } => "change invalid",
+            ChangeError::NoEffect(_) => "change pointless",
+            ChangeError::Risky { .. } => "change risky",
+            ChangeError::Impossible(_) => "change impossible",
+            ChangeError::NotCaughtUp { .. } => "change not caught up",
+            ChangeError::Unreachable { .. } => "change unreachable",
+            ChangeError::InProgress(_) => "change underway",
+            ChangeError::NoQuorum { .. } => "change no quorum",
+            ChangeError::LevelTooLow(_) => "change level",
+            ChangeError::OutcomeUnknown(_) => "change unknown",
         },
-        ResponseV1::Join(answer) => match answer {
-            JoinAnswer::Ask(_) => "join ask",
-            JoinAnswer::Wait(_) => "join wait",
-            JoinAnswer::Place(_) => "join place",
-            JoinAnswer::Taken(_) => "join taken",
-            JoinAnswer::Refused(_) => "join refused",
+        ResponseV1::Join(status) => match status {
+            JoinResponse::Redirect(_) => "join ask",
+            JoinResponse::RetryLater(_) => "join wait",
+            JoinResponse::Reserved(_) => "join place",
+            JoinResponse::Claimed(_) => "join taken",
+            JoinResponse::Rejected(_) => "join refused",
         },
-        ResponseV1::Answer(_) => "answer",
+        ResponseV1::Admin(_) => "answer",
         ResponseV1::StateHash(hash) => match hash {
             StateHashV1::Hashed(_) => "state hashed",
             StateHashV1::Hashing => "state hashing",
@@ -412,39 +412,39 @@ fn response_name(response: &ResponseV1) -> &'static str {
     }
 }
 
-fn answer_name(answer: &HelloAnswerV1) -> &'static str {
-    match answer {
-        HelloAnswerV1::Accepted { .. } => "accepted",
-        HelloAnswerV1::Refused(refusal) => match refusal {
-            Refusal::NotHearth => "refused, not Hearth",
-            Refusal::Version { .. } => "refused, version",
-            Refusal::OtherCluster => "refused, other cluster",
-            Refusal::OtherNode { .. } => "refused, other node",
-            Refusal::Blank { .. } => "refused, blank",
-            Refusal::NotMember { .. } => "refused, not a member",
-            Refusal::Copy { .. } => "refused, copy",
-            Refusal::Exposed => "refused, exposed",
-            Refusal::OtherName { .. } => "refused, other name",
+fn handshake_response_name(response: &HandshakeResponseV1) -> &'static str {
+    match response {
+        HandshakeResponseV1::Accepted { .. } => "accepted",
+        HandshakeResponseV1::Rejected(rejection) => match rejection {
+            HandshakeRejection::NotHearth => "refused, not Hearth",
+            HandshakeRejection::Version { .. } => "refused, version",
+            HandshakeRejection::ClusterMismatch => "refused, other cluster",
+            HandshakeRejection::NodeMismatch { .. } => "refused, other node",
+            HandshakeRejection::EmptyNode { .. } => "refused, blank",
+            HandshakeRejection::NotMember { .. } => "refused, not a member",
+            HandshakeRejection::DuplicateProcess { .. } => "refused, copy",
+            HandshakeRejection::TlsRequired => "refused, exposed",
+            HandshakeRejection::CertificateMismatch { .. } => "refused, other name",
         },
     }
 }
 
-/// Every message in bytes, by name.
-fn all() -> Vec<(String, Vec<u8>)> {
+/// Returns the name and encoding of every sample message.
+fn encoded_messages() -> Vec<(String, Vec<u8>)> {
     fn line(kind: &str, name: impl std::fmt::Display, message: &impl Serialize) -> (String, Vec<u8>) {
         (format!("{kind} {name}"), codec::encode("message", message).unwrap())
     }
     let mut all = Vec::new();
     all.extend(requests().iter().map(|message| line("request", request_name(message), message)));
     all.extend(responses().iter().map(|message| line("response", response_name(message), message)));
-    all.extend(hellos().iter().map(|message| line("hello", message.lane, message)));
-    all.extend(answers().iter().map(|message| line("answer", answer_name(message), message)));
+    all.extend(handshakes().iter().map(|message| line("hello", message.channel, message)));
+    all.extend(handshake_responses().iter().map(|message| line("answer", handshake_response_name(message), message)));
     all.push(line("introduction", "of a member", &introduction()));
     all.extend(admissions().iter().map(|(name, message)| line("admission", name, message)));
     all
 }
 
-/// Decodes and encodes again, whatever kind of message `name` says; `None` when it cannot be decoded.
+/// Decodes and re-encodes `bytes` as the message kind that `name` starts with. Returns `None` if decoding fails.
 fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
     let encode = |message: &dyn erased::Encode| message.encode();
     match name.split(' ').next() {
@@ -454,19 +454,19 @@ fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         Some("response") => {
             codec::decode::<ResponseV1>("response", bytes).ok().map(|message| encode(&message))
         }
-        Some("hello") => codec::decode::<HelloV1>("hello", bytes).ok().map(|message| encode(&message)),
+        Some("hello") => codec::decode::<HandshakeV1>("hello", bytes).ok().map(|message| encode(&message)),
         Some("introduction") => {
             codec::decode::<IntroductionV1>("process", bytes).ok().map(|message| encode(&message))
         }
         Some("admission") => {
             codec::decode::<AdmissionV1>("admission", bytes).ok().map(|message| encode(&message))
         }
-        _ => codec::decode::<HelloAnswerV1>("answer", bytes).ok().map(|message| encode(&message)),
+        _ => codec::decode::<HandshakeResponseV1>("answer", bytes).ok().map(|message| encode(&message)),
     }
 }
 
 mod erased {
-    /// What can be written again.
+    /// A type-erased encodable message.
     pub(super) trait Encode {
         fn encode(&self) -> Vec<u8>;
     }
@@ -479,18 +479,18 @@ mod erased {
 
 #[test]
 fn golden_bytes() {
-    let all = all();
+    let all = encoded_messages();
     let names: BTreeSet<&str> = all.iter().map(|(name, _)| name.as_str()).collect();
-    assert_eq!(names.len(), all.len(), "a name is there twice");
+    assert_eq!(names.len(), all.len(), "duplicate message name");
     golden::check(golden::PEER, "", &all);
     for (name, bytes) in &all {
-        assert_eq!(recode(name, bytes).as_ref(), Some(bytes), "{name} does not come back");
+        assert_eq!(recode(name, bytes).as_ref(), Some(bytes), "{name} does not round-trip");
     }
 }
 
-/// What openraft hands over arrives as it was, for every kind of entry.
+/// Append requests round-trip unchanged for every kind of entry.
 #[test]
-fn appends_come_back_as_they_were() {
+fn append_requests_round_trip() {
     let members = BTreeMap::from([(1, Member::new("a", "h:1"))]);
     let payloads = [
         EntryPayload::Blank,
@@ -511,34 +511,33 @@ fn appends_come_back_as_they_were() {
     gap.entries.remove(1);
     let frame = RequestV1::append_frame(9, &gap).unwrap();
     let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else { panic!() };
-    assert!(append.into_request().is_err(), "openraft would take it for impossible");
+    assert!(append.into_request().is_err(), "a gap in the entries must be rejected before it reaches openraft");
 
     let frame = RequestV1::append_frame(9, &request).unwrap();
     let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else { panic!() };
-    let back = append.into_request().unwrap();
-    assert_eq!(back.entries, entries);
+    let decoded = append.into_request().unwrap();
+    assert_eq!(decoded.entries, entries);
     assert_eq!(
-        (back.vote, back.prev_log_id, back.leader_commit),
+        (decoded.vote, decoded.prev_log_id, decoded.leader_commit),
         (request.vote, request.prev_log_id, request.leader_commit)
     );
 }
 
-/// Random bytes, and messages with bytes changed, cut off, doubled or put in: no decoder panics, and none
-/// takes more memory at once than serde's own bound of 1 MiB for a length that is only claimed.
+/// Feeds the decoders random bytes and messages with flipped, truncated, duplicated or inserted bytes. No decoder may panic, or make a single allocation larger than serde's 1 MiB cap for an untrusted length.
 #[test]
-fn no_input_makes_a_decoder_panic_or_take_memory() {
-    const PIECE_MAX: usize = (1 << 20) + (64 << 10);
-    let mut random = StdRng::seed_from_u64(seed());
-    let mut good: Vec<Vec<u8>> = all().into_iter().map(|(_, bytes)| bytes).collect();
+fn decoders_never_panic_or_overallocate() {
+    const ALLOCATION_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+    let mut rng = StdRng::seed_from_u64(seed());
+    let mut good: Vec<Vec<u8>> = encoded_messages().into_iter().map(|(_, bytes)| bytes).collect();
     let mut stream = Vec::new();
     transfer::write(&sample_state(), &mut stream).unwrap();
     good.push(Command::encode(&Op::Delete { key: "k".into() }).unwrap().bytes().to_vec());
-    allocations::forget();
+    allocations::reset();
     for _ in 0..20_000 {
-        let mut bytes = good[random.random_range(0..good.len())].clone();
-        mutate(&mut bytes, &mut random);
-        drop(codec::decode::<HelloV1>("hello", &bytes));
-        drop(codec::decode::<HelloAnswerV1>("answer", &bytes));
+        let mut bytes = good[rng.random_range(0..good.len())].clone();
+        mutate(&mut bytes, &mut rng);
+        drop(codec::decode::<HandshakeV1>("hello", &bytes));
+        drop(codec::decode::<HandshakeResponseV1>("answer", &bytes));
         drop(codec::decode::<IntroductionV1>("process", &bytes));
         drop(codec::decode::<AdmissionV1>("admission", &bytes));
         drop(codec::decode::<ResponseV1>("response", &bytes));
@@ -551,40 +550,40 @@ fn no_input_makes_a_decoder_panic_or_take_memory() {
         }
         drop(Command::from_bytes(bytes.into()).and_then(|command| command.decode()));
     }
-    let most = allocations::largest();
-    println!("at most {most} bytes at once");
-    assert!(most <= PIECE_MAX, "{most} bytes at once for a message");
+    let largest = allocations::largest();
+    println!("largest allocation: {largest} bytes");
+    assert!(largest <= ALLOCATION_BYTES_MAX, "decoding a message allocated {largest} bytes at once");
 
-    // A file's records are as long as their heads say, up to the bound of a record.
+    // Snapshot records are allocated at the length in their header, up to the record size limit.
     for _ in 0..2_000 {
         let mut bytes = stream.clone();
-        mutate(&mut bytes, &mut random);
-        drop(transfer::read(&bytes[..], |_| Nowhere));
+        mutate(&mut bytes, &mut rng);
+        drop(transfer::read(&bytes[..], |_| NullSink));
     }
-    let most = allocations::largest();
-    println!("at most {most} bytes at once for a snapshot");
-    assert!(most as u64 <= codec::RECORD_BYTES_MAX, "{most} bytes at once for a snapshot");
+    let largest = allocations::largest();
+    println!("largest allocation for a snapshot: {largest} bytes");
+    assert!(largest as u64 <= codec::RECORD_BYTES_MAX, "decoding a snapshot allocated {largest} bytes at once");
 }
 
-fn mutate(bytes: &mut Vec<u8>, random: &mut StdRng) {
-    for _ in 0..random.random_range(1..4) {
-        let at = random.random_range(0..=bytes.len());
-        match random.random_range(0..6) {
+fn mutate(bytes: &mut Vec<u8>, rng: &mut StdRng) {
+    for _ in 0..rng.random_range(1..4) {
+        let at = rng.random_range(0..=bytes.len());
+        match rng.random_range(0..6) {
             0 => bytes.truncate(at),
-            1 => bytes.insert(at, random.random()),
+            1 => bytes.insert(at, rng.random()),
             2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
             3 => {
                 let tail = bytes[at..].to_vec();
                 bytes.extend(tail);
             }
             4 => {
-                bytes.resize(random.random_range(0..64), 0);
-                random.fill_bytes(bytes);
+                bytes.resize(rng.random_range(0..64), 0);
+                rng.fill_bytes(bytes);
                 if let Some(format) = bytes.first_mut() {
                     *format = 1;
                 }
             }
-            _ if at < bytes.len() => bytes[at] ^= 1 << random.random_range(0..8),
+            _ if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
             _ => {}
         }
     }
@@ -598,40 +597,40 @@ mod allocations {
         static LARGEST: Cell<usize> = const { Cell::new(0) };
     }
 
-    struct Watched;
+    struct TrackingAllocator;
 
-    fn note(bytes: usize) {
+    fn record(bytes: usize) {
         LARGEST.with(|largest| largest.set(largest.get().max(bytes)));
     }
 
-    #[allow(unsafe_code, reason = "an allocator is unsafe by its nature; this one only counts")]
-    // SAFETY: every call goes to the system's allocator as it is.
-    unsafe impl GlobalAlloc for Watched {
+    #[allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe; this allocator only records sizes")]
+    // SAFETY: every call is forwarded unchanged to the system allocator.
+    unsafe impl GlobalAlloc for TrackingAllocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-            note(layout.size());
+            record(layout.size());
             unsafe { System.alloc(layout) }
         }
         unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-            note(layout.size());
+            record(layout.size());
             unsafe { System.alloc_zeroed(layout) }
         }
         unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
             unsafe { System.dealloc(memory, layout) }
         }
         unsafe fn realloc(&self, memory: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-            note(bytes);
+            record(bytes);
             unsafe { System.realloc(memory, layout, bytes) }
         }
     }
 
     #[global_allocator]
-    static ALLOCATOR: Watched = Watched;
+    static ALLOCATOR: TrackingAllocator = TrackingAllocator;
 
-    pub(super) fn forget() {
+    pub(super) fn reset() {
         LARGEST.with(|largest| largest.set(0));
     }
 
-    /// The largest piece that this thread asked for since [`forget`], in bytes.
+    /// Returns the size of this thread's largest allocation since [`reset`], in bytes.
     pub(super) fn largest() -> usize {
         LARGEST.with(Cell::get)
     }

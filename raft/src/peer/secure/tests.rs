@@ -3,14 +3,14 @@ use tokio::io::AsyncReadExt;
 
 use super::*;
 use crate::peer::net::TcpListener;
-use crate::peer::socket::UNREAD_MAX;
+use crate::peer::socket::SEND_TIMEOUT;
 
 const OLD: &str = "the old secret, which has enough characters";
 const NEW: &str = "the new secret, which has enough characters";
 
-fn secrets(secrets: &[&str], takes_plain: bool) -> Option<Arc<PeerSecurity>> {
+fn secrets(secrets: &[&str], allow_plaintext: bool) -> Option<Arc<PeerSecurity>> {
     let secrets = secrets.iter().map(|secret| (*secret).to_owned()).collect();
-    Some(PeerSecurity::new(PeerCredentials::Secrets(secrets), takes_plain).unwrap())
+    Some(PeerSecurity::new(PeerCredentials::Secrets(secrets), allow_plaintext).unwrap())
 }
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
@@ -21,7 +21,7 @@ fn ca() -> Ca {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn certified(name: &str, ca: &Ca, roots: &[&Ca]) -> Option<Arc<PeerSecurity>> {
+fn with_certificate(name: &str, ca: &Ca, roots: &[&Ca]) -> Option<Arc<PeerSecurity>> {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     params.extended_key_usages =
@@ -35,73 +35,73 @@ fn certified(name: &str, ca: &Ca, roots: &[&Ca]) -> Option<Arc<PeerSecurity>> {
     Some(PeerSecurity::new(credentials, false).unwrap())
 }
 
-/// What each of the two knows of the other after a word in both directions; else what the caller is told.
-async fn meet(
+/// Connects two nodes and echoes a message. Returns the identity that each side sees, or the caller's error.
+async fn exchange(
     caller: Option<Arc<PeerSecurity>>,
     callee: Option<Arc<PeerSecurity>>,
-) -> Result<(Proof, Proof), String> {
+) -> Result<(PeerIdentity, PeerIdentity), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let answering = tokio::spawn(async move {
+    let server = tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();
-        let Opening::Secured(mut secured) = accept(stream, callee.as_deref()).await? else {
+        let AcceptOutcome::Allowed(mut secured) = accept(stream, callee.as_deref()).await? else {
             return Err(io::Error::other("exposed"));
         };
-        let mut word = [0; 4];
-        secured.input.read_exact(&mut word).await?;
-        secured.output.write_all(&word).await?;
+        let mut message = [0; 4];
+        secured.input.read_exact(&mut message).await?;
+        secured.output.write_all(&message).await?;
         io::Result::Ok(secured.proof)
     });
-    let talk = async {
-        let mut secured = connect(&address, caller.as_deref(), UNREAD_MAX).await?;
+    let client = async {
+        let mut secured = connect(&address, caller.as_deref(), SEND_TIMEOUT).await?;
         secured.output.write_all(b"word").await?;
-        let mut word = [0; 4];
-        secured.input.read_exact(&mut word).await?;
-        assert_eq!(&word, b"word");
+        let mut message = [0; 4];
+        secured.input.read_exact(&mut message).await?;
+        assert_eq!(&message, b"word");
         io::Result::Ok(secured.proof)
     };
-    let known = talk.await.map_err(|error| explained(error).to_string());
-    // Only when it has met somebody is there anything to know.
-    Ok((known?, answering.await.unwrap().map_err(|error| error.to_string())?))
+    let client_result = client.await.map_err(|error| explain_tls_error(error).to_string());
+    // Await the server only if the client succeeded.
+    Ok((client_result?, server.await.unwrap().map_err(|error| error.to_string())?))
 }
 
 #[tokio::test]
-async fn who_knows_the_secret_is_let_in() {
-    // The steps of a change: the new one is accepted, then used, then the old one is gone.
+async fn accepts_peer_with_matching_secret() {
+    // The steps of a rotation: accept the new secret, start using it, then remove the old one.
     let steps = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
     for pair in steps.windows(2) {
         for (caller, callee) in [(pair[0], pair[1]), (pair[1], pair[0]), (pair[0], pair[0])] {
-            meet(secrets(caller, false), secrets(callee, false)).await.unwrap();
+            exchange(secrets(caller, false), secrets(callee, false)).await.unwrap();
         }
     }
     for (caller, callee) in [(steps[0], steps[2]), (steps[2], steps[0]), (steps[3], steps[1])] {
-        meet(secrets(caller, false), secrets(callee, false)).await.unwrap_err();
+        exchange(secrets(caller, false), secrets(callee, false)).await.unwrap_err();
     }
-    let refused = meet(secrets(&[NEW], false), secrets(&[OLD], false)).await.unwrap_err();
-    assert!(refused.contains("another security.peer_secret"), "{refused}");
-    let refused = meet(secrets(&[NEW, OLD], false), secrets(&[OLD], false)).await.unwrap_err();
-    assert!(refused.contains("does not take this node's security.peer_secret"), "{refused}");
+    let error = exchange(secrets(&[NEW], false), secrets(&[OLD], false)).await.unwrap_err();
+    assert!(error.contains("a different security.peer_secret"), "{error}");
+    let error = exchange(secrets(&[NEW, OLD], false), secrets(&[OLD], false)).await.unwrap_err();
+    assert!(error.contains("rejected this node's security.peer_secret"), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_replaced_counts_from_the_next_connection_on() {
+async fn replaced_credentials_apply_to_new_connections() {
     let security = secrets(&[OLD], false).unwrap();
     security.replace(PeerCredentials::Secrets(vec![NEW.to_owned()])).unwrap();
-    meet(Some(Arc::clone(&security)), secrets(&[NEW], false)).await.unwrap();
+    exchange(Some(Arc::clone(&security)), secrets(&[NEW], false)).await.unwrap();
     let too_short = security.replace(PeerCredentials::Secrets(vec!["short".to_owned()])).unwrap_err();
-    assert_eq!(too_short, "a secret of 5 characters, fewer than 32");
-    meet(Some(security), secrets(&[NEW], false)).await.unwrap();
+    assert_eq!(too_short, "the secret has 5 characters, but at least 32 are required");
+    exchange(Some(security), secrets(&[NEW], false)).await.unwrap();
 }
 
 #[tokio::test]
-async fn without_tls_only_for_the_time_of_a_change() {
-    meet(None, None).await.unwrap();
-    meet(None, secrets(&[OLD], true)).await.unwrap();
-    assert!(meet(None, secrets(&[OLD], false)).await.is_err());
-    // A node that knows no TLS reads the first bytes as the length of a frame, and hangs up.
+async fn allows_plaintext_only_during_migration() {
+    exchange(None, None).await.unwrap();
+    exchange(None, secrets(&[OLD], true)).await.unwrap();
+    assert!(exchange(None, secrets(&[OLD], false)).await.is_err());
+    // A node without TLS reads the first bytes as a frame length and closes the connection.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let answering = tokio::spawn(async move {
+    let server = tokio::spawn(async move {
         for _ in 0..2 {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut first = [0];
@@ -112,29 +112,29 @@ async fn without_tls_only_for_the_time_of_a_change() {
         }
         0
     });
-    connect(&address, secrets(&[OLD], true).as_deref(), UNREAD_MAX)
+    connect(&address, secrets(&[OLD], true).as_deref(), SEND_TIMEOUT)
         .await
         .unwrap()
         .output
         .write_all(b"w")
         .await
         .unwrap();
-    assert_eq!(answering.await.unwrap(), b'w');
+    assert_eq!(server.await.unwrap(), b'w');
 }
 
 #[tokio::test]
-async fn a_certificate_speaks_for_the_names_in_it() {
+async fn certificate_is_valid_only_for_its_names() {
     let (ca, other) = (ca(), ca());
-    let n1 = || certified("n1", &ca, &[&ca]);
-    let (callee, caller) = meet(n1(), certified("n2", &ca, &[&ca])).await.unwrap();
-    assert!(callee.is_of("n2") && !callee.is_of("n1") && caller.is_of("N1"), "{callee:?} {caller:?}");
-    assert!(!callee.is_of("not a name"));
-    for stranger in
-        [certified("n2", &other, &[&ca]), certified("n2", &other, &[&other]), secrets(&[OLD], false)]
+    let n1 = || with_certificate("n1", &ca, &[&ca]);
+    let (callee, caller) = exchange(n1(), with_certificate("n2", &ca, &[&ca])).await.unwrap();
+    assert!(callee.allows_name("n2") && !callee.allows_name("n1") && caller.allows_name("N1"), "{callee:?} {caller:?}");
+    assert!(!callee.allows_name("not a name"));
+    for untrusted in
+        [with_certificate("n2", &other, &[&ca]), with_certificate("n2", &other, &[&other]), secrets(&[OLD], false)]
     {
-        assert!(meet(stranger.clone(), n1()).await.is_err());
-        assert!(meet(n1(), stranger).await.is_err());
+        assert!(exchange(untrusted.clone(), n1()).await.is_err());
+        assert!(exchange(n1(), untrusted).await.is_err());
     }
-    // While the CA is replaced both are taken.
-    meet(certified("n1", &ca, &[&ca, &other]), certified("n2", &other, &[&ca, &other])).await.unwrap();
+    // During a CA rotation, both CAs are accepted.
+    exchange(with_certificate("n1", &ca, &[&ca, &other]), with_certificate("n2", &other, &[&ca, &other])).await.unwrap();
 }

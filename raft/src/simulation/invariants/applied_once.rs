@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 use crate::state::contents::View;
 
 #[derive(Default)]
 pub(super) struct AppliedOnce {
-    /// How often each counter was counted up, as far as its client knows. One more may be under way.
+    /// Number of acknowledged increments per counter. One more may be in flight.
     counters: BTreeMap<String, i64>,
 }
 
 impl Invariant for AppliedOnce {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        let What::Counted { counter, done, sum, .. } = &done.what else { return Ok(()) };
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        let ClientOp::Incremented { counter, done, sum, .. } = &done.op else { return Ok(()) };
         self.counters.insert(counter.clone(), *done);
         match sum == done {
             true => Ok(()),
-            false => Err(format!("applied once: {counter} was counted up {done} times, and is {sum}")),
+            false => Err(format!("applied once: {counter} was incremented {done} times, but its value is {sum}")),
         }
     }
 
@@ -26,7 +26,7 @@ impl Invariant for AppliedOnce {
         for (counter, done) in &self.counters {
             let sum = view.keys.get(counter.as_str()).map(|record| record.value().to_vec());
             if ![*done, done + 1].map(|sum| Some(sum.to_string().into_bytes())).contains(&sum) {
-                return Err(format!("applied once: {counter} was counted up {done} times, and is {sum:?}"));
+                return Err(format!("applied once: {counter} was incremented {done} times, but its value is {sum:?}"));
             }
         }
         Ok(())

@@ -1,20 +1,20 @@
-//! The nodes found one cluster, whatever happens to them meanwhile.
+//! The nodes bootstrap exactly one cluster, despite any faults.
 
 use std::time::Duration;
 
 use crate::simulation::invariants::Invariant;
-use crate::store::inside::Inside;
+use crate::store::inside::NodeInternals;
 
 #[derive(Default)]
-pub(super) struct FoundedOnce {
+pub(super) struct SingleCluster {
     cluster_id: Option<u128>,
 }
 
-impl Invariant for FoundedOnce {
-    fn look(&mut self, node: &'static str, inside: &Inside, _: Duration) -> Result<(), String> {
+impl Invariant for SingleCluster {
+    fn look(&mut self, node: &'static str, inside: &NodeInternals, _: Duration) -> Result<(), String> {
         match *self.cluster_id.get_or_insert(inside.cluster_id) == inside.cluster_id {
             true => Ok(()),
-            false => Err(format!("founded once: {node} is in a second cluster")),
+            false => Err(format!("single cluster: {node} belongs to a second cluster")),
         }
     }
 }

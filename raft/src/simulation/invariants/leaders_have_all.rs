@@ -1,24 +1,24 @@
-//! Leader completeness: who leads has everything in its log that was acknowledged before.
+//! Leader completeness: a leader's log contains every previously acknowledged write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::simulation::invariants::Invariant;
-use crate::store::inside::Inside;
+use crate::store::inside::NodeInternals;
 
 #[derive(Default)]
-pub(super) struct LeadersHaveAll {
+pub(super) struct LeaderCompleteness {
     terms: BTreeSet<u64>,
-    /// As of the look before.
+    /// The highest acknowledged revision as of the previous step.
     acknowledged: u64,
 }
 
-impl Invariant for LeadersHaveAll {
-    fn look(&mut self, node: &'static str, inside: &Inside, _: Duration) -> Result<(), String> {
-        if inside.leads && self.terms.insert(inside.term) && inside.last_log_index < self.acknowledged {
+impl Invariant for LeaderCompleteness {
+    fn look(&mut self, node: &'static str, inside: &NodeInternals, _: Duration) -> Result<(), String> {
+        if inside.is_leader && self.terms.insert(inside.term) && inside.last_log_index < self.acknowledged {
             let (term, last, acknowledged) = (inside.term, inside.last_log_index, self.acknowledged);
             return Err(format!(
-                "leaders have all: {node} leads in term {term}, and has the log up to {last} of {acknowledged}"
+                "leader completeness: {node} leads term {term}, but its log ends at {last} and {acknowledged} was acknowledged"
             ));
         }
         Ok(())

@@ -1,18 +1,18 @@
 //! A granted lock stays held until its holder releases it or its session ends, and a cancelled wait is never granted.
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 
 #[derive(Default)]
 pub(super) struct LocksStayHeld;
 
 impl Invariant for LocksStayHeld {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match done.what {
-            What::AbandonedWait { token, was_granted: true, granted: None | Some(false), .. } => {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match done.op {
+            ClientOp::AbandonedWait { token, was_granted: true, granted: None | Some(false), .. } => {
                 Err(format!("locks stay held: holder {token} lost its lock without releasing it"))
             }
-            What::AbandonedWait { token, cancelled: true, granted: Some(_), .. } => {
+            ClientOp::AbandonedWait { token, cancelled: true, granted: Some(_), .. } => {
                 Err(format!("locks stay held: wait {token} was cancelled but is still queued"))
             }
             _ => Ok(()),

@@ -1,4 +1,4 @@
-//! What always holds; each in a file of its own.
+//! The invariants checked by the simulation, one per file.
 
 mod applied_once;
 mod founded_once;
@@ -17,28 +17,28 @@ mod whole_transactions;
 
 use std::time::Duration;
 
-use crate::simulation::history::Done;
+use crate::simulation::history::HistoryEntry;
 use crate::state::contents::View;
-use crate::store::inside::Inside;
+use crate::store::inside::NodeInternals;
 
-/// Each method says what is wrong, if anything is.
+/// An invariant. Each method returns a description of the violation, if there is one.
 pub(super) trait Invariant {
-    /// A node between two steps.
-    fn look(&mut self, _node: &'static str, _inside: &Inside, _now: Duration) -> Result<(), String> {
+    /// Inspects a node between two simulation steps.
+    fn look(&mut self, _node: &'static str, _inside: &NodeInternals, _now: Duration) -> Result<(), String> {
         Ok(())
     }
 
-    /// All nodes were looked at. Clients have been told of revisions up to `acknowledged`.
+    /// Called after all nodes have been inspected. `acknowledged` is the highest revision returned to a client.
     fn looked(&mut self, _acknowledged: u64) -> Result<(), String> {
         Ok(())
     }
 
-    /// A client was told something.
-    fn done(&mut self, _done: &Done) -> Result<(), String> {
+    /// Checks a completed client operation.
+    fn done(&mut self, _done: &HistoryEntry) -> Result<(), String> {
         Ok(())
     }
 
-    /// What a node has after everything.
+    /// Checks a node's final state.
     fn end(&mut self, _view: &View) -> Result<(), String> {
         Ok(())
     }
@@ -47,18 +47,18 @@ pub(super) trait Invariant {
 pub(super) fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::<applied_once::AppliedOnce>::default(),
-        Box::<founded_once::FoundedOnce>::default(),
-        Box::<leaders_have_all::LeadersHaveAll>::default(),
+        Box::<founded_once::SingleCluster>::default(),
+        Box::<leaders_have_all::LeaderCompleteness>::default(),
         Box::<locks_stay_held::LocksStayHeld>::default(),
-        Box::<nothing_lost::NothingLost>::default(),
-        Box::<one_leader_a_term::OneLeaderATerm>::default(),
-        Box::<purged_behind_state::PurgedBehindState>::default(),
-        Box::<reads_are_fresh::ReadsAreFresh>::default(),
+        Box::<nothing_lost::Durability>::default(),
+        Box::<one_leader_a_term::ElectionSafety>::default(),
+        Box::<purged_behind_state::PurgeSafety>::default(),
+        Box::<reads_are_fresh::ReadFreshness>::default(),
         Box::<revocation_is_final::RevocationIsFinal>::default(),
-        Box::<same_state::SameState>::default(),
-        Box::<sessions_live::SessionsLive>::default(),
-        Box::<times_to_live::TimesToLive>::default(),
+        Box::<same_state::StateMachineSafety>::default(),
+        Box::<sessions_live::SessionTtl>::default(),
+        Box::<times_to_live::KeyTtl>::default(),
         Box::<watches_are_current::WatchesAreCurrent>::default(),
-        Box::<whole_transactions::WholeTransactions>::default(),
+        Box::<whole_transactions::AtomicTransactions>::default(),
     ]
 }

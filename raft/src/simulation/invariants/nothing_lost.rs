@@ -1,52 +1,52 @@
-//! What was acknowledged is there, and what was refused never was.
+//! Durability: acknowledged writes are present, and rejected writes never are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::simulation::history::{Done, Refusal, What};
+use crate::simulation::history::{HistoryEntry, WriteFailure, ClientOp};
 use crate::simulation::invariants::Invariant;
 use crate::state::contents::View;
 
 #[derive(Default)]
-pub(super) struct NothingLost {
-    /// The values that were acknowledged, by key and revision.
+pub(super) struct Durability {
+    /// The acknowledged values, by key and revision.
     acknowledged: BTreeMap<String, BTreeMap<u64, String>>,
-    refused: BTreeSet<String>,
+    rejected: BTreeSet<String>,
 }
 
-impl NothingLost {
-    /// What a state at `revision` has for `key`.
+impl Durability {
+    /// Checks the value that a state at `revision` holds for `key`.
     fn check(&self, key: &str, revision: u64, found: Option<(u64, &str)>) -> Result<(), String> {
-        if let Some((_, value)) = found.filter(|(_, value)| self.refused.contains(*value)) {
-            return Err(format!("nothing lost: {key} is {value}, which was not applied"));
+        if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(*value)) {
+            return Err(format!("durability: {key} is {value}, but that write was rejected"));
         }
         let last = self.acknowledged.get(key).and_then(|values| values.range(..=revision).next_back());
         let Some((written, value)) = last else { return Ok(()) };
         match found {
-            // A write behind it, whose client does not know.
+            // A later write whose outcome its client does not know.
             Some((found, _)) if found > *written => Ok(()),
-            Some((found, there)) if found == *written && there == value => Ok(()),
+            Some((found, actual)) if found == *written && actual == value => Ok(()),
             _ => Err(format!(
-                "nothing lost: {key} became {value} at {written}, and is {found:?} at {revision}"
+                "durability: {key} was set to {value} at revision {written}, but is {found:?} at revision {revision}"
             )),
         }
     }
 }
 
-impl Invariant for NothingLost {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match &done.what {
-            What::Put { key, value, result: Ok(revision) } => {
+impl Invariant for Durability {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::Put { key, value, result: Ok(revision) } => {
                 let before =
                     self.acknowledged.entry(key.clone()).or_default().insert(*revision, value.clone());
                 before.map_or(Ok(()), |before| {
-                    Err(format!("nothing lost: {value} and {before} have both revision {revision}"))
+                    Err(format!("durability: {value} and {before} both have revision {revision}"))
                 })
             }
-            What::Put { value, result: Err(Refusal::NotApplied), .. } => {
-                self.refused.insert(value.clone());
+            ClientOp::Put { value, result: Err(WriteFailure::NotApplied), .. } => {
+                self.rejected.insert(value.clone());
                 Ok(())
             }
-            What::Read { key, revision, found } => {
+            ClientOp::Read { key, revision, found } => {
                 let found = found.as_ref().map(|(revision, value)| (*revision, value.as_str()));
                 self.check(key, *revision, found)
             }

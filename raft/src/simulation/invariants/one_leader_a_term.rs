@@ -1,25 +1,25 @@
-//! Election safety: at most one node leads in a term.
+//! Election safety: each term has at most one leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::simulation::invariants::Invariant;
-use crate::store::inside::Inside;
+use crate::store::inside::NodeInternals;
 
 #[derive(Default)]
-pub(super) struct OneLeaderATerm {
+pub(super) struct ElectionSafety {
     leaders: BTreeMap<u64, &'static str>,
 }
 
-impl Invariant for OneLeaderATerm {
-    fn look(&mut self, node: &'static str, inside: &Inside, _: Duration) -> Result<(), String> {
-        if !inside.leads {
+impl Invariant for ElectionSafety {
+    fn look(&mut self, node: &'static str, inside: &NodeInternals, _: Duration) -> Result<(), String> {
+        if !inside.is_leader {
             return Ok(());
         }
         let leader = *self.leaders.entry(inside.term).or_insert(node);
         match leader == node {
             true => Ok(()),
-            false => Err(format!("one leader a term: {leader} and {node} lead in term {}", inside.term)),
+            false => Err(format!("election safety: {leader} and {node} both lead term {}", inside.term)),
         }
     }
 }

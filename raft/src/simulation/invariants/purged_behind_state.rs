@@ -1,20 +1,20 @@
-//! The log is purged only as far as the state at rest has it.
+//! The log is never purged beyond the last checkpoint.
 
 use std::time::Duration;
 
 use crate::simulation::invariants::Invariant;
-use crate::store::inside::Inside;
+use crate::store::inside::NodeInternals;
 
 #[derive(Default)]
-pub(super) struct PurgedBehindState;
+pub(super) struct PurgeSafety;
 
-impl Invariant for PurgedBehindState {
-    fn look(&mut self, node: &'static str, inside: &Inside, _: Duration) -> Result<(), String> {
-        let Inside { purged, at_rest, .. } = inside;
-        match purged <= at_rest {
+impl Invariant for PurgeSafety {
+    fn look(&mut self, node: &'static str, inside: &NodeInternals, _: Duration) -> Result<(), String> {
+        let NodeInternals { purged, checkpointed, .. } = inside;
+        match purged <= checkpointed {
             true => Ok(()),
             false => Err(format!(
-                "purged behind state: {node} has purged its log up to {purged}, and its state is at rest up to {at_rest}"
+                "purge safety: {node} has purged its log up to {purged}, but its checkpoint only reaches {checkpointed}"
             )),
         }
     }

@@ -1,17 +1,17 @@
-//! A linearizable read sees everything that anybody had been told of when it began.
+//! A linearizable read sees every write that was acknowledged before the read started.
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 
 #[derive(Default)]
-pub(super) struct ReadsAreFresh;
+pub(super) struct ReadFreshness;
 
-impl Invariant for ReadsAreFresh {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match &done.what {
-            What::Read { key, revision, .. } if *revision < done.known => Err(format!(
-                "reads are fresh: {key} was read at revision {revision}, when {} was known",
-                done.known
+impl Invariant for ReadFreshness {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::Read { key, revision, .. } if *revision < done.known_revision => Err(format!(
+                "read freshness: {key} was read at revision {revision} after revision {} was acknowledged",
+                done.known_revision
             )),
             _ => Ok(()),
         }

@@ -1,8 +1,8 @@
-//! A token writes nothing after its revocation.
+//! No write succeeds with a token after its revocation.
 
 use std::collections::BTreeMap;
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 
 #[derive(Default)]
@@ -12,10 +12,10 @@ pub(super) struct RevocationIsFinal {
 }
 
 impl Invariant for RevocationIsFinal {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        let (id, used, revoked) = match &done.what {
-            What::UsedToken { id, revision } => (id, *revision, u64::MAX),
-            What::Revoked { id, revision } => (id, 0, *revision),
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        let (id, used, revoked) = match &done.op {
+            ClientOp::UsedToken { id, revision } => (id, *revision, u64::MAX),
+            ClientOp::Revoked { id, revision } => (id, 0, *revision),
             _ => return Ok(()),
         };
         let (last_use, revocation) = self.tokens.entry(id.clone()).or_insert((used, revoked));

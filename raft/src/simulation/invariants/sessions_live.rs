@@ -1,16 +1,16 @@
-//! A session that was renewed lives for its whole time from then on, whoever leads.
+//! A renewed session lives for its full TTL, even across leader changes.
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 
 #[derive(Default)]
-pub(super) struct SessionsLive;
+pub(super) struct SessionTtl;
 
-impl Invariant for SessionsLive {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match &done.what {
-            What::Renewed { session, until, lives: false } if done.ended < *until => {
-                Err(format!("sessions live: {session} ended {:?} early, or earlier", *until - done.ended))
+impl Invariant for SessionTtl {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::Renewed { session, until, is_alive: false } if done.ended < *until => {
+                Err(format!("session TTL: {session} expired at least {:?} early", *until - done.ended))
             }
             _ => Ok(()),
         }

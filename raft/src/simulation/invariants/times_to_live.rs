@@ -1,29 +1,29 @@
-//! A key with a time to live is there for all of it, and gone soon after.
+//! A key with a TTL exists for the full TTL, and is removed soon afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 use crate::state::contents::View;
 
 #[derive(Default)]
-pub(super) struct TimesToLive {
-    /// When each key that was acknowledged may go at the earliest.
-    ends: BTreeMap<String, Duration>,
+pub(super) struct KeyTtl {
+    /// The earliest time at which each acknowledged key may expire.
+    expiries: BTreeMap<String, Duration>,
 }
 
-impl Invariant for TimesToLive {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match &done.what {
-            What::PutFor { key, time, result: Ok(_) } => {
-                _ = self.ends.insert(key.clone(), done.begun + *time)
+impl Invariant for KeyTtl {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::PutWithTtl { key, ttl: time, result: Ok(_) } => {
+                _ = self.expiries.insert(key.clone(), done.started + *time)
             }
-            What::Read { key, found: None, .. }
-                if self.ends.get(key).is_some_and(|end| done.ended < *end) =>
+            ClientOp::Read { key, found: None, .. }
+                if self.expiries.get(key).is_some_and(|end| done.ended < *end) =>
             {
-                let early = self.ends[key] - done.ended;
-                return Err(format!("times to live: {key} went {early:?} early, or earlier"));
+                let early = self.expiries[key] - done.ended;
+                return Err(format!("key TTL: {key} expired at least {early:?} early"));
             }
             _ => {}
         }
@@ -31,8 +31,8 @@ impl Invariant for TimesToLive {
     }
 
     fn end(&mut self, view: &View) -> Result<(), String> {
-        match self.ends.keys().find(|key| view.keys.contains_key(key.as_str())) {
-            Some(key) => Err(format!("times to live: {key} is still there")),
+        match self.expiries.keys().find(|key| view.keys.contains_key(key.as_str())) {
+            Some(key) => Err(format!("key TTL: {key} never expired")),
             None => Ok(()),
         }
     }

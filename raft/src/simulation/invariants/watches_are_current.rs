@@ -1,12 +1,12 @@
-//! An open watcher is current, or it ends.
+//! An open watcher either stays up to date or is closed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::simulation::history::{Done, What};
+use crate::simulation::history::{HistoryEntry, ClientOp};
 use crate::simulation::invariants::Invariant;
 
-/// Six election timeouts until a proof has failed, and a margin for the duration of the previous proof.
+/// Maximum lag of a watcher: six election timeouts for a freshness proof to fail, plus a margin for the previous proof.
 const STALE_MAX: Duration = Duration::from_millis(4500);
 
 #[derive(Default)]
@@ -16,9 +16,9 @@ pub(super) struct WatchesAreCurrent {
 }
 
 impl Invariant for WatchesAreCurrent {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        self.acknowledged.entry(done.what.revision()).or_insert(done.ended);
-        if let What::Watching { position } = done.what
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        self.acknowledged.entry(done.op.revision()).or_insert(done.ended);
+        if let ClientOp::Watching { position } = done.op
             && let Some((missing, since)) = self.acknowledged.range(position + 1..).next()
             && done.ended - *since > STALE_MAX
         {

@@ -1,25 +1,25 @@
-//! A transaction is applied as a whole or not at all; and no more than once, also without an idempotency key.
+//! A transaction is applied atomically and at most once, even without an idempotency key.
 
-use crate::simulation::history::{Done, Refusal, TOGETHER, What};
+use crate::simulation::history::{HistoryEntry, WriteFailure, LINKED_COUNTERS, ClientOp};
 use crate::simulation::invariants::Invariant;
 use crate::state::contents::View;
 
 #[derive(Default)]
-pub(super) struct WholeTransactions {
+pub(super) struct AtomicTransactions {
     acknowledged: i64,
-    /// Those that may have been applied, the acknowledged ones too.
+    /// Number of transactions that may have been applied, including the acknowledged ones.
     possible: i64,
 }
 
-impl Invariant for WholeTransactions {
-    fn done(&mut self, done: &Done) -> Result<(), String> {
-        match done.what {
-            What::SentTogether => self.possible += 1,
-            What::AddedTogether { result: Err(Refusal::NotApplied) } => self.possible -= 1,
-            What::AddedTogether { result: Ok((sums, revision)) } => {
+impl Invariant for AtomicTransactions {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match done.op {
+            ClientOp::LinkedAddSent => self.possible += 1,
+            ClientOp::LinkedAdd { result: Err(WriteFailure::NotApplied) } => self.possible -= 1,
+            ClientOp::LinkedAdd { result: Ok((sums, revision)) } => {
                 self.acknowledged += 1;
                 if sums != [sums[0]; 3] {
-                    return Err(format!("whole transactions: {TOGETHER:?} are {sums:?} at {revision}"));
+                    return Err(format!("atomic transactions: {LINKED_COUNTERS:?} are {sums:?} at revision {revision}"));
                 }
             }
             _ => {}
@@ -28,7 +28,7 @@ impl Invariant for WholeTransactions {
     }
 
     fn end(&mut self, view: &View) -> Result<(), String> {
-        let sums = TOGETHER.map(|key| {
+        let sums = LINKED_COUNTERS.map(|key| {
             let sum = view.keys.get(key).map(|record| String::from_utf8_lossy(record.value()).parse::<i64>());
             sum.transpose().map(Option::unwrap_or_default)
         });
@@ -37,7 +37,7 @@ impl Invariant for WholeTransactions {
                 Ok(())
             }
             _ => Err(format!(
-                "whole transactions: {TOGETHER:?} are {sums:?} after {} to {} additions",
+                "atomic transactions: {LINKED_COUNTERS:?} are {sums:?} after {} to {} additions",
                 self.acknowledged, self.possible
             )),
         }

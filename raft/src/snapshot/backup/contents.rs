@@ -1,67 +1,67 @@
-//! The state as it lies in a backup: the items of a whole state, without the members of the cluster.
+//! The body of a backup: the items of a complete state, without the cluster membership.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use crate::snapshot::items::{self, ItemReader, ItemV1, ItemWriter, Items, Stream};
-use crate::snapshot::restoring::Restoring;
+use crate::snapshot::items::{self, ItemReader, ItemV1, ItemWriter, ItemSink, StreamKind};
+use crate::snapshot::restoring::StateBuilder;
 use crate::state::contents::State;
-use crate::threads::pace::{Rests, Urgency};
+use crate::threads::pace::{Throttle, ThrottleControl};
 
-/// Items are written in parts of so many bytes. There may be a rest after each.
-const PART_BYTES: usize = 64 << 10;
+/// Size of the chunks in which items are written. Throttling applies after each chunk.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Writes `state` to `out`, and rests as long as it works.
+/// Writes `state` to `out`, throttled to a 50 % duty cycle.
 ///
 /// # Errors
-/// Those of `out`.
+/// Returns any error from `out`.
 pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
-    let urgency = Urgency::default();
-    let parts = io::BufWriter::with_capacity(PART_BYTES, Rested { out, rests: Rests::new(&urgency) });
-    let mut writer = ItemWriter::begin(parts, Stream::Backup)?;
+    let urgency = ThrottleControl::default();
+    let buffered = io::BufWriter::with_capacity(CHUNK_BYTES, ThrottledWriter { out, throttle: Throttle::new(&urgency) });
+    let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
     let state = State { membership: Arc::default(), ..state.clone() };
-    writer.put(&ItemV1::first(&state))?;
-    for part in items::parts(&state, items::START) {
-        part.put(&mut writer)?;
+    writer.put(&ItemV1::meta(&state))?;
+    for part in items::entries(&state, items::START) {
+        part.write_to(&mut writer)?;
     }
-    writer.end()?.flush()
+    writer.finish()?.flush()
 }
 
-/// Reads what [`write`] wrote, all of it, in the memory of one item.
+/// Verifies the entire output of [`write`], holding one item in memory at a time.
 ///
 /// # Errors
-/// `InvalidData` naming the offset when it is damaged or incomplete; those of the input.
+/// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from `input`.
 pub(crate) fn check(input: impl Read) -> io::Result<()> {
-    let mut reader = ItemReader::begin(input, Stream::Backup)?;
+    let mut reader = ItemReader::new(input, StreamKind::Backup)?;
     reader.meta()?;
     while reader.next()?.is_some() {}
     Ok(())
 }
 
-/// Reads what [`write`] wrote.
+/// Reads the state from the output of [`write`].
 ///
 /// # Errors
-/// As [`check`].
+/// See [`check`].
 pub(crate) fn read(input: impl Read) -> io::Result<State> {
-    let mut reader = ItemReader::begin(input, Stream::Backup)?;
+    let mut reader = ItemReader::new(input, StreamKind::Backup)?;
     let meta = reader.meta()?;
-    let mut restoring = Restoring::default();
+    let mut builder = StateBuilder::default();
     while let Some(item) = reader.next()? {
-        restoring.add(item)?;
+        builder.add(item)?;
     }
-    restoring.finish(&meta)
+    builder.finish(&meta)
 }
 
-/// Rests after each write.
-struct Rested<'a, W> {
+/// A writer that applies throttling after each write.
+struct ThrottledWriter<'a, W> {
     out: &'a mut W,
-    rests: Rests<'a>,
+    throttle: Throttle<'a>,
 }
 
-impl<W: Write> Write for Rested<'_, W> {
+impl<W: Write> Write for ThrottledWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
-        self.rests.rest();
+        self.throttle.pause();
         Ok(written)
     }
 

@@ -7,7 +7,7 @@ use crate::command::Command;
 use crate::command::op::{Txn, TxnOp};
 use crate::state::tests::{apply, apply_at, context_of, create_token, put, state_after};
 
-const OPEN: Op = Op::OpenSession { ttl_ms: 1000, about: Bytes::new() };
+const OPEN: Op = Op::OpenSession { ttl_ms: 1000, metadata: Bytes::new() };
 
 fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
     apply_at(state, state.revision() + 1, 0, Command::encode_with(&context_of(name), op).unwrap()).reply
@@ -28,7 +28,7 @@ fn invalidate(state: &mut State) {
 }
 
 #[test]
-fn an_invalid_token_neither_writes_nor_replays() {
+fn invalid_token_cannot_write_or_replay() {
     let mut state = with_tokens();
     let write = |state: &mut State, name| {
         let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
@@ -52,7 +52,7 @@ fn an_invalid_token_neither_writes_nor_replays() {
 }
 
 #[test]
-fn a_restricted_principal_uses_only_its_own_sessions() {
+fn restricted_principal_can_use_only_own_sessions() {
     let mut state = with_tokens();
     apply_as(&mut state, "a", &OPEN);
     let session = state.revision();
@@ -82,7 +82,7 @@ fn a_restricted_principal_uses_only_its_own_sessions() {
 }
 
 #[test]
-fn revocation_skips_waiters_and_leaves_holders() {
+fn revocation_drops_lock_waiters_but_keeps_holders() {
     let mut state = with_tokens();
     let sessions = ["b", "b", "short", "a"].map(|name| {
         apply_as(&mut state, name, &OPEN);
@@ -112,7 +112,7 @@ fn one_principal_cannot_open_all_sessions() {
 }
 
 #[test]
-fn expired_tokens_give_up_their_names_and_their_capacity() {
+fn expired_tokens_release_name_and_capacity() {
     let mut state = state_after((0..TOKENS_MAX).map(|number| create_token(&number.to_string(), 5000)));
     let create = |name: &str| Op::CreateToken {
         id: "new".into(),

@@ -1,5 +1,4 @@
-//! Random sequences of all operations against a simple model: the same answers, revisions and content,
-//! also through snapshots and checkpoints in the middle.
+//! Model-based test: random operation sequences must produce the same replies, revisions and contents as a simple model, including across snapshots and checkpoints.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -12,8 +11,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::checkpoint::Checkpoints;
-use crate::command::op::{Condition, Expect, OWN_KEYS, Test, Txn, TxnOp};
-use crate::command::reply::{Applied, Got, Reply, SessionRefusal, TxnRefusal, TxnReply, TxnResult};
+use crate::command::op::{Condition, Precondition, INTERNAL_KEY_PREFIX, Predicate, Txn, TxnOp};
+use crate::command::reply::{ApplyResult, TxnValue, Reply, SessionError, TxnError, TxnReply, TxnResult};
 use crate::consensus::types::{Entry, LogId};
 use crate::snapshot::transfer;
 use crate::state::contents::{State, View};
@@ -30,12 +29,12 @@ struct Value {
     revision: u64,
     created: u64,
     expires: Option<u64>,
-    /// With which it goes away.
+    /// The session that the key is attached to.
     session: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct PlaceTaken {
+struct QueueEntry {
     token: u64,
     session: u64,
     permits: u32,
@@ -44,7 +43,7 @@ struct PlaceTaken {
 }
 
 #[derive(Debug, Clone)]
-struct Answer {
+struct CachedReply {
     key: String,
     op: Op,
     revision: u64,
@@ -52,48 +51,48 @@ struct Answer {
     reply: Reply,
 }
 
-/// The store as one would write it down on a page.
+/// A naive reference implementation of the store.
 #[derive(Debug, Clone, Default)]
 struct Model {
     clock: u64,
     keys: BTreeMap<String, Value>,
     ages: BTreeMap<String, Vec<u8>>,
-    /// When each list was last appended to.
+    /// The revision of the last append to each list.
     age_revisions: BTreeMap<String, u64>,
-    /// How long the client of each may be silent.
+    /// The TTL of each session.
     sessions: BTreeMap<u64, u64>,
-    /// The places at each lock, in the order in which they were taken.
-    locks: BTreeMap<String, Vec<PlaceTaken>>,
-    /// The oldest first.
-    answers: Vec<Answer>,
+    /// The queue of each lock, in arrival order.
+    locks: BTreeMap<String, Vec<QueueEntry>>,
+    /// Cached replies, oldest first.
+    cached_replies: Vec<CachedReply>,
 }
 
 impl Model {
-    fn apply(&mut self, revision: u64, clock: u64, key: Option<&str>, op: &Op) -> Applied {
+    fn apply(&mut self, revision: u64, clock: u64, key: Option<&str>, op: &Op) -> ApplyResult {
         self.clock = self.clock.max(clock);
         let Some(key) = key else { return self.op(revision, op, 4 << 20).into() };
-        if let Some(known) = self.answers.iter().find(|a| a.key == key && a.expires > self.clock) {
-            return match known.op == *op {
-                true => Applied { reply: known.reply.clone(), replay_of: Some(known.revision) },
+        if let Some(cached) = self.cached_replies.iter().find(|a| a.key == key && a.expires > self.clock) {
+            return match cached.op == *op {
+                true => ApplyResult { reply: cached.reply.clone(), replay_of: Some(cached.revision) },
                 false => Reply::KeyReused.into(),
             };
         }
         let reply = self.op(revision, op, 16 << 10);
-        self.answers.retain(|answer| answer.key != key);
+        self.cached_replies.retain(|entry| entry.key != key);
         let expires = self.clock + WINDOW_MS;
-        self.answers.push(Answer {
+        self.cached_replies.push(CachedReply {
             key: key.into(),
             op: op.clone(),
             revision,
             expires,
             reply: reply.clone(),
         });
-        self.forget();
+        self.evict_expired();
         reply.into()
     }
 
-    fn forget(&mut self) {
-        self.answers.retain(|answer| answer.expires > self.clock);
+    fn evict_expired(&mut self) {
+        self.cached_replies.retain(|entry| entry.expires > self.clock);
     }
 
     fn op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
@@ -103,16 +102,16 @@ impl Model {
             }
             Op::PutWith { key, value, content_type, ttl_ms, only_if } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
-                if let Some(refused) = self.unmet(only_if, current) {
-                    return refused;
+                if let Some(rejection) = self.failed_precondition(only_if, current) {
+                    return rejection;
                 }
                 Reply::Written { created: self.put(revision, key, value, content_type, *ttl_ms) }
             }
             Op::Delete { key } => Reply::Deleted { existed: self.keys.remove(key.as_str()).is_some() },
             Op::DeleteIf { key, only_if } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
-                if let Some(refused) = self.unmet(only_if, current) {
-                    return refused;
+                if let Some(rejection) = self.failed_precondition(only_if, current) {
+                    return rejection;
                 }
                 Reply::Deleted { existed: self.keys.remove(key.as_str()).is_some() }
             }
@@ -130,8 +129,8 @@ impl Model {
             Op::AgeDelete { name } => Reply::Deleted { existed: self.ages.remove(name).is_some() },
             Op::AgeDeleteIf { name, only_if } => {
                 let current = self.ages.get(name).map(|_| self.age_revisions[name]);
-                if let Some(refused) = self.unmet(only_if, current) {
-                    return refused;
+                if let Some(rejection) = self.failed_precondition(only_if, current) {
+                    return rejection;
                 }
                 Reply::Deleted { existed: self.ages.remove(name).is_some() }
             }
@@ -141,7 +140,7 @@ impl Model {
                     .keys
                     .iter()
                     .filter_map(|(key, v)| {
-                        v.expires.filter(|at| *at <= self.clock).map(|at| (at, key.clone()))
+                        v.expires.filter(|index| *index <= self.clock).map(|index| (index, key.clone()))
                     })
                     .collect();
                 due.sort();
@@ -151,16 +150,16 @@ impl Model {
                 for (_, key) in &due {
                     self.keys.remove(key);
                 }
-                self.forget();
+                self.evict_expired();
                 Reply::Expired { keys: due.len() as u64 }
             }
             Op::PutInSession { key, value, content_type, session, only_if } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
-                if let Some(refused) = self.unmet(only_if, current) {
-                    return refused;
+                if let Some(rejection) = self.failed_precondition(only_if, current) {
+                    return rejection;
                 }
                 if !self.sessions.contains_key(session) {
-                    return Reply::SessionRefused(SessionRefusal::NoSession);
+                    return Reply::SessionFailed(SessionError::NoSession);
                 }
                 let created = self.put(revision, key, value, content_type, None);
                 self.keys.get_mut(key.as_str()).unwrap().session = Some(*session);
@@ -172,66 +171,66 @@ impl Model {
             }
             Op::EndSession { session, .. } => {
                 self.keys.retain(|_, value| value.session != Some(*session));
-                self.locks.values_mut().for_each(|places| places.retain(|place| place.session != *session));
+                self.locks.values_mut().for_each(|queue| queue.retain(|entry| entry.session != *session));
                 Reply::Deleted { existed: self.sessions.remove(session).is_some() }
             }
             Op::AcquireLock { lock, session, permits, value, wait } => {
-                self.take_place(revision, lock, *session, *permits, value, *wait)
+                self.acquire_lock(revision, lock, *session, *permits, value, *wait)
             }
             Op::ReleaseLock { lock, session } | Op::CancelWait { lock, session, .. } => {
-                let places = self.locks.entry(lock.clone()).or_default();
-                let Some(at) = places.iter().position(|place| place.session == *session) else {
+                let queue = self.locks.entry(lock.clone()).or_default();
+                let Some(index) = queue.iter().position(|entry| entry.session == *session) else {
                     return Reply::Deleted { existed: false };
                 };
-                let granted = at < places[at].permits as usize;
-                if matches!(op, Op::CancelWait { revision, .. } if granted || *revision != places[at].revision)
+                let granted = index < queue[index].permits as usize;
+                if matches!(op, Op::CancelWait { revision, .. } if granted || *revision != queue[index].revision)
                 {
-                    return Reply::Lock { token: places[at].token, granted };
+                    return Reply::Lock { token: queue[index].token, granted };
                 }
-                places.remove(at);
+                queue.remove(index);
                 Reply::Deleted { existed: true }
             }
             Op::Add { key, by, only_if } => {
-                if let Some(refused) = self.unmet(only_if, self.keys.get(key).map(|v| v.revision)) {
-                    return refused;
+                if let Some(rejection) = self.failed_precondition(only_if, self.keys.get(key).map(|v| v.revision)) {
+                    return rejection;
                 }
                 let then = vec![TxnOp::Add { key: key.clone(), by: *by }];
                 match self.txn(revision, &Txn { then, ..Txn::default() }, 0) {
                     Reply::Txn(_) => {
                         Reply::Added(str::from_utf8(&self.keys[key].bytes).unwrap().parse().unwrap())
                     }
-                    refused => refused,
+                    rejection => rejection,
                 }
             }
             Op::CreateToken { .. } | Op::RevokeToken { .. } => unreachable!("not generated"),
         }
     }
 
-    /// What is answered when one of these does not hold.
-    fn unmet(&self, only_if: &[Expect], current: Option<u64>) -> Option<Reply> {
-        only_if.iter().find(|expect| !self.holds(expect, current)).map(|unmet| match unmet {
-            Expect::Held { .. } => Reply::SessionRefused(SessionRefusal::NotHeld),
+    /// Returns the reply for the first failed precondition, if any.
+    fn failed_precondition(&self, only_if: &[Precondition], current: Option<u64>) -> Option<Reply> {
+        only_if.iter().find(|expect| !self.holds(expect, current)).map(|failed| match failed {
+            Precondition::Held { .. } => Reply::SessionFailed(SessionError::NotHeld),
             _ => Reply::PreconditionFailed { current },
         })
     }
 
-    fn holds(&self, expect: &Expect, current: Option<u64>) -> bool {
+    fn holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
         match (expect, current) {
-            (Expect::Exists, current) => current.is_some(),
-            (Expect::Absent, current) => current.is_none(),
-            (Expect::Revisions(_), None) => false,
-            (Expect::Revisions(these), Some(revision)) => these.contains(&revision),
-            (Expect::NotRevisions(_), None) => true,
-            (Expect::NotRevisions(these), Some(revision)) => !these.contains(&revision),
-            (Expect::Held { lock, token }, _) => {
-                let places = self.locks.get(lock).map_or(&[][..], Vec::as_slice);
-                let holders = places.iter().take(places.first().map_or(0, |first| first.permits as usize));
-                holders.into_iter().any(|place| place.token == *token)
+            (Precondition::Exists, current) => current.is_some(),
+            (Precondition::Absent, current) => current.is_none(),
+            (Precondition::Revisions(_), None) => false,
+            (Precondition::Revisions(revisions), Some(revision)) => revisions.contains(&revision),
+            (Precondition::NotRevisions(_), None) => true,
+            (Precondition::NotRevisions(revisions), Some(revision)) => !revisions.contains(&revision),
+            (Precondition::Held { lock, token }, _) => {
+                let queue = self.locks.get(lock).map_or(&[][..], Vec::as_slice);
+                let holders = queue.iter().take(queue.first().map_or(0, |first| first.permits as usize));
+                holders.into_iter().any(|entry| entry.token == *token)
             }
         }
     }
 
-    fn take_place(
+    fn acquire_lock(
         &mut self,
         revision: u64,
         lock: &str,
@@ -240,29 +239,29 @@ impl Model {
         value: &[u8],
         wait: bool,
     ) -> Reply {
-        let refused = Reply::SessionRefused;
+        let rejected = Reply::SessionFailed;
         if !self.sessions.contains_key(&session) {
-            return refused(SessionRefusal::NoSession);
+            return rejected(SessionError::NoSession);
         }
-        let places = self.locks.entry(lock.to_owned()).or_default();
-        if let Some(first) = places.first().filter(|first| first.permits != permits) {
-            return refused(SessionRefusal::OtherPermits { permits: first.permits });
+        let queue = self.locks.entry(lock.to_owned()).or_default();
+        if let Some(first) = queue.first().filter(|first| first.permits != permits) {
+            return rejected(SessionError::PermitsMismatch { permits: first.permits });
         }
-        let ahead = places.iter().position(|place| place.session == session);
-        let place = |token| PlaceTaken { token, session, permits, value: value.to_vec(), revision };
-        match ahead {
-            Some(ahead) => {
-                let token = places[ahead].token;
-                let granted = ahead < permits as usize;
+        let position = queue.iter().position(|entry| entry.session == session);
+        let entry = |token| QueueEntry { token, session, permits, value: value.to_vec(), revision };
+        match position {
+            Some(position) => {
+                let token = queue[position].token;
+                let granted = position < permits as usize;
                 if granted || wait {
-                    places[ahead] = place(token);
+                    queue[position] = entry(token);
                 }
                 Reply::Lock { token, granted }
             }
-            None if places.len() >= permits as usize && !wait => refused(SessionRefusal::LockTaken),
+            None if queue.len() >= permits as usize && !wait => rejected(SessionError::LockTaken),
             None => {
-                places.push(place(revision));
-                Reply::Lock { token: revision, granted: places.len() <= permits as usize }
+                queue.push(entry(revision));
+                Reply::Lock { token: revision, granted: queue.len() <= permits as usize }
             }
         }
     }
@@ -291,21 +290,21 @@ impl Model {
         let succeeded = txn.conditions.iter().all(|Condition { key, test }| {
             let value = self.keys.get(key);
             match test {
-                Test::Expect(expect) => self.holds(expect, value.map(|v| v.revision)),
-                Test::Value(wanted) => value.is_some_and(|v| v.bytes == *wanted),
+                Predicate::Expect(expect) => self.holds(expect, value.map(|v| v.revision)),
+                Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
             }
         });
         let before = self.clone();
         let mut read = 0;
         let mut results = Vec::new();
-        for (at, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
+        for (index, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
             let result = match op {
                 TxnOp::Put { session: Some(id), .. } if !self.sessions.contains_key(id) => {
                     *self = before;
-                    return Reply::TxnRefused {
+                    return Reply::TxnFailed {
                         succeeded,
-                        operation: at,
-                        reason: TxnRefusal::Session(*id, SessionRefusal::NoSession),
+                        operation: index,
+                        reason: TxnError::Session(*id, SessionError::NoSession),
                     };
                 }
                 TxnOp::Put { key, value, content_type, ttl_ms, session } => {
@@ -314,20 +313,20 @@ impl Model {
                     TxnResult::Put { created }
                 }
                 TxnOp::Delete { key } => TxnResult::Deleted { existed: self.keys.remove(key).is_some() },
-                TxnOp::Get { key } => TxnResult::Got(self.keys.get(key).map(|v| Got {
+                TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| TxnValue {
                     value: v.bytes.clone().into(),
                     content_type: v.content_type.clone(),
                     revision: v.revision,
                     created_revision: v.created,
-                    expires_in_ms: v.expires.map(|at| at.saturating_sub(self.clock)),
+                    expires_in_ms: v.expires.map(|index| index.saturating_sub(self.clock)),
                 })),
                 TxnOp::Add { key, by } => {
                     let old = self.keys.get(key).cloned();
                     let text =
                         old.as_ref().map_or("0".into(), |v| String::from_utf8(v.bytes.clone()).unwrap());
                     let sum = match text.parse::<i64>() {
-                        Ok(number) => number.checked_add(*by).ok_or(TxnRefusal::Overflow),
-                        Err(_) => Err(TxnRefusal::NotAnInteger),
+                        Ok(number) => number.checked_add(*by).ok_or(TxnError::Overflow),
+                        Err(_) => Err(TxnError::NotAnInteger),
                     };
                     match sum {
                         Ok(sum) => {
@@ -339,17 +338,17 @@ impl Model {
                         }
                         Err(reason) => {
                             *self = before;
-                            return Reply::TxnRefused { succeeded, operation: at, reason };
+                            return Reply::TxnFailed { succeeded, operation: index, reason };
                         }
                     }
                 }
             };
-            if let TxnResult::Got(Some(got)) = &result {
+            if let TxnResult::Get(Some(got)) = &result {
                 read += got.value.len() as u64;
                 if read > bytes_max {
                     *self = before;
-                    let reason = TxnRefusal::ResultTooLarge { bytes_max };
-                    return Reply::TxnRefused { succeeded, operation: at, reason };
+                    let reason = TxnError::ResultTooLarge { bytes_max };
+                    return Reply::TxnFailed { succeeded, operation: index, reason };
                 }
             }
             results.push(result);
@@ -357,11 +356,11 @@ impl Model {
         Reply::Txn(Box::new(TxnReply { succeeded, results }))
     }
 
-    fn agrees_with(&self, state: &State) {
+    fn assert_matches(&self, state: &State) {
         let keys: BTreeMap<String, Value> = state
             .keys
             .iter()
-            .filter(|(key, _)| !key.starts_with(OWN_KEYS))
+            .filter(|(key, _)| !key.starts_with(INTERNAL_KEY_PREFIX))
             .map(|(key, r)| {
                 let value = Value {
                     bytes: r.value().to_vec(),
@@ -382,59 +381,58 @@ impl Model {
             state.sessions_after(0).map(|session| (session.id, session.ttl_ms)).collect();
         assert_eq!(sessions, self.sessions);
         for (lock, expected) in &self.locks {
-            let places = state.lock_entries(lock).enumerate().map(|(at, entry)| {
+            let queue = state.lock_entries(lock).enumerate().map(|(index, entry)| {
                 let LockEntry {
                     token, granted, request: LockRequest { session, permits, value, .. }, ..
                 } = entry;
-                assert_eq!(granted, at < permits as usize);
+                assert_eq!(granted, index < permits as usize);
                 // The revision matters only while the entry waits.
-                let revision = if granted { expected[at].revision } else { entry.revision };
-                PlaceTaken { token, session, permits, value: value.to_vec(), revision }
+                let revision = if granted { expected[index].revision } else { entry.revision };
+                QueueEntry { token, session, permits, value: value.to_vec(), revision }
             });
-            assert_eq!(&places.collect::<Vec<_>>(), expected, "{lock}");
+            assert_eq!(&queue.collect::<Vec<_>>(), expected, "{lock}");
         }
         assert_eq!(state.clock_ms, self.clock);
-        let mut answers: Vec<(&str, u64)> =
-            state.answers.iter().map(|answer| (answer.key(), answer.revision())).collect();
-        answers.sort_by_key(|(_, revision)| *revision);
-        let expected: Vec<(&str, u64)> = self.answers.iter().map(|a| (a.key.as_str(), a.revision)).collect();
-        assert_eq!(answers, expected);
+        let mut cached: Vec<(&str, u64)> =
+            state.cached_responses.iter().map(|cached_entry| (cached_entry.key(), cached_entry.revision())).collect();
+        cached.sort_by_key(|(_, revision)| *revision);
+        let expected: Vec<(&str, u64)> = self.cached_replies.iter().map(|a| (a.key.as_str(), a.revision)).collect();
+        assert_eq!(cached, expected);
     }
 }
 
-/// `op` with the id of a session that there is, in place of its number, and of a token in the same way: else hardly any would
-/// be right.
-fn aimed(mut op: Op, model: &Model) -> Op {
-    let place = |number: u64, of: usize| usize::try_from(number).unwrap() % of;
-    let aim = |number: &mut u64| {
+/// Maps the random numbers in `op` to existing session IDs and fencing tokens. Otherwise, almost none of them would be valid.
+fn with_valid_ids(mut op: Op, model: &Model) -> Op {
+    let index_of = |number: u64, len: usize| usize::try_from(number).unwrap() % len;
+    let pick_session = |number: &mut u64| {
         let known = model.sessions.len().max(1);
-        *number = model.sessions.keys().nth(place(*number, known)).copied().unwrap_or(*number);
+        *number = model.sessions.keys().nth(index_of(*number, known)).copied().unwrap_or(*number);
     };
     match &mut op {
         Op::PutInSession { session, only_if, .. } => {
-            aim(session);
+            pick_session(session);
             for expect in only_if {
-                if let Expect::Held { lock, token } = expect
-                    && let Some(place) = model.locks.get(lock).and_then(|places| places.get(place(*token, 3)))
+                if let Precondition::Held { lock, token } = expect
+                    && let Some(entry) = model.locks.get(lock).and_then(|queue| queue.get(index_of(*token, 3)))
                 {
-                    *token = place.token;
+                    *token = entry.token;
                 }
             }
         }
         Op::EndSession { session, .. }
         | Op::AcquireLock { session, .. }
         | Op::ReleaseLock { session, .. } => {
-            aim(session);
+            pick_session(session);
         }
         Op::CancelWait { lock, session, revision } => {
-            aim(session);
+            pick_session(session);
             let entry = model.locks.get(lock).into_iter().flatten().find(|entry| entry.session == *session);
             *revision += entry.map_or(0, |entry| entry.revision);
         }
         Op::Txn(txn) => {
             for op in &mut txn.then {
                 if let TxnOp::Put { session: Some(session), .. } = op {
-                    aim(session);
+                    pick_session(session);
                 }
             }
         }
@@ -443,8 +441,7 @@ fn aimed(mut op: Op, model: &Model) -> Op {
     op
 }
 
-/// One step: an operation and how far the leader's clock is from the time before it, or a look at what
-/// a snapshot, or a checkpoint, makes of the state.
+/// One test step: either an operation with an offset to the leader's clock, or a round trip of the state through a snapshot or a checkpoint.
 #[derive(Debug, Clone)]
 enum Step {
     Apply { op: Op, key: Option<String>, clock_ms: i64 },
@@ -469,14 +466,14 @@ fn ttl() -> impl Strategy<Value = Option<NonZeroU64>> {
     prop_oneof![Just(None), (1..2000u64).prop_map(NonZeroU64::new)]
 }
 
-/// Revisions are small: there are that many steps.
-fn expect() -> impl Strategy<Value = Expect> {
+/// Uses small revisions, to match the number of steps.
+fn expect() -> impl Strategy<Value = Precondition> {
     prop_oneof![
-        Just(Expect::Exists),
-        Just(Expect::Absent),
-        vec(1..40u64, 0..20).prop_map(Expect::Revisions),
-        vec(1..40u64, 0..20).prop_map(Expect::NotRevisions),
-        (lock(), 1..40u64).prop_map(|(lock, token)| Expect::Held { lock, token }),
+        Just(Precondition::Exists),
+        Just(Precondition::Absent),
+        vec(1..40u64, 0..20).prop_map(Precondition::Revisions),
+        vec(1..40u64, 0..20).prop_map(Precondition::NotRevisions),
+        (lock(), 1..40u64).prop_map(|(lock, token)| Precondition::Held { lock, token }),
     ]
 }
 
@@ -502,7 +499,7 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 }
 
 fn condition() -> impl Strategy<Value = Condition> {
-    let test = prop_oneof![expect().prop_map(Test::Expect), value().prop_map(Test::Value)];
+    let test = prop_oneof![expect().prop_map(Predicate::Expect), value().prop_map(Predicate::Value)];
     (key(), test).prop_map(|(key, test)| Condition { key, test })
 }
 
@@ -531,11 +528,11 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Sessions by a number, see [`aimed`].
+/// Sessions are identified by random numbers, which [`with_valid_ids`] maps to real IDs.
 fn session_op() -> impl Strategy<Value = Op> {
     let session = || 0..40u64;
     prop_oneof![
-        3 => (1000..5000u64).prop_map(|ttl_ms| Op::OpenSession { ttl_ms, about: Bytes::new() }),
+        3 => (1000..5000u64).prop_map(|ttl_ms| Op::OpenSession { ttl_ms, metadata: Bytes::new() }),
         1 => (session(), any::<bool>()).prop_map(|(session, expired)| Op::EndSession { session, expired }),
         3 => (key(), value(), content_type(), session(), vec(expect(), 0..2)).prop_map(
             |(key, value, content_type, session, only_if)| Op::PutInSession {
@@ -564,20 +561,20 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![20 => apply_step(), 1 => Just(Step::Snapshot), 2 => Just(Step::Checkpoint)]
 }
 
-/// Goes through `steps`; `checkpoint` gives back what is loaded after a checkpoint.
-fn follow(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
+/// Runs `steps`. `checkpoint` writes a checkpoint and returns the state to continue with.
+fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
     let (mut model, mut state) = (Model::default(), State::default());
     let (mut revision, mut clock_ms) = (0, 1_000_000_u64);
-    // Sent again now and then: a repetition is the same request.
+    // Operations by idempotency key, so that some later steps retry the same request.
     let mut sent: BTreeMap<String, Op> = BTreeMap::new();
     for step in steps {
         match step {
-            Step::Apply { op, key, clock_ms: moved } => {
+            Step::Apply { op, key, clock_ms: clock_offset_ms } => {
                 revision += 1;
-                clock_ms = u64::try_from(clock_ms.cast_signed() + moved).unwrap();
-                let op = aimed(op, &model);
+                clock_ms = u64::try_from(clock_ms.cast_signed() + clock_offset_ms).unwrap();
+                let op = with_valid_ids(op, &model);
                 let op = match &key {
-                    Some(key) if moved % 3 != 0 => sent.entry(key.clone()).or_insert(op).clone(),
+                    Some(key) if clock_offset_ms % 3 != 0 => sent.entry(key.clone()).or_insert(op).clone(),
                     _ => op,
                 };
                 let command = match &key {
@@ -587,23 +584,23 @@ fn follow(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                         Command::encode_once(&Default::default(), &op, &key, window).unwrap()
                     }
                 };
-                let payload = EntryPayload::Normal(command.stamped(clock_ms));
+                let payload = EntryPayload::Normal(command.with_clock(clock_ms));
                 let entry = Entry { log_id: LogId::new_term_index(1, revision), payload };
                 let expected = model.apply(revision, clock_ms, key.as_deref(), &op);
                 assert_eq!(
                     state.apply(entry, &mut Changes::default()).unwrap(),
                     expected,
-                    "{op:?} under {key:?}"
+                    "{op:?} with idempotency key {key:?}"
                 );
-                model.agrees_with(&state);
+                model.assert_matches(&state);
             }
             Step::Snapshot => {
                 let mut bytes = Vec::new();
                 transfer::write(&state, &mut bytes).unwrap();
-                let back = transfer::read(&bytes[..], |_| crate::state::tests::Nowhere).unwrap().0;
-                assert_eq!(content(&back), content(&state));
-                // What is at rest is the same as before.
-                state = State { unsaved: std::mem::take(&mut state.unsaved), ..back };
+                let restored = transfer::read(&bytes[..], |_| crate::state::tests::NullSink).unwrap().0;
+                assert_eq!(content(&restored), content(&state));
+                // The checkpoint is unchanged, so keep the dirty set.
+                state = State { dirty: std::mem::take(&mut state.dirty), ..restored };
             }
             Step::Checkpoint => {
                 let expected = content(&state);
@@ -628,34 +625,34 @@ fn open(dir: &Path) -> (Checkpoints, View) {
 proptest! {
     #![proptest_config(config(300))]
     #[test]
-    fn the_state_agrees_with_the_model(steps in vec(step(), 1..40)) {
-        follow(steps, |state| state);
+    fn state_matches_model(steps in vec(step(), 1..40)) {
+        run_steps(steps, |state| state);
     }
 }
 
 proptest! {
     #![proptest_config(config(12))]
     #[test]
-    fn checkpoints_in_the_middle_change_nothing(steps in vec(step(), 20..60)) {
+    fn checkpoints_preserve_state(steps in vec(step(), 20..60)) {
         let dir = TempDir::new().unwrap();
         let mut checkpoints = Some(open(dir.path()).0);
         let mut number = 0;
-        follow(steps, |mut state| {
-            let Some(current) = checkpoints.take() else { unreachable!("it is put back") };
-            // Nothing is written then.
+        run_steps(steps, |mut state| {
+            let Some(current) = checkpoints.take() else { unreachable!("every path restores the handle") };
+            // There is nothing to write.
             if state.last_applied == current.last().last_applied {
                 checkpoints = Some(current);
                 return state;
             }
-            // All of them are written as changes.
+            // Every checkpoint is incremental.
             let frozen = state.freeze();
-            assert!(frozen.continues(current.last().last_applied));
+            assert!(frozen.has_changes_since(current.last().last_applied));
             number += 1;
-            current.write_now(frozen).unwrap();
+            current.write_blocking(frozen).unwrap();
             if number % 3 == 0 {
-                current.rewrite_all(&state);
+                current.compact_all(&state);
             }
-            // Without a restart the next one stands on what this one froze.
+            // Without a restart, the next checkpoint builds on the state frozen here.
             if number % 2 == 0 {
                 checkpoints = Some(current);
                 return state;
@@ -663,7 +660,7 @@ proptest! {
             drop(current);
             let (reopened, loaded) = open(dir.path());
             checkpoints = Some(reopened);
-            State::thawed(&loaded)
+            State::from_checkpointed(&loaded)
         });
     }
 }

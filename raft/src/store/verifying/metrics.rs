@@ -1,13 +1,13 @@
-//! What comparisons find, as figures.
+//! Metrics for state verification.
 
 use std::time::Duration;
 
 use prometheus::{Histogram, IntCounterVec, IntGauge, Registry};
 
-use crate::metrics::{counters, gauge, histogram};
+use crate::metrics::{counter_vec, gauge, histogram};
 use crate::store::verifying::verdict::{Finding, Verification};
 
-/// Figures of the comparisons that this node made, and of its own state.
+/// Metrics for the verifications run by this node, and for its own quarantine status.
 #[derive(Clone)]
 pub(in crate::store) struct VerifyMetrics {
     verifications: IntCounterVec,
@@ -18,14 +18,14 @@ pub(in crate::store) struct VerifyMetrics {
 
 impl VerifyMetrics {
     pub(in crate::store) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let verifications = counters(
+        let verifications = counter_vec(
             registry,
             "hearth_store_verifications_total",
-            "Comparisons of all members that this node made, by result: equal, different, or incomplete.",
+            "Number of state verifications run by this node, by result: equal, different or incomplete.",
             "result",
         )?;
         for result in ["equal", "different", "incomplete"] {
-            // Else the first one would not count as an increase.
+            // Initialize each series to zero. Otherwise, its first increment would not register as an increase.
             verifications.with_label_values(&[result]);
         }
         Ok(Self {
@@ -33,23 +33,23 @@ impl VerifyMetrics {
             duration_seconds: histogram(
                 registry,
                 "hearth_store_verify_duration_seconds",
-                "Time from the mark in the log until every member was compared or given up.",
+                "Time from writing the hash-check entry until every member was compared or timed out.",
                 prometheus::exponential_buckets(0.01, 2.0, 16)?,
             )?,
             equal_unix_seconds: gauge(
                 registry,
                 "hearth_store_verified_timestamp_seconds",
-                "When this node found all members equal for the last time, in Unix time; 0 when it never did.",
+                "Unix time at which this node last found the state of all members equal, or 0 if it never has.",
             )?,
             quarantined: gauge(
                 registry,
                 "hearth_store_quarantined",
-                "1 when this node's data differs from that of the majority: it is out of service for good.",
+                "1 if this node is permanently out of service because its data differs from the majority's, 0 otherwise.",
             )?,
         })
     }
 
-    pub(crate) fn observe(&self, verification: &Verification, took: Duration) {
+    pub(crate) fn observe(&self, verification: &Verification, elapsed: Duration) {
         let findings = || verification.members.iter().map(|member| &member.finding);
         let result = if findings().any(Finding::is_bad) {
             "different"
@@ -61,6 +61,6 @@ impl VerifyMetrics {
             "incomplete"
         };
         self.verifications.with_label_values(&[result]).inc();
-        self.duration_seconds.observe(took.as_secs_f64());
+        self.duration_seconds.observe(elapsed.as_secs_f64());
     }
 }

@@ -1,21 +1,15 @@
-//! Proof that the replicas are equal.
+//! Verification that all replicas have the same state.
 //!
-//! **Protocol.** Any node can compare the members; the leader does it by itself every `cluster.verify_interval`.
-//! 1. It has a mark written, an entry that changes nothing. Every member freezes its state right behind it, and hashes
-//!    all of it in the background ([`crate::state`]'s `marks`).
-//! 2. It asks every member for that hash.
-//! 3. When a majority of the voters agree ([`verdict`]), it tells those that hold something else. They look at their own
-//!    hash once more, and take themselves out of service ([`crate::state`]'s `quarantine`).
+//! **Protocol.** Any node can run a verification. The leader runs one automatically every `cluster.verify_interval`.
+//! 1. The node writes a hash-check entry, which changes nothing. Every member takes a view right after applying it and hashes the view in the background (the `hash_check` module of [`crate::state`]).
+//! 2. The node requests that hash from every member.
+//! 3. If a majority of the voters agree ([`verdict`]), the node notifies the members that differ. They check their own hash again and take themselves out of service (the `quarantine` module of [`crate::state`]).
 //!
-//! **Whom to believe.** A majority of the voters, and two members at least. When no majority agrees, nobody leaves: who is
-//! right cannot be told, and the cluster would lose its quorum. A member that does not answer, is behind, or has installed
-//! a snapshot meanwhile is named with the reason, and never counts as different.
+//! **Deciding which state is correct.** It takes a majority of the voters, and at least two members. Without such a majority, no member is quarantined: the correct state is unknown, and the cluster would lose its quorum. A member that does not respond, is lagging, or has installed a snapshot in the meantime is reported with that reason and never counts as different.
 //!
-//! **Two at a time.** Members hash only at the newest mark, so a comparison ends the one before it. That one lets the newer
-//! one finish, and begins again.
+//! **Concurrent verifications.** Members hash only at the latest hash-check entry, so a new verification cancels the previous one. The cancelled one waits for the newer one to finish and then starts over.
 //!
-//! **Cost.** A million keys take each member 0.3 s of one processor in an unoptimised build, at low priority. Every ten
-//! minutes that is a part in two thousand, and below one in a hundred with 4 GiB of small values.
+//! **Cost.** Hashing a million keys takes each member 0.3 s of low-priority CPU time in an unoptimised build. At one run every ten minutes, that is 0.05% of one CPU, and less than 1% with 4 GiB of small values.
 
 pub(crate) mod metrics;
 pub(crate) mod quarantine;
@@ -30,50 +24,50 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::command::{Command, MARK};
+use crate::command::{Command, HASH_CHECK};
 use crate::consensus::member::Member;
-use crate::consensus::outcome::WriteRefusal;
-use crate::peer::hello::Lane;
+use crate::consensus::outcome::ProposeError;
+use crate::peer::hello::Channel;
 use crate::peer::message::{DigestV1, RequestV1, ResponseV1, StateHashV1};
-use crate::state::marks::Digest;
+use crate::state::marks::StateDigest;
 use crate::store::errors::WriteError;
-use crate::store::leader::{Leadership, Routes};
+use crate::store::leader::{Leadership, LeaderRouter};
 use crate::store::verifying::metrics::VerifyMetrics;
 use crate::store::verifying::verdict::{Finding, Verification};
-use crate::threads::coalesce::Coalesced;
+use crate::threads::coalesce::Coalescer;
 
-/// Pause between two questions to a member; it doubles up to the second one.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Initial and maximum delay between two requests to a member. The delay doubles after each request.
+const POLL_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// Timeout of one request to a member, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Attempts to reach a member. Each may take some seconds.
+/// Maximum number of attempts to reach a member. Each may take several seconds.
 const ATTEMPTS_MAX: u32 = 3;
-/// How long a member may take to get as far as the mark.
+/// Maximum time for a member to apply the log up to the hash-check entry.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
-/// How long it may take to hash its state: 4 GiB take half a minute beside other work.
+/// Maximum time for a member to hash its state. Under load, 4 GiB takes half a minute.
 const HASHING_MAX: Duration = Duration::from_secs(300);
 
-/// Marks that one comparison has written at most.
-const MARKS_MAX: u32 = 5;
+/// Maximum number of hash-check entries that one verification writes.
+const HASH_CHECKS_MAX: u32 = 5;
 
-/// Compares the members, once for all who ask at the same time.
-pub(super) type Verifier = Coalesced<Result<Verification, WriteError>>;
+/// Runs verifications, sharing one run among concurrent callers.
+pub(super) type Verifier = Coalescer<Result<Verification, WriteError>>;
 
-/// How members are compared. `timeout` is for writing the mark.
-pub(super) fn verifier(routes: Arc<Routes>, metrics: VerifyMetrics, timeout: Duration) -> Verifier {
-    Coalesced::new(move || {
-        let (routes, metrics) = (Arc::clone(&routes), metrics.clone());
+/// Creates the verifier. `timeout` applies to writing the hash-check entry.
+pub(super) fn verifier(router: Arc<LeaderRouter>, metrics: VerifyMetrics, timeout: Duration) -> Verifier {
+    Coalescer::new(move || {
+        let (router, metrics) = (Arc::clone(&router), metrics.clone());
         async move {
-            let begun = Instant::now();
-            let verification = compare(&routes, timeout).await?;
-            metrics.observe(&verification, begun.elapsed());
+            let started = Instant::now();
+            let verification = compare(&router, timeout).await?;
+            metrics.observe(&verification, started.elapsed());
             Ok(verification)
         }
     })
 }
 
-/// Compares the members every `interval` while this node leads; never when that is zero.
-pub(super) async fn verify_regularly(
+/// Runs a verification every `interval` while this node is the leader. A zero interval disables this.
+pub(super) async fn verify_periodically(
     verifier: Arc<Verifier>,
     leadership: watch::Receiver<Leadership>,
     interval: Duration,
@@ -85,99 +79,99 @@ pub(super) async fn verify_regularly(
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        if leadership.borrow().here
-            && let Some(Err(error)) = verifier.ask().await
+        if leadership.borrow().is_leader
+            && let Some(Err(error)) = verifier.request().await
         {
-            tracing::warn!(%error, "the members could not be compared");
+            tracing::warn!(%error, "failed to verify the members' states");
         }
     }
 }
 
-/// What each member holds at a mark, by its id.
-type Heard = BTreeMap<u64, Result<StateHashV1, String>>;
+/// Each member's hash at a hash-check entry, by member ID.
+type MemberHashes = BTreeMap<u64, Result<StateHashV1, String>>;
 
-async fn compare(routes: &Routes, timeout: Duration) -> Result<Verification, WriteError> {
-    let mut marks = 1;
-    let (index, membership, heard) = loop {
-        let index = mark(routes, timeout).await?;
-        let membership = Arc::clone(&routes.local.raft.server_metrics().borrow_watched().membership_config);
-        let asked = membership.nodes().map(|(id, member)| async {
-            let heard = ask_until_known(routes, *id, member, index).await;
-            (*id, heard)
+async fn compare(router: &LeaderRouter, timeout: Duration) -> Result<Verification, WriteError> {
+    let mut attempts = 1;
+    let (index, membership, hashes) = loop {
+        let index = write_hash_check(router, timeout).await?;
+        let membership = Arc::clone(&router.local.raft.server_metrics().borrow_watched().membership_config);
+        let requests = membership.nodes().map(|(id, member)| async {
+            let hashes = poll_hash(router, *id, member, index).await;
+            (*id, hashes)
         });
-        let heard: Heard = join_all(asked).await.into_iter().collect();
-        // Another comparison has begun meanwhile, or a member has: the next mark finds it there.
-        let is_missed = heard.values().any(|answer| matches!(answer, Ok(StateHashV1::Missed)));
-        if !is_missed || marks == MARKS_MAX {
-            break (index, membership, heard);
+        let hashes: MemberHashes = join_all(requests).await.into_iter().collect();
+        // Another verification has started in the meantime, or a member has restarted. A new hash-check entry covers both cases.
+        let is_missed = hashes.values().any(|response| matches!(response, Ok(StateHashV1::Missed)));
+        if !is_missed || attempts == HASH_CHECKS_MAX {
+            break (index, membership, hashes);
         }
-        marks += 1;
-        let_finish(routes).await;
+        attempts += 1;
+        wait_for_other_verification(router).await;
     };
-    let (verification, agreed) = verdict::find(index, &membership, &heard);
+    let (verification, majority_digest) = verdict::evaluate(index, &membership, &hashes);
     let differing = verification.members.iter().filter(|member| member.finding == Finding::Differs);
     for (id, member) in differing.filter_map(|found| Some((found.id, membership.get_node(&found.id)?))) {
-        let Some(agreed) = agreed else { break };
-        tracing::error!(%member, index, "a member holds other data than the majority");
-        if let Err(reason) = tell(routes, id, member, index, agreed).await {
-            tracing::error!(%member, reason, "it could not be told, and may go on to answer reads: stop it");
+        let Some(majority_digest) = majority_digest else { break };
+        tracing::error!(%member, index, "a member's data differs from the majority's");
+        if let Err(reason) = notify_divergence(router, id, member, index, majority_digest).await {
+            tracing::error!(%member, reason, "failed to notify the member, which may keep serving wrong data. Stop it manually");
         }
     }
     if verification.members.iter().any(|member| member.finding == Finding::Disputed) {
-        tracing::error!(index, "members hold different data, and no majority tells which is right");
+        tracing::error!(index, "the members' data differs, and no majority agrees on one state");
     }
     Ok(verification)
 }
 
-/// Waits until the members have hashed what another comparison wants to know, and it had the time to ask for that.
-async fn let_finish(routes: &Routes) {
-    let begun = Instant::now();
-    let mut pause = PAUSES.0;
+/// Waits until the hash check of a concurrent verification has finished and that verification has had time to collect the results.
+async fn wait_for_other_verification(router: &LeaderRouter) {
+    let started = Instant::now();
+    let mut delay = POLL_DELAYS.0;
     loop {
-        let is_underway = routes.local.published.marks().are_underway();
-        // It asks after pauses that grow like these.
-        tokio::time::sleep(2 * pause).await;
-        if !is_underway || begun.elapsed() >= HASHING_MAX {
+        let is_in_progress = router.local.published.hash_checks().is_in_progress();
+        // The other verification polls with the same backoff.
+        tokio::time::sleep(2 * delay).await;
+        if !is_in_progress || started.elapsed() >= HASHING_MAX {
             return;
         }
-        pause = (pause * 2).min(PAUSES.1);
+        delay = (delay * 2).min(POLL_DELAYS.1);
     }
 }
 
-/// Has a mark written, and gives its log index.
-async fn mark(routes: &Routes, timeout: Duration) -> Result<u64, WriteError> {
-    let command = Command::encode(&MARK).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let begun = Instant::now();
-    let deadline = begun + timeout;
+/// Writes a hash-check entry and returns its log index.
+async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u64, WriteError> {
+    let command = Command::encode(&HASH_CHECK).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let started = Instant::now();
+    let deadline = started + timeout;
     loop {
-        let refusal = match routes.write_once(command.clone(), deadline).await {
+        let rejection = match router.try_write(command.clone(), deadline).await {
             Ok(written) => return Ok(written.revision),
-            Err(refusal) => refusal,
+            Err(rejection) => rejection,
         };
-        // Also when the outcome is unknown: two marks do no harm.
-        if tokio::time::timeout_at(deadline, routes.pause()).await.is_err() {
-            return Err(match refusal {
-                WriteRefusal::Overloaded => WriteError::Overloaded,
-                _ => WriteError::NoLeader { waited: begun.elapsed() },
+        // Retry even if the outcome is unknown, because a duplicate hash-check entry is harmless.
+        if tokio::time::timeout_at(deadline, router.wait_before_retry()).await.is_err() {
+            return Err(match rejection {
+                ProposeError::Overloaded => WriteError::Overloaded,
+                _ => WriteError::NoLeader { waited: started.elapsed() },
             });
         }
     }
 }
 
-/// What a member holds at the mark, or why that is not known.
-async fn ask_until_known(
-    routes: &Routes,
+/// Polls a member for its hash at the hash-check entry until there is a final result or a timeout.
+async fn poll_hash(
+    router: &LeaderRouter,
     id: u64,
     member: &Member,
     index: u64,
 ) -> Result<StateHashV1, String> {
-    let begun = Instant::now();
-    let (mut pause, mut failed) = (PAUSES.0, 0);
+    let started = Instant::now();
+    let (mut delay, mut failed) = (POLL_DELAYS.0, 0);
     loop {
-        let answer = ask(routes, id, member, index).await;
-        let is_last = match &answer {
-            Ok(StateHashV1::Hashing) => begun.elapsed() >= HASHING_MAX,
-            Ok(StateHashV1::Behind { .. }) => begun.elapsed() >= CATCH_UP_MAX,
+        let response = request_hash(router, id, member, index).await;
+        let is_last = match &response {
+            Ok(StateHashV1::Hashing) => started.elapsed() >= HASHING_MAX,
+            Ok(StateHashV1::Behind { .. }) => started.elapsed() >= CATCH_UP_MAX,
             Ok(_) => true,
             Err(_) => {
                 failed += 1;
@@ -185,41 +179,41 @@ async fn ask_until_known(
             }
         };
         if is_last {
-            return answer;
+            return response;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSES.1);
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(POLL_DELAYS.1);
     }
 }
 
-async fn ask(routes: &Routes, id: u64, member: &Member, index: u64) -> Result<StateHashV1, String> {
-    if id == *routes.local.raft.node_id() {
-        return Ok(routes.local.state_hash(index));
+async fn request_hash(router: &LeaderRouter, id: u64, member: &Member, index: u64) -> Result<StateHashV1, String> {
+    if id == *router.local.raft.node_id() {
+        return Ok(router.local.state_hash(index));
     }
-    match call(routes, id, member, &RequestV1::StateHash { index }).await? {
+    match call(router, id, member, &RequestV1::StateHash { index }).await? {
         ResponseV1::StateHash(hash) => Ok(hash),
-        other => Err(format!("unexpected answer: {other:?}")),
+        other => Err(format!("unexpected response: {other:?}")),
     }
 }
 
-/// Tells a member that it holds something else than the majority.
-async fn tell(routes: &Routes, id: u64, member: &Member, index: u64, agreed: Digest) -> Result<(), String> {
-    if id == *routes.local.raft.node_id() {
-        return routes.local.doubt_state(index, agreed);
+/// Notifies a member that its state differs from the majority's.
+async fn notify_divergence(router: &LeaderRouter, id: u64, member: &Member, index: u64, agreed: StateDigest) -> Result<(), String> {
+    if id == *router.local.raft.node_id() {
+        return router.local.quarantine_if_diverged(index, agreed);
     }
     let agreed = DigestV1::from(agreed);
-    match call(routes, id, member, &RequestV1::StateDiffers { index, agreed }).await? {
+    match call(router, id, member, &RequestV1::StateDiffers { index, agreed }).await? {
         ResponseV1::StateDiffers => Ok(()),
-        other => Err(format!("unexpected answer: {other:?}")),
+        other => Err(format!("unexpected response: {other:?}")),
     }
 }
 
 async fn call(
-    routes: &Routes,
+    router: &LeaderRouter,
     id: u64,
     member: &Member,
     request: &RequestV1<'_>,
 ) -> Result<ResponseV1, String> {
-    let link = routes.peers.link(Lane::Vital, id, &member.peer);
+    let link = router.peers.link(Channel::Control, id, &member.peer);
     link.call(request, REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
 }

@@ -1,9 +1,6 @@
-//! What a node does that learns that its state is wrong; see [`crate::state`]'s `quarantine`.
+//! The behaviour of a node that learns that its state is wrong. See the `quarantine` module of [`crate::state`].
 //!
-//! It does not stand for election while another node can lead. When that fails, this node may be the only one left that
-//! has the last entries of the log, which were acknowledged with its help: nobody who lacks them gets its vote. So after
-//! a time without a leader it stands, replicates its log, and hands over. It answers no reads and takes no writes
-//! meanwhile.
+//! The node does not campaign as long as another node can become leader. If no election succeeds, this node may be the only remaining one with the last log entries, which were committed with its acknowledgement, and it does not vote for a candidate that is missing them. After a period without a leader, it therefore campaigns, replicates its log, and transfers leadership. It serves no reads and accepts no writes in the meantime.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,83 +9,82 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
-use crate::consensus::elections::{Elections, Obstacle};
-use crate::state::machine::{Published, Raft};
-use crate::state::quarantine::{self, Difference};
+use crate::consensus::elections::{ElectionGate, ElectionBlocker};
+use crate::state::machine::{StateHandle, Raft};
+use crate::state::quarantine::{self, Divergence};
 use crate::state::watch::Watches;
-use crate::store::handover::HandOver;
+use crate::store::handover::LeadershipTransfer;
 use crate::store::stall::CORE_TIMEOUT;
 use crate::store::verifying::metrics::VerifyMetrics;
 use crate::threads::blocking::blocking;
 
-/// Pause between two attempts to hand leadership over, or to note the quarantine on disk, and between two looks for a
-/// leader.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Interval between attempts to transfer leadership or write the quarantine marker, and between checks for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What it takes to leave service.
-pub(in crate::store) struct Keeper {
-    pub(in crate::store) published: Published,
+/// The dependencies of the task that enforces quarantine.
+pub(in crate::store) struct QuarantineContext {
+    pub(in crate::store) state: StateHandle,
     pub(in crate::store) watches: Arc<Watches>,
     pub(in crate::store) raft: Raft,
-    pub(in crate::store) elections: Arc<Elections>,
-    pub(in crate::store) hand_over: HandOver,
+    pub(in crate::store) elections: Arc<ElectionGate>,
+    pub(in crate::store) transfer: LeadershipTransfer,
     pub(in crate::store) metrics: VerifyMetrics,
-    /// Where the quarantine is noted for the next start.
-    pub(in crate::store) note: PathBuf,
-    /// Without a word of a leader for so long, the others have failed to elect one.
+    /// Path of the marker file that preserves the quarantine across restarts.
+    pub(in crate::store) marker_path: PathBuf,
+    /// Time without a message from a leader after which the other nodes are assumed to have failed to elect one.
     pub(in crate::store) leaderless_max: Duration,
 }
 
-/// Waits until this node is in quarantine. From then on it sees to it that another one leads, if that is possible.
-pub(in crate::store) async fn keep(keeper: Keeper) {
-    let difference = keeper.published.quarantine().entered().await;
-    keeper.metrics.quarantined.set(1);
-    keeper.elections.hold_off(Obstacle::Quarantine);
-    // They would be told of wrong values.
-    keeper.watches.end();
-    tracing::error!("this node is out of service: {difference}");
-    let (mut is_noted, mut stands, mut tried) = (false, false, Vec::new());
+/// Waits until this node is quarantined, then ensures that another node is the leader whenever possible.
+pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
+    let divergence = context.state.quarantine().entered().await;
+    context.metrics.quarantined.set(1);
+    context.elections.block(ElectionBlocker::Quarantine);
+    // Watchers would otherwise receive wrong values.
+    context.watches.stop();
+    tracing::error!("this node is out of service: {divergence}");
+    let (mut is_persisted, mut may_campaign, mut tried) = (false, false, Vec::new());
     loop {
-        if !is_noted {
-            match note(keeper.note.clone(), difference).await {
-                Ok(()) => is_noted = true,
+        if !is_persisted {
+            match persist_marker(context.marker_path.clone(), divergence).await {
+                Ok(()) => is_persisted = true,
                 Err(error) => {
-                    tracing::error!(%error, path = %keeper.note.display(), "cannot note that: do not restart this node");
+                    tracing::error!(%error, path = %context.marker_path.display(), "failed to write the quarantine marker. Do not restart this node");
                 }
             }
         }
-        match keeper.hand_over.ask(&tried).await {
+        match context.transfer.start(&tried).await {
             Some(successor) => tried.push(successor),
-            // It does not lead, or none is left: begin again.
+            // This node is not the leader, or no candidate is left. Start over.
             None => tried.clear(),
         }
-        let can_lead = keeper.raft.server_metrics().borrow_watched().state != ServerState::Learner;
+        let can_lead = context.raft.server_metrics().borrow_watched().state != ServerState::Learner;
         let is_needed =
-            can_lead && !keeper.hand_over.leads() && is_leaderless(&keeper.raft, keeper.leaderless_max).await;
-        if is_needed != stands {
-            stands = is_needed;
-            if stands {
-                tracing::warn!("no other node can lead: this one stands for election, to hand its log over");
-                keeper.elections.allow(Obstacle::Quarantine);
+            can_lead && !context.transfer.is_leader() && is_leaderless(&context.raft, context.leaderless_max).await;
+        if is_needed != may_campaign {
+            may_campaign = is_needed;
+            if may_campaign {
+                tracing::warn!("no other node can become leader; this quarantined node is campaigning in order to replicate its log");
+                context.elections.unblock(ElectionBlocker::Quarantine);
             } else {
-                keeper.elections.hold_off(Obstacle::Quarantine);
+                context.elections.block(ElectionBlocker::Quarantine);
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether this node, a follower, has heard of no leader, and voted for none, for longer than `leaderless_max`.
+/// Returns whether this follower has neither heard from a leader nor voted for longer than `leaderless_max`.
 async fn is_leaderless(raft: &Raft, leaderless_max: Duration) -> bool {
-    // Each word of the leader renews the vote for it.
-    let heard = raft.with_raft_state(move |state| {
+    // Every message from the leader refreshes the vote's timestamp.
+    let has_recent_contact = raft.with_raft_state(move |state| {
         state.vote_last_modified().is_some_and(|renewed| renewed.elapsed() <= leaderless_max)
     });
-    // Who waits for the disk cannot lead.
-    matches!(tokio::time::timeout(CORE_TIMEOUT, heard).await, Ok(Ok(false)))
+    // A node that is blocked on the disk cannot lead, so a timeout counts as `false`.
+    matches!(tokio::time::timeout(CORE_TIMEOUT, has_recent_contact).await, Ok(Ok(false)))
 }
 
-async fn note(path: PathBuf, difference: Difference) -> std::io::Result<()> {
-    let writing = blocking(move || quarantine::note(&path, difference));
+async fn persist_marker(path: PathBuf, divergence: Divergence) -> std::io::Result<()> {
+    let writing = blocking(move || quarantine::write_marker(&path, divergence));
     writing.await.map_err(std::io::Error::other)?
 }

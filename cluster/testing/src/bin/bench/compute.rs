@@ -1,18 +1,16 @@
-//! `bench compute`: what the compute endpoints give, and what they take from the store.
+//! `bench compute`: throughput of the compute endpoints and their impact on the store.
 //!
-//! | part | what is measured | what is wanted |
+//! | scenario | measurement | target |
 //! |---|---|---|
-//! | `cpu` | `/cpu` live against `/livez`, an empty route, on the same node | 70 % of its throughput |
-//! | `burst` | 10,000 requests of `/cpu` with a full pool against 10,000 of `/livez` | 95 % |
-//! | `program` | `/local_program` live against `os.system` in Python on one thread | three times as many |
-//! | `slow` | 200 calls of `/local_program` at once without its lock file | all answered within 3.5 s |
-//! | `yield` | writes while every node of three computes all it can for a minute | no election, p99 at most three times that without |
+//! | `cpu` | `/cpu` without a pool versus the no-op route `/livez` | 70 % of its throughput |
+//! | `burst` | 10,000 `/cpu` requests to a full pool versus 10,000 to `/livez` | 95 % |
+//! | `program` | `/local_program` without a pool versus `os.system` on one Python thread | 3 times its throughput |
+//! | `slow` | 200 concurrent `/local_program` requests without the lock file | all complete within 3.5 s |
+//! | `yield` | writes while all three nodes are saturated with compute for a minute | no election, p99 at most 3 times the baseline |
 //!
-//! Every load is a closed loop: N connections with one request in flight each. What is compared takes turns,
-//! round by round, and the median counts, so that what else the machine does meets both.
+//! Every load is a closed loop of N connections with one request in flight each. The two sides of a comparison alternate in each round and the median is reported, so that background activity on the machine affects both equally.
 //!
-//! Known shortcomings: clients and servers share the processors. The threads that load compute in `yield` get
-//! only what is left over, because they stand for other machines; those that write do not.
+//! Known limitation: clients and servers share the CPUs. In `yield`, the threads that generate compute load run at idle priority because they stand in for other machines. The writer threads run at normal priority.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +22,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 use hearth_cli::load::Requester;
 use hearth_cli::load::http1::{get, put};
-use hearth_cli::load::request::{Prepared, Request};
+use hearth_cli::load::request::{PreparedRequester, Request};
 use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, binary, wait};
 use tempfile::NamedTempFile;
@@ -33,15 +31,15 @@ use crate::output::median;
 use crate::requests;
 use crate::setup::{self, ServerArguments};
 
-/// A route that asks for nothing.
-const EMPTY: &str = "/livez";
-/// Requests of a burst.
+/// A route that does no work.
+const NOOP_ROUTE: &str = "/livez";
+/// Number of requests in a burst.
 const BURST: u64 = 10_000;
-/// Calls at once without the lock file.
+/// Number of concurrent requests in the `slow` scenario.
 const SLOW_CALLS: usize = 200;
-/// How long a pool may take to fill.
-const FILL_BOUND: Duration = Duration::from_secs(60);
-/// Connections that write in `yield`.
+/// Maximum time for a pool to fill.
+const FILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of writer connections in the `yield` scenario.
 const WRITERS: usize = 6;
 const WARMUP: Duration = Duration::from_millis(500);
 
@@ -50,7 +48,7 @@ const WARMUP: Duration = Duration::from_millis(500);
 pub struct Arguments {
     /// Scenarios to run, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "cpu,burst,program,slow,yield")]
-    only: Vec<Part>,
+    only: Vec<Scenario>,
     /// Measurement time per round, in seconds.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
@@ -74,7 +72,7 @@ pub struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Part {
+enum Scenario {
     /// Compare /cpu without precomputed results with a no-op request.
     Cpu,
     /// Send a burst of /cpu requests to a full pool of precomputed results.
@@ -88,81 +86,81 @@ enum Part {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    for part in &arguments.only {
-        match part {
-            Part::Cpu => arguments.cpu().await?,
-            Part::Burst => arguments.burst().await?,
-            Part::Program => arguments.program().await?,
-            Part::Slow => arguments.slow().await?,
-            Part::Yield => arguments.yields().await?,
+    for scenario in &arguments.only {
+        match scenario {
+            Scenario::Cpu => arguments.cpu().await?,
+            Scenario::Burst => arguments.burst().await?,
+            Scenario::Program => arguments.program().await?,
+            Scenario::Slow => arguments.slow().await?,
+            Scenario::Yield => arguments.writes_under_load().await?,
         }
     }
     Ok(())
 }
 
 impl Arguments {
-    /// Requests per second for `path` over one window.
+    /// Measures the requests per second for `path` over one window.
     async fn rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
-        let clients = getters(&[address], self.connections as usize, path).await?;
+        let clients = get_clients(&[address], self.connections as usize, path).await?;
         Ok(measure_for(clients, Duration::from_secs(self.seconds)).await?.rate())
     }
 
-    /// Requests per second for `path` during one burst.
+    /// Measures the requests per second for `path` during one burst.
     async fn burst_rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
-        Ok(measure_burst(getters(&[address], self.connections as usize, path).await?, BURST).await?.rate())
+        Ok(measure_burst(get_clients(&[address], self.connections as usize, path).await?, BURST).await?.rate())
     }
 
-    /// `/cpu` live against the empty route.
+    /// Compares `/cpu` without a pool with the no-op route.
     async fn cpu(&self) -> Result<()> {
         let cluster =
             self.servers.start(1, &["--compute-cpu-pool=0", "--compute-local-program-pool=0"]).await?;
         let address = cluster.node(0).http;
-        let (mut empty, mut cpu) = (Vec::new(), Vec::new());
+        let (mut noop, mut cpu) = (Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            empty.push(self.rate(address, EMPTY).await?);
+            noop.push(self.rate(address, NOOP_ROUTE).await?);
             cpu.push(self.rate(address, "/cpu").await?);
         }
-        let many = self.rate(address, "/cpu?count=100").await? * 100.0;
-        let (empty, cpu) = (median(empty), median(cpu));
+        let sums_per_second = self.rate(address, "/cpu?count=100").await? * 100.0;
+        let (noop, cpu) = (median(noop), median(cpu));
         println!(
-            "cpu      {EMPTY} {empty:.0}/s, /cpu live {cpu:.0}/s: {:.1} % (wanted: 70)",
-            percent(cpu, empty)
+            "cpu      {NOOP_ROUTE} {noop:.0}/s, /cpu live {cpu:.0}/s: {:.1} % (target: 70)",
+            percent(cpu, noop)
         );
-        println!("cpu      /cpu?count=100: {many:.0} sums/s");
+        println!("cpu      /cpu?count=100: {sums_per_second:.0} sums/s");
         Ok(())
     }
 
-    /// A burst out of the pool against one of the empty route.
+    /// Compares a burst served from the pool with a burst to the no-op route.
     async fn burst(&self) -> Result<()> {
         let cluster = self.servers.start(1, &["--compute-local-program-pool=0"]).await?;
         let node = cluster.node(0);
         let ready = "hearth_compute_pool_ready";
-        let taken = "hearth_compute_source_total{endpoint=\"cpu\",source=\"pool\",node=\"n1\"}";
-        let (mut empty, mut burst, mut from_pool) = (Vec::new(), Vec::new(), 0);
+        let pool_hits = "hearth_compute_source_total{endpoint=\"cpu\",source=\"pool\",node=\"n1\"}";
+        let (mut noop, mut burst, mut from_pool) = (Vec::new(), Vec::new(), 0);
         for _ in 0..self.rounds * 3 {
-            wait::until(FILL_BOUND, "the pool is full", async || match node.client.metric(ready).await {
+            wait::until(FILL_TIMEOUT, "the pool is full", async || match node.client.metric(ready).await {
                 Ok(results) if results >= BURST => Ok(()),
                 Ok(results) => Err(format!("{results} ready")),
                 Err(error) => Err(format!("{error:#}")),
             })
             .await?;
-            empty.push(self.burst_rate(node.http, EMPTY).await?);
-            let before = node.client.metric(taken).await.unwrap_or(0);
+            noop.push(self.burst_rate(node.http, NOOP_ROUTE).await?);
+            let before = node.client.metric(pool_hits).await.unwrap_or(0);
             burst.push(self.burst_rate(node.http, "/cpu").await?);
-            from_pool += node.client.metric(taken).await.unwrap_or(0) - before;
+            from_pool += node.client.metric(pool_hits).await.unwrap_or(0) - before;
         }
-        let (empty, burst) = (median(empty), median(burst));
+        let (noop, burst) = (median(noop), median(burst));
         let share = from_pool as f64 / (BURST * u64::from(self.rounds * 3)) as f64 * 100.0;
         println!(
-            "burst    {BURST} of {EMPTY} {empty:.0}/s, of /cpu {burst:.0}/s: {:.1} % (wanted: 95), {share:.1} % from the pool",
-            percent(burst, empty)
+            "burst    {BURST} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % (target: 95), {share:.1} % from the pool",
+            percent(burst, noop)
         );
         Ok(())
     }
 
-    /// `/local_program` live against `os.system`.
+    /// Compares `/local_program` without a pool with `os.system`.
     async fn program(&self) -> Result<()> {
-        let lock = NamedTempFile::new().context("a lock file")?;
+        let lock = NamedTempFile::new().context("create a lock file")?;
         let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
         let cluster = self
             .servers
@@ -176,36 +174,36 @@ impl Arguments {
         }
         let (old, new) = (median(old), median(new));
         println!(
-            "program  os.system {old:.0}/s, /local_program live {new:.0}/s: {:.2} times (wanted: 3), {:.2} times 480/s",
+            "program  os.system {old:.0}/s, /local_program live {new:.0}/s: {:.2} times (target: 3), {:.2} times 480/s",
             new / old,
             new / 480.0
         );
         Ok(())
     }
 
-    /// Many slow programs at once.
+    /// Runs many slow programs concurrently.
     async fn slow(&self) -> Result<()> {
-        let directory = tempfile::tempdir().context("a directory")?;
+        let directory = tempfile::tempdir().context("create a temporary directory")?;
         let missing = directory.path().join("lock");
         let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", missing.display());
         let cluster = self.servers.start(1, &[&variable, "--compute-local-program-pool=0"]).await?;
         let address = cluster.node(0).http;
-        let begun = Instant::now();
-        let slow = measure_burst(getters(&[address], SLOW_CALLS, "/local_program").await?, SLOW_CALLS as u64);
-        let others = measure_for(getters(&[address], 4, EMPTY).await?, Duration::from_millis(2500));
+        let started = Instant::now();
+        let slow = measure_burst(get_clients(&[address], SLOW_CALLS, "/local_program").await?, SLOW_CALLS as u64);
+        let others = measure_for(get_clients(&[address], 4, NOOP_ROUTE).await?, Duration::from_millis(2500));
         let (slow, others) = tokio::try_join!(slow, others)?;
         println!(
-            "slow     {SLOW_CALLS} calls without the lock file: the last after {:.3} s (wanted: 3.5), all in {:.3} s; {EMPTY} meanwhile p99 {:.2} ms",
+            "slow     {SLOW_CALLS} requests without the lock file: slowest {:.3} s (target: 3.5), total {:.3} s; concurrent {NOOP_ROUTE} p99 {:.2} ms",
             slow.quantile_ms(1.0) / 1000.0,
-            begun.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             others.quantile_ms(0.99)
         );
         Ok(())
     }
 
-    /// Writes, without and with all the compute that there can be.
-    async fn yields(&self) -> Result<()> {
-        let lock = NamedTempFile::new().context("a lock file")?;
+    /// Measures writes with and without a saturating compute load.
+    async fn writes_under_load(&self) -> Result<()> {
+        let lock = NamedTempFile::new().context("create a lock file")?;
         let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
         let mut cluster = self.servers.start(3, &[&variable]).await?;
         cluster.leader().await?;
@@ -218,7 +216,7 @@ impl Arguments {
             }
             measure_for(writers, duration).await
         };
-        let mut quiet = writes(duration / 4).await?;
+        let mut baseline = writes(duration / 4).await?;
         let terms = terms(&cluster).await?;
 
         let callers = [("/cpu", self.cpu_callers), ("/local_program", self.program_callers)];
@@ -227,22 +225,22 @@ impl Arguments {
         let loaded = writes(duration).await?;
         let computed = background.join().map_err(|_| anyhow!("the compute load panicked"))??.rate();
         let after = self::terms(&cluster).await?;
-        quiet.add(&writes(duration / 4).await?);
+        baseline.add(&writes(duration / 4).await?);
 
-        let line = |seen: &Window| {
+        let line = |window: &Window| {
             format!(
                 "{:.0}/s, p50 {:.2} ms, p99 {:.2} ms, max {:.1} ms",
-                seen.rate(),
-                seen.quantile_ms(0.5),
-                seen.quantile_ms(0.99),
-                seen.quantile_ms(1.0)
+                window.rate(),
+                window.quantile_ms(0.5),
+                window.quantile_ms(0.99),
+                window.quantile_ms(1.0)
             )
         };
-        println!("yield    writes alone: {}", line(&quiet));
-        println!("yield    writes under {computed:.0} compute answers/s: {}", line(&loaded));
+        println!("yield    writes alone: {}", line(&baseline));
+        println!("yield    writes under {computed:.0} compute responses/s: {}", line(&loaded));
         println!(
-            "yield    p99 {:.2} times (wanted: 3), terms {terms:?} before and {after:?} after (wanted: the same)",
-            loaded.quantile_ms(0.99) / quiet.quantile_ms(0.99)
+            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {after:?} after (target: unchanged)",
+            loaded.quantile_ms(0.99) / baseline.quantile_ms(0.99)
         );
         Ok(())
     }
@@ -256,15 +254,15 @@ async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(terms)
 }
 
-fn percent(part: f64, whole: f64) -> f64 {
-    part / whole * 100.0
+fn percent(part: f64, total: f64) -> f64 {
+    part / total * 100.0
 }
 
-async fn getters(nodes: &[SocketAddr], per_node: usize, path: &str) -> Result<Vec<Prepared>> {
+async fn get_clients(nodes: &[SocketAddr], per_node: usize, path: &str) -> Result<Vec<PreparedRequester>> {
     requests::connect_with(nodes, nodes.len() * per_node, &Request::new(get(path), None)).await
 }
 
-async fn measure_for(clients: Vec<Prepared>, duration: Duration) -> Result<Window> {
+async fn measure_for(clients: Vec<PreparedRequester>, duration: Duration) -> Result<Window> {
     let mut load = Load::start_without_timeout(clients);
     load.run_for(WARMUP).await.ensure_no_errors()?;
     tokio::time::sleep(duration).await;
@@ -272,7 +270,7 @@ async fn measure_for(clients: Vec<Prepared>, duration: Duration) -> Result<Windo
 }
 
 /// Sends `total` requests, without a warm-up.
-async fn measure_burst(clients: Vec<Prepared>, total: u64) -> Result<Window> {
+async fn measure_burst(clients: Vec<PreparedRequester>, total: u64) -> Result<Window> {
     let sent = Arc::default();
     let clients = clients.into_iter().map(|client| BurstClient { client, sent: Arc::clone(&sent), total });
     let mut load = Load::start_without_timeout(clients.collect());
@@ -281,7 +279,7 @@ async fn measure_burst(clients: Vec<Prepared>, total: u64) -> Result<Window> {
 }
 
 struct BurstClient {
-    client: Prepared,
+    client: PreparedRequester,
     /// Shared by all clients of the burst.
     sent: Arc<AtomicU64>,
     total: u64,
@@ -304,7 +302,7 @@ fn saturate(nodes: &[SocketAddr], callers: &[(&str, usize)], duration: Duration)
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut clients = Vec::new();
         for (path, per_node) in callers {
-            clients.extend(getters(nodes, *per_node, path).await?);
+            clients.extend(get_clients(nodes, *per_node, path).await?);
         }
         let load = Load::start_without_timeout(clients);
         tokio::time::sleep(WARMUP + duration).await;
@@ -317,14 +315,14 @@ fn saturate(nodes: &[SocketAddr], callers: &[(&str, usize)], duration: Duration)
 
 const OS_SYSTEM_SCRIPT: &str = "
 import os, sys, time
-begun, runs = time.time(), 0
-while time.time() - begun < float(sys.argv[1]):
+started, runs = time.time(), 0
+while time.time() - started < float(sys.argv[1]):
     os.system(sys.argv[2])
     runs += 1
-print(runs / (time.time() - begun))
+print(runs / (time.time() - started))
 ";
 
-/// Runs per second with the method of the service that Hearth replaced: `os.system` on one Python thread.
+/// Measures the runs per second of the approach used by the service that Hearth replaced: `os.system` on one Python thread.
 async fn os_system_rate(program: &Path, lock: &Path, window: Duration) -> Result<f64> {
     let output = tokio::process::Command::new("python3")
         .args(["-c", OS_SYSTEM_SCRIPT, &window.as_secs_f64().to_string()])
@@ -332,6 +330,6 @@ async fn os_system_rate(program: &Path, lock: &Path, window: Duration) -> Result
         .output()
         .await
         .context("run python3")?;
-    ensure!(output.status.success(), "python3 ended with {}", output.status);
-    String::from_utf8_lossy(&output.stdout).trim().parse().context("a number from python3")
+    ensure!(output.status.success(), "python3 failed with {}", output.status);
+    String::from_utf8_lossy(&output.stdout).trim().parse().context("parse the output of python3")
 }

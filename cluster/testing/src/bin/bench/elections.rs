@@ -1,8 +1,6 @@
-//! `bench elections`: how often another leader is elected though the one there is runs, while something disturbs it.
+//! `bench elections`: counts the elections caused by transient faults on a live leader.
 //!
-//! A reset looks like the end of a process, after which nobody waits for a leader to be missed: it must depose no leader that is
-//! well. Whatever else lasts longer than followers are patient does depose it; both servers meet the same of it. Writers at every
-//! node keep account of what they were told. Needs root and `/dev/fuse` for the slow disk.
+//! A connection reset resembles a process exit, after which followers campaign without waiting for the election timeout. Resets alone must not depose a healthy leader. Any other fault that outlasts the election timeout does depose it. Both server versions get the same sequence of faults. Writers on every node record the outcome of each write. The slow-disk fault needs root and `/dev/fuse`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use hearth_testing::cluster::options::Links;
 use hearth_testing::http::{Client, Outcome};
-use hearth_testing::power_loss::rules::Names;
+use hearth_testing::power_loss::rules::DirectorySemantics;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
@@ -20,8 +18,7 @@ use rand::rngs::StdRng;
 
 use crate::output;
 
-/// So many elections are forgiven in so many seconds of resets: a leader that stands still just when it is reset takes no new
-/// connection, and counts as dead.
+/// Maximum number of elections tolerated per `ELECTIONS_SECONDS` of resets. A leader that happens to stall during a reset accepts no new connection and is considered dead.
 const ELECTIONS_MAX: u64 = 1;
 const ELECTIONS_SECONDS: u64 = 600;
 
@@ -30,7 +27,7 @@ const ELECTIONS_SECONDS: u64 = 600;
 pub struct Arguments {
     /// Faults to inject, each into its own cluster [default: all].
     #[arg(long, value_delimiter = ',')]
-    by: Vec<By>,
+    by: Vec<Fault>,
     /// Run time per kind of fault, in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -48,9 +45,9 @@ pub struct Arguments {
     before: Option<PathBuf>,
 }
 
-/// What happens to a leader.
+/// A fault injected into the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum By {
+enum Fault {
     /// Reset the leader's peer connections.
     Resets,
     /// Pause the leader with SIGSTOP.
@@ -63,43 +60,43 @@ enum By {
     OneWay,
 }
 
-impl fmt::Display for By {
+impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Resets => "connections reset",
             Self::Pauses => "process paused",
             Self::SlowDisk => "slow fsync",
-            Self::Cuts => "cut off",
-            Self::OneWay => "cut off one way",
+            Self::Cuts => "partitioned",
+            Self::OneWay => "one-way partition",
         })
     }
 }
 
-/// What a cluster went through.
-struct Seen {
-    disturbances: u64,
+/// The results of one run.
+struct RunStats {
+    faults: u64,
     elections: u64,
     acknowledged: usize,
     unknown: usize,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let all = if arguments.by.is_empty() { By::value_variants() } else { &arguments.by };
-    let mut table = output::table(2, ["LEADER", "SERVER", "TIMES", "ELECTIONS", "WRITES", "UNKNOWN"]);
+    let kinds = if arguments.by.is_empty() { Fault::value_variants() } else { &arguments.by };
+    let mut table = output::table(2, ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"]);
     let mut too_many = Vec::new();
-    for by in all {
+    for fault in kinds {
         let servers = [("before", arguments.before.as_deref()), ("now", None)];
         for (name, program) in
             servers.into_iter().filter(|(name, program)| *name == "now" || program.is_some())
         {
-            let seen = disturb(&arguments, *by, program).await.with_context(|| format!("{by}, {name}"))?;
-            let Seen { disturbances, elections, acknowledged, unknown } = seen;
-            let figures =
+            let stats = run_with_fault(&arguments, *fault, program).await.with_context(|| format!("{fault}, {name}"))?;
+            let RunStats { faults: disturbances, elections, acknowledged, unknown } = stats;
+            let counts =
                 [disturbances, elections, acknowledged as u64, unknown as u64].map(|n| n.to_string());
-            table.add_row([by.to_string(), name.to_owned()].into_iter().chain(figures));
+            table.add_row([fault.to_string(), name.to_owned()].into_iter().chain(counts));
             let allowed = ELECTIONS_MAX * arguments.seconds.div_ceil(ELECTIONS_SECONDS);
-            if *by == By::Resets && program.is_none() && elections > allowed {
-                too_many.push(format!("{elections} elections by resets, and {allowed} are forgiven"));
+            if *fault == Fault::Resets && program.is_none() && elections > allowed {
+                too_many.push(format!("resets caused {elections} elections, more than the limit of {allowed}"));
             }
         }
     }
@@ -108,11 +105,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A cluster of `program`, or of the server that was chosen, whose leaders are disturbed. An acknowledged write that is lost is
-/// an error.
-async fn disturb(arguments: &Arguments, by: By, program: Option<&Path>) -> Result<Seen> {
-    let power_loss = (by == By::SlowDisk).then_some(Names::Ext4);
-    let mut cluster = Cluster::prepare(Options { links: Links::Cuttable, power_loss, ..Options::default() })?;
+/// Repeatedly injects a fault into the leader of a cluster that runs `program`, or the default server. Fails if an acknowledged write is lost.
+async fn run_with_fault(arguments: &Arguments, fault: Fault, program: Option<&Path>) -> Result<RunStats> {
+    let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
+    let mut cluster = Cluster::prepare(Options { links: Links::Simulated, power_loss, ..Options::default() })?;
     for node in 0..cluster.nodes().len() {
         cluster.set_program(node, program);
     }
@@ -121,16 +117,16 @@ async fn disturb(arguments: &Arguments, by: By, program: Option<&Path>) -> Resul
     let term = async || clients[0].metric("hearth_raft_term").await;
     let before = term().await?;
     let writes = Workload::start(&clients, arguments.writers, "elections");
-    let (began, all) = (Instant::now(), Duration::from_secs(arguments.seconds));
-    // The same for each server.
-    let mut random = seed::random(0);
-    let mut disturbances = 0;
-    while began.elapsed() < all {
-        tokio::time::sleep(up_to(arguments.pause_ms_max, &mut random)).await;
-        let lasting = up_to(arguments.lasting_ms_max, &mut random);
+    let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.seconds));
+    // A fixed seed gives every server the same sequence of faults.
+    let mut rng = seed::random(0);
+    let mut faults = 0;
+    while started.elapsed() < run_time {
+        tokio::time::sleep(random_duration(arguments.pause_ms_max, &mut rng)).await;
+        let duration = random_duration(arguments.lasting_ms_max, &mut rng);
         let leader = cluster.leader().await?;
-        disturb_once(&cluster, by, leader, lasting).await?;
-        disturbances += 1;
+        inject_fault(&cluster, fault, leader, duration).await?;
+        faults += 1;
     }
     let ledger = writes.stop().await?;
     cluster.wait_converged().await?;
@@ -140,34 +136,34 @@ async fn disturb(arguments: &Arguments, by: By, program: Option<&Path>) -> Resul
     let elections = term().await? - before;
     let [acknowledged, unknown] =
         [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| ledger.count(outcome));
-    Ok(Seen { disturbances, elections, acknowledged, unknown })
+    Ok(RunStats { faults, elections, acknowledged, unknown })
 }
 
-fn up_to(ms: u64, random: &mut StdRng) -> Duration {
-    Duration::from_millis(random.random_range(0..ms))
+fn random_duration(max_ms: u64, rng: &mut StdRng) -> Duration {
+    Duration::from_millis(rng.random_range(0..max_ms))
 }
 
-async fn disturb_once(cluster: &Cluster, by: By, leader: usize, lasting: Duration) -> Result<()> {
+async fn inject_fault(cluster: &Cluster, fault: Fault, leader: usize, duration: Duration) -> Result<()> {
     let node = cluster.node(leader);
-    let network = cluster.network().context("the network between the nodes")?;
+    let network = cluster.network().context("the cluster has no simulated network")?;
     let names = || [node.name.clone()];
-    match by {
-        By::Resets => {
+    match fault {
+        Fault::Resets => {
             network.reset(&node.name);
             return Ok(());
         }
-        By::Pauses => cluster.pause(leader)?,
-        By::SlowDisk => node.disk.as_ref().context("its disk")?.set_sync_delay(lasting),
-        By::Cuts => network.partition(names()),
-        By::OneWay => network.mute(names()),
+        Fault::Pauses => cluster.pause(leader)?,
+        Fault::SlowDisk => node.disk.as_ref().context("the node has no simulated disk")?.set_sync_delay(duration),
+        Fault::Cuts => network.partition(names()),
+        Fault::OneWay => network.block_outbound(names()),
     }
-    tokio::time::sleep(lasting).await;
-    match by {
-        By::Resets => {}
-        By::Pauses => cluster.resume(leader)?,
-        By::SlowDisk => node.disk.as_ref().context("its disk")?.set_sync_delay(Duration::ZERO),
-        By::Cuts => network.partition([]),
-        By::OneWay => network.mute([]),
+    tokio::time::sleep(duration).await;
+    match fault {
+        Fault::Resets => {}
+        Fault::Pauses => cluster.resume(leader)?,
+        Fault::SlowDisk => node.disk.as_ref().context("the node has no simulated disk")?.set_sync_delay(Duration::ZERO),
+        Fault::Cuts => network.partition([]),
+        Fault::OneWay => network.block_outbound([]),
     }
     Ok(())
 }

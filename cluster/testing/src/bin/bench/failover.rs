@@ -1,10 +1,6 @@
-//! `bench failover`: how long nobody can write after the leader was killed under load, and whether anything
-//! that was acknowledged is lost.
+//! `bench failover`: measures how long writes are unavailable after the leader is killed under load, and checks that no acknowledged write is lost.
 //!
-//! Writers that keep account work at every node. Each round kills the leader with SIGKILL at a random
-//! moment and sends a write of its own to both others at once; the time is that until one of them, and
-//! until each of them, has acknowledged it. The killed node comes back, and at the end every node is
-//! checked against all accounts: each acknowledged write there, each one once, none that was refused.
+//! Writers on every node record the outcome of each write. Each round kills the leader with SIGKILL at a random time and immediately sends a probe write to both survivors. It reports the time until the first and until both acknowledge. The killed node is then restarted. At the end, every node is checked against all ledgers: each acknowledged write must be present exactly once, and no rejected write may be present.
 
 use std::time::{Duration, Instant};
 
@@ -17,11 +13,11 @@ use rand::RngExt;
 use crate::output;
 use crate::setup::{self, ServerArguments};
 
-/// How long a round may wait for writes.
-const WRITES_BOUND: Duration = Duration::from_secs(60);
-/// Writes from one kill to the next, at each node, at least.
+/// Maximum time that a round waits for writes.
+const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum number of writes per node between two kills.
 const WRITES_BETWEEN: u64 = 200;
-/// Milliseconds that are waited at random before a kill.
+/// Maximum random delay before a kill, in milliseconds.
 const PAUSE_MS_MAX: u64 = 500;
 
 /// Measure how long writes are unavailable after the leader is killed.
@@ -44,11 +40,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let all: Vec<usize> = (0..clients.len()).collect();
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
-    let mut firsts = Vec::new();
+    let mut recovery_times = Vec::new();
     let mut ledgers: Vec<Ledger> = Vec::new();
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
-        writes.wait_acknowledged(&all, WRITES_BETWEEN, WRITES_BOUND).await?;
+        writes.wait_acknowledged(&all, WRITES_BETWEEN, WRITES_TIMEOUT).await?;
         let pause = seed::random(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
@@ -56,23 +52,23 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let survivors: Vec<usize> = all.iter().copied().filter(|node| *node != leader).collect();
         let killed = Instant::now();
         cluster.kill(leader)?;
-        let probes = [0, 1].map(|n| writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed));
-        let [one, other] = probes;
-        let (one, other) = tokio::join!(one, other);
-        let (one, other) = (one?, other?);
-        let (first, both) = (one.min(other), one.max(other));
-        writes.wait_acknowledged(&survivors, WRITES_BETWEEN, WRITES_BOUND).await?;
+        let probes = [0, 1].map(|n| time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed));
+        let [probe_a, probe_b] = probes;
+        let (probe_a, probe_b) = tokio::join!(probe_a, probe_b);
+        let (probe_a, probe_b) = (probe_a?, probe_b?);
+        let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
+        writes.wait_acknowledged(&survivors, WRITES_BETWEEN, WRITES_TIMEOUT).await?;
         cluster.restart(leader).await?;
         ledgers.push(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
         let [first_ms, both_ms] = [first, both].map(|time| format!("{:.0}", ms(time)));
         table.add_row([round.to_string(), first_ms, both_ms, term.to_string()]);
-        firsts.push(first);
+        recovery_times.push(first);
     }
     println!("{table}");
-    firsts.sort_unstable();
-    let (median, worst) = (firsts[firsts.len() / 2], firsts[firsts.len() - 1]);
-    println!("median {:.0} ms, worst {:.0} ms; target of the median at most 1500", ms(median), ms(worst));
+    recovery_times.sort_unstable();
+    let (median, worst) = (recovery_times[recovery_times.len() / 2], recovery_times[recovery_times.len() - 1]);
+    println!("median {:.0} ms, worst {:.0} ms; target: median at most 1500 ms", ms(median), ms(worst));
 
     cluster.wait_converged().await?;
     for client in &clients {
@@ -80,17 +76,17 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             ledger.check(client).await?;
         }
     }
-    let [acknowledged, refused, unknown] = [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
+    let [acknowledged, not_applied, unknown] = [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
         .map(|outcome| ledgers.iter().map(|ledger| ledger.count(outcome)).sum::<usize>());
     println!(
-        "{acknowledged} writes acknowledged, {refused} not applied, {unknown} unknown; lost, doubled or reordered: 0"
+        "{acknowledged} writes acknowledged, {not_applied} not applied, {unknown} unknown; lost, duplicated or reordered: 0"
     );
     Ok(())
 }
 
-/// The time from `since` until a write sent now, and again when it was refused, is acknowledged.
-async fn writable(client: &Client, key: String, since: Instant) -> Result<Duration> {
-    wait::until(WRITES_BOUND, "a write after the leader's death", async || {
+/// Retries a write until it is acknowledged, and returns the time elapsed since `since`.
+async fn time_until_writable(client: &Client, key: String, since: Instant) -> Result<Duration> {
+    wait::until(WRITES_TIMEOUT, "a write succeeds after the leader was killed", async || {
         match client.put_key(&key, "x").await {
             Outcome::Acknowledged => Ok(since.elapsed()),
             outcome => Err(format!("{outcome:?}")),

@@ -1,7 +1,6 @@
-//! `bench idle`: what a cluster costs while nobody asks it anything.
+//! `bench idle`: measures the resource usage of an idle cluster.
 //!
-//! Starts real nodes, lets them settle, and prints each one's resident memory and processor use over
-//! a window.
+//! Starts real nodes, lets them settle, and prints each node's resident memory and CPU usage over a measurement window.
 
 use std::time::{Duration, Instant};
 
@@ -32,10 +31,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(arguments.settle_seconds)).await;
 
     let processes: Vec<_> = cluster.nodes().iter().map(|node| node.process()).collect::<Result<_>>()?;
-    let used = || processes.iter().map(|process| process.cpu_time()).collect::<Result<Vec<Duration>>>();
-    let (began, before) = (Instant::now(), used()?);
+    let cpu_times = || processes.iter().map(|process| process.cpu_time()).collect::<Result<Vec<Duration>>>();
+    let (started, before) = (Instant::now(), cpu_times()?);
     tokio::time::sleep(Duration::from_secs(arguments.window_seconds)).await;
-    let (window, after) = (began.elapsed(), used().context("a node ended while idle")?);
+    let (window, after) = (started.elapsed(), cpu_times().context("a node exited while idle")?);
 
     let cpu = format!("CPU % of a core over {:.0} s", window.as_secs_f64());
     let mut table = output::table(2, ["node", "role", "resident MiB", &cpu]);

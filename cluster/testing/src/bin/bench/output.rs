@@ -2,7 +2,7 @@
 
 use comfy_table::{CellAlignment, Row, Table, presets};
 
-/// A borderless table. The columns after the first `label_columns` are right-aligned.
+/// Creates a borderless table. The columns after the first `label_columns` are right-aligned.
 pub fn table(label_columns: usize, header: impl Into<Row>) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -13,7 +13,7 @@ pub fn table(label_columns: usize, header: impl Into<Row>) -> Table {
     table
 }
 
-/// The median, or NaN if there are no values.
+/// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;

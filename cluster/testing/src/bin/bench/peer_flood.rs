@@ -5,7 +5,7 @@
 //!
 //! Fails if median throughput drops below 90 %, if there is an election, or if the follower does not rejoin.
 //!
-//! Known shortcoming: the flood shares the CPUs with the nodes, so its own cost counts as lost throughput.
+//! Known limitation: the flood shares the CPUs with the nodes, so its own cost counts as lost throughput.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use crate::setup::{self, ServerArguments};
 /// Bytes that the flooding connections send.
 const PAYLOADS: [&[u8]; 3] = [b"", &[0x16, 3, 1, 0x40, 0], &[0xff; 100]];
 /// Minimum throughput during the flood, relative to the baseline.
-const SHARE_MIN: f64 = 0.9;
+const THROUGHPUT_RATIO_MIN: f64 = 0.9;
 const WARMUP: Duration = Duration::from_secs(2);
 
 /// Measure write throughput while unauthenticated connections flood the peer ports.
@@ -54,56 +54,56 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let term = cluster.node(leader).client.metric("hearth_raft_term").await?;
     let nodes = setup::addresses(&cluster);
     let peers: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.peer).collect();
-    let (window, patience) =
+    let (window, reconnect_delay) =
         (Duration::from_secs(arguments.seconds), Duration::from_secs(arguments.patience));
 
     let mut load = Load::start(requests::connect(&nodes, 64, Operation::Put, 256).await?, 100_000);
     load.run_for(WARMUP).await;
-    let (mut alone, mut flooded) = (Vec::new(), Vec::new());
+    let (mut baseline, mut flooded) = (Vec::new(), Vec::new());
     for round in 1..=arguments.rounds {
-        alone.push(load.run_for(window).await.rate());
+        baseline.push(load.run_for(window).await.rate());
         let mut flood = JoinSet::new();
         for (number, peer) in (0..arguments.connections).zip(peers.iter().cycle()) {
-            flood.spawn(hold_connection(*peer, PAYLOADS[number % PAYLOADS.len()], patience));
+            flood.spawn(hold_connection(*peer, PAYLOADS[number % PAYLOADS.len()], reconnect_delay));
         }
         load.run_for(WARMUP).await;
         flooded.push(load.run_for(window).await.rate());
         println!(
-            "round {round}: {:.0} writes/s alone, {:.0} during the flood",
-            alone[alone.len() - 1],
+            "round {round}: {:.0} writes/s without the flood, {:.0} during the flood",
+            baseline[baseline.len() - 1],
             flooded[flooded.len() - 1]
         );
         if round == arguments.rounds {
             let now = cluster.node(leader).client.metric("hearth_raft_term").await?;
-            ensure!(now == term, "{} elections", now - term);
-            let (follower, began) = ((leader + 1) % nodes.len(), Instant::now());
+            ensure!(now == term, "{} elections during the flood", now - term);
+            let (follower, started) = ((leader + 1) % nodes.len(), Instant::now());
             cluster.kill(follower)?;
             cluster.restart(follower).await.context("restart a follower during the flood")?;
-            println!("a follower that was killed is back after {:.1?}", began.elapsed());
+            println!("the killed follower rejoined after {:.1?}", started.elapsed());
         }
     }
-    let (alone, flooded) = (median(alone), median(flooded));
+    let (baseline, flooded) = (median(baseline), median(flooded));
     println!(
-        "{alone:.0} writes/s alone, {flooded:.0} with {} flooding connections: {:.2}",
+        "{baseline:.0} writes/s without the flood, {flooded:.0} with {} flooding connections: ratio {:.2}",
         arguments.connections,
-        flooded / alone
+        flooded / baseline
     );
-    ensure!(flooded >= SHARE_MIN * alone, "less than {:.0} % of the writes", SHARE_MIN * 100.0);
+    ensure!(flooded >= THROUGHPUT_RATIO_MIN * baseline, "throughput during the flood is below {:.0} % of the baseline", THROUGHPUT_RATIO_MIN * 100.0);
     Ok(())
 }
 
-/// Holds a connection to `peer`, and comes back when it has ended.
-async fn hold_connection(peer: SocketAddr, payload: &[u8], patience: Duration) {
+/// Holds a connection to `peer` open, and reconnects after a delay whenever it is closed.
+async fn hold_connection(peer: SocketAddr, payload: &[u8], reconnect_delay: Duration) {
     loop {
         let mut connected = TcpStream::connect(peer).await;
         if let Ok(stream) = &mut connected {
-            let mut answer = [0; 256];
-            // Whatever comes of it.
+            let mut buffer = [0; 256];
+            // Discard the response and ignore errors.
             if stream.write_all(payload).await.is_ok() {
-                while stream.read(&mut answer).await.is_ok_and(|read| read > 0) {}
+                while stream.read(&mut buffer).await.is_ok_and(|read| read > 0) {}
             }
         }
-        tokio::time::sleep(patience).await;
+        tokio::time::sleep(reconnect_delay).await;
         drop(connected);
     }
 }

@@ -1,4 +1,4 @@
-//! Pre-encoded Hearth requests, and the standard loads made of them.
+//! Pre-encoded Hearth requests, and the standard workloads built from them.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -10,23 +10,23 @@ use anyhow::{Error, Result};
 use clap::ValueEnum;
 use hearth_cli::batch;
 use hearth_cli::load::http1::Connection;
-use hearth_cli::load::request::{KEY_PLACE, Prepared, Request};
-use hearth_cli::load::{Requester, ask_each};
+use hearth_cli::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
+use hearth_cli::load::{Requester, send_per_key};
 use hearth_testing::load::{Load, Window};
 use hearth_testing::seed;
 use rand::RngExt;
 use serde_json::Value;
 
-/// Of sessions that are there to be renewed as often as possible: none of them ends by itself.
+/// TTL of the sessions in the keepalive workload, long enough that none expires.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
 /// Length of every generated key.
-pub const KEY_BYTES: u64 = KEY_PLACE.len() as u64;
-/// Keys that one batch overwrites.
+pub const KEY_BYTES: u64 = KEY_PLACEHOLDER.len() as u64;
+/// Number of keys that one batch overwrites.
 pub const BATCH_PUTS: usize = 32;
 
-/// The keys of a batch, with a place for the key's digits in each.
+/// Returns the keys of a batch, each containing the key placeholder.
 pub fn batch_keys() -> impl Iterator<Item = String> {
-    (0..BATCH_PUTS).map(|number| format!("{KEY_PLACE}/{number}"))
+    (0..BATCH_PUTS).map(|number| format!("{KEY_PLACEHOLDER}/{number}"))
 }
 
 /// One kind of request.
@@ -65,7 +65,7 @@ pub async fn connect(
     count: usize,
     operation: Operation,
     value_bytes: usize,
-) -> Result<Vec<Prepared>> {
+) -> Result<Vec<PreparedRequester>> {
     let mut clients = Vec::new();
     for (&address, number) in nodes.iter().cycle().take(count).zip(0..) {
         let value = random_value(number, value_bytes);
@@ -75,23 +75,23 @@ pub async fn connect(
 }
 
 /// Opens `count` connections, round-robin over `nodes`, that all send `request`.
-pub async fn connect_with(nodes: &[SocketAddr], count: usize, request: &Request) -> Result<Vec<Prepared>> {
+pub async fn connect_with(nodes: &[SocketAddr], count: usize, request: &Request) -> Result<Vec<PreparedRequester>> {
     let mut clients = Vec::new();
     for &address in nodes.iter().cycle().take(count) {
         clients
-            .push(Prepared { connection: Connection::open(address).await?, requests: vec![request.clone()] });
+            .push(PreparedRequester { connection: Connection::open(address).await?, requests: vec![request.clone()] });
     }
     Ok(clients)
 }
 
-/// An incompressible value, determined by the seed and `stream`.
+/// Returns an incompressible value, determined by the seed and `stream`.
 pub fn random_value(stream: u64, bytes: usize) -> Vec<u8> {
     seed::random(stream).random_iter().take(bytes).collect()
 }
 
 /// Sends one successful request for each of `keys`, in roughly ascending order.
 pub async fn send_each(clients: Vec<impl Requester + Send + 'static>, keys: Range<u32>) -> Result<()> {
-    ask_each(clients, keys, &Arc::default()).await.map_err(Error::msg)
+    send_per_key(clients, keys, &Arc::default()).await.map_err(Error::msg)
 }
 
 /// Writes each of `keys` once.
@@ -111,52 +111,51 @@ pub async fn measure_puts(nodes: &[SocketAddr], value_bytes: usize, window: Dura
     load.run_for(window).await.ensure_no_errors()
 }
 
-/// `connection`, which leads to `address`, as one that asks one kind of request. Reads are right when they have as many bytes
-/// as `value`.
+/// Prepares `connection`, which is connected to `address`, to send one kind of request. A read succeeds only if it returns as many bytes as `value` has.
 ///
 /// # Errors
-/// When the node does not open a session that the operation needs.
+/// Fails if the operation needs a session and the node does not open one.
 pub async fn prepare(
     mut connection: Connection,
     address: SocketAddr,
     operation: Operation,
     value: &[u8],
-) -> io::Result<Prepared> {
+) -> io::Result<PreparedRequester> {
     let session = match operation {
         Operation::KeepAlive => open_session(&mut connection, SESSION_TTL).await?,
         _ => 0,
     };
     let is_read = matches!(operation, Operation::Get | Operation::GetLocal);
-    let request = Request::new(bytes(address, operation, value, session)?, is_read.then_some(value.len()));
-    // What became of each put is in the answer: "code" where it failed, which begins with 0x64 in CBOR.
-    let request = request.without((operation == Operation::Batch).then_some("dcode"));
-    Ok(Prepared { connection, requests: vec![request] })
+    let request = Request::new(encode_request(address, operation, value, session)?, is_read.then_some(value.len()));
+    // The response reports the result of each put. A failed put has a "code" field, whose name is prefixed with 0x64 (`d`) in CBOR.
+    let request = request.with_forbidden_text((operation == Operation::Batch).then_some("dcode"));
+    Ok(PreparedRequester { connection, requests: vec![request] })
 }
 
-/// Opens a session, and gives its id.
+/// Opens a session and returns its ID.
 ///
 /// # Errors
-/// What was answered instead.
+/// Fails if the request fails or the response contains no session ID.
 pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
     let request = format!("POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n", ttl.as_secs());
-    connection.ask(request.as_bytes()).await?;
-    let answer: Value = serde_json::from_slice(connection.body())?;
-    answer["session"].as_u64().ok_or_else(|| io::Error::other(format!("no session: {answer}")))
+    connection.send(request.as_bytes()).await?;
+    let response: Value = serde_json::from_slice(connection.body())?;
+    response["session"].as_u64().ok_or_else(|| io::Error::other(format!("the response has no session ID: {response}")))
 }
 
-/// The request that renews it.
+/// Encodes the request that renews `session`.
 #[must_use]
 pub fn keep_alive(session: u64) -> Vec<u8> {
     format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
 }
 
-fn bytes(address: SocketAddr, operation: Operation, value: &[u8], session: u64) -> io::Result<Vec<u8>> {
+fn encode_request(address: SocketAddr, operation: Operation, value: &[u8], session: u64) -> io::Result<Vec<u8>> {
     let line = match operation {
-        Operation::Put => format!("PUT /v1/kv/{KEY_PLACE}"),
-        Operation::Get => format!("GET /v1/kv/{KEY_PLACE}"),
-        Operation::GetLocal => format!("GET /v1/kv/{KEY_PLACE}?consistency=local"),
+        Operation::Put => format!("PUT /v1/kv/{KEY_PLACEHOLDER}"),
+        Operation::Get => format!("GET /v1/kv/{KEY_PLACEHOLDER}"),
+        Operation::GetLocal => format!("GET /v1/kv/{KEY_PLACEHOLDER}?consistency=local"),
         Operation::Empty => "GET /livez".to_owned(),
-        Operation::Batch => return batch(value),
+        Operation::Batch => return encode_batch(value),
         Operation::KeepAlive => return Ok(keep_alive(session)),
     };
     let mut bytes = format!("{line} HTTP/1.1\r\nHost: {address}\r\n").into_bytes();
@@ -169,13 +168,13 @@ fn bytes(address: SocketAddr, operation: Operation, value: &[u8], session: u64) 
     Ok(bytes)
 }
 
-fn batch(value: &[u8]) -> io::Result<Vec<u8>> {
+fn encode_batch(value: &[u8]) -> io::Result<Vec<u8>> {
     let puts: Vec<_> = batch_keys().map(|key| batch::Operation::put(key, value.to_vec())).collect();
     let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
     Ok(with_body("POST /v1/batch", "application/cbor", &body))
 }
 
-/// A request with a method and path, whose `body` and answer are of a media type.
+/// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both the body and the response.
 #[must_use]
 pub fn with_body(line: &str, media_type: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
@@ -190,12 +189,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_whole() {
+    fn encodes_complete_requests() {
         let address = "127.0.0.1:8080".parse().unwrap();
         let expected =
             "PUT /v1/kv/k-------- HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nContent-Length: 3\r\n\r\nabc";
-        assert_eq!(bytes(address, Operation::Put, b"abc", 0).unwrap(), expected.as_bytes());
+        assert_eq!(encode_request(address, Operation::Put, b"abc", 0).unwrap(), expected.as_bytes());
         let expected = "GET /v1/kv/k--------?consistency=local HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n";
-        assert_eq!(bytes(address, Operation::GetLocal, b"abc", 0).unwrap(), expected.as_bytes());
+        assert_eq!(encode_request(address, Operation::GetLocal, b"abc", 0).unwrap(), expected.as_bytes());
     }
 }

@@ -1,38 +1,32 @@
-//! `bench scale`: what a cluster with a million keys takes: time to start, memory, and the price that reads pay
-//! for a checkpoint.
+//! `bench scale`: measures startup time, memory usage and the impact of checkpoints on reads in a cluster with a million keys.
 //!
-//! Three nodes are filled over HTTP. Then rounds of: overwrite a quarter of the keys, read from all
-//! nodes until the checkpoint of that has been written, and compare the reads that were answered while a
-//! node wrote with those before. At last a node is killed and started again: with a fresh checkpoint, and
-//! with a quarter of the keys to be replayed from the log.
+//! Three nodes are loaded over HTTP. Each round overwrites a quarter of the keys, reads from all nodes until the resulting checkpoint has been written, and compares the reads during the checkpoint with those before it. Finally, a node is killed and restarted twice: once with a fresh checkpoint, and once with a quarter of the keys to replay from the log.
 //!
-//! Known shortcomings: three nodes and the load share this machine's processors, so three checkpoints at
-//! once take from the reads what on three machines they would not.
+//! Known limitation: the three nodes and the load generator share this machine's CPUs, so three concurrent checkpoints slow reads down more than they would on separate machines.
 
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::request::Prepared;
+use hearth_cli::load::request::PreparedRequester;
 use hearth_cli::load::{Recorder, Requester};
 use hearth_testing::Cluster;
-use hearth_testing::checkpoints::Watch;
+use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::load::{Load, Window};
 
 use crate::output::{self, mib};
 use crate::requests::{self, KEY_BYTES, Operation};
 use crate::setup::{self, ServerArguments};
 
-/// Connections that write as fast as they can.
+/// Number of connections used to load data.
 const FILL_CONNECTIONS: usize = 192;
-/// Connections that read, of each kind.
+/// Number of reader connections per kind of read.
 const READ_CONNECTIONS: usize = 8;
-/// Time after which a checkpoint is written: half of it goes by until the last one is, and the rest is long
-/// enough for the overwrites and a look at reads alone.
+/// Interval between checkpoints. Half of it passes until the previous checkpoint is written, and the rest leaves time for the overwrites and for measuring baseline reads.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
-/// How long a checkpoint may take to be begun and written.
-const CHECKPOINT_BOUND: Duration = Duration::from_secs(90);
+/// Maximum time for a checkpoint to start and complete.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Measure memory, restart time and read latency during checkpoints with many keys.
 #[derive(clap::Args)]
@@ -60,10 +54,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
     let nodes = setup::addresses(&cluster);
     let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
-    let checkpoints = Watch::start(&clients);
-    let begun = Instant::now();
+    let checkpoints = CheckpointMonitor::start(&clients);
+    let started = Instant::now();
     requests::fill(&nodes, FILL_CONNECTIONS, 0..arguments.keys, arguments.value_bytes).await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let data_bytes = u64::from(arguments.keys) * (KEY_BYTES + arguments.value_bytes as u64);
     let keys_per_second = f64::from(arguments.keys) / seconds;
     println!(
@@ -73,43 +67,43 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     );
 
     print_memory(&cluster, "after loading", data_bytes)?;
-    checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+    checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
     print_memory(&cluster, "after the checkpoint", data_bytes)?;
 
-    reads(&arguments, &nodes, &checkpoints).await?;
+    measure_reads(&arguments, &nodes, &checkpoints).await?;
 
     println!("\nkill -9 to ready, target 8 s");
     let follower = (cluster.leader().await? + 1) % nodes.len();
     restart(&mut cluster, follower, "nothing to replay").await?;
-    print_memory(&cluster, "after restarting one", data_bytes)?;
-    checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+    print_memory(&cluster, "after restarting one node", data_bytes)?;
+    checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
     let quarter = arguments.keys / 4;
     requests::fill(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
-    restart(&mut cluster, follower, &format!("{quarter} entries to replay, at most")).await?;
-    print_memory(&cluster, "after restarting one", data_bytes)
+    restart(&mut cluster, follower, &format!("at most {quarter} entries to replay")).await?;
+    print_memory(&cluster, "after restarting one node", data_bytes)
 }
 
-/// Kills a node and starts it again.
-async fn restart(cluster: &mut Cluster, node: usize, what: &str) -> Result<()> {
+/// Kills and restarts a node, and prints the time until it is ready.
+async fn restart(cluster: &mut Cluster, node: usize, description: &str) -> Result<()> {
     let metrics = async |name| cluster.node(node).client.metric(name).await;
-    let behind = metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
+    let since_checkpoint = metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
     cluster.kill(node)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.restart(node).await?;
-    println!("{:.2} s  {what} ({behind} applied since its checkpoint)", begun.elapsed().as_secs_f64());
+    println!("{:.2} s  {description} ({since_checkpoint} applied since its checkpoint)", started.elapsed().as_secs_f64());
     Ok(())
 }
 
-/// Reads before and while checkpoints are written.
-async fn reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &Watch) -> Result<()> {
+/// Measures reads before and during checkpoints.
+async fn measure_reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &CheckpointMonitor) -> Result<()> {
     let kinds = [Operation::Get, Operation::GetLocal];
-    // Of each kind, without and with a checkpoint.
-    let mut seen = [(); 2].map(|()| [Window::default(), Window::default()]);
-    let mut written_seconds = Vec::new();
+    // For each kind of read, one window without and one with a checkpoint.
+    let mut windows = [(); 2].map(|()| [Window::default(), Window::default()]);
+    let mut checkpoint_seconds = Vec::new();
     for _ in 0..arguments.rounds {
-        checkpoints.wait_written(CHECKPOINT_BOUND).await?;
+        checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
         requests::fill(nodes, FILL_CONNECTIONS, 0..arguments.keys / 4, arguments.value_bytes).await?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut loops = Vec::new();
         for operation in kinds {
             let clients =
@@ -119,27 +113,27 @@ async fn reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &Watch)
                 clients.into_iter().map(|client| SamplingReader { client, pause, samples: Vec::new() });
             loops.push(Load::start(readers.collect(), arguments.keys));
         }
-        checkpoints.wait_written(CHECKPOINT_BOUND).await?;
-        // So that the watch has seen the last one.
+        checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
+        // Give the watcher time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let ended: Vec<_> = checkpoints.seen().into_iter().filter(|seen| seen.end > begun).collect();
-        let begin = ended.iter().map(|seen| seen.begin).min().context("no checkpoint was seen")?;
-        let end = ended.iter().map(|seen| seen.end).max().context("no checkpoint was seen")?;
-        written_seconds.extend(ended.iter().map(|seen| (seen.end - seen.begin).as_secs_f64()));
-        for (reads, seen) in loops.iter_mut().zip(&mut seen) {
+        let ended: Vec<_> = checkpoints.completed().into_iter().filter(|span| span.end > started).collect();
+        let begin = ended.iter().map(|span| span.start).min().context("no checkpoint was observed")?;
+        let end = ended.iter().map(|span| span.end).max().context("no checkpoint was observed")?;
+        checkpoint_seconds.extend(ended.iter().map(|span| (span.end - span.start).as_secs_f64()));
+        for (reads, pair) in loops.iter_mut().zip(&mut windows) {
             let samples: Vec<_> = reads.stop().await?.into_iter().flat_map(|reader| reader.samples).collect();
-            // The first moments still have the end of the overwrites.
-            let alone = begun + Duration::from_secs(1);
-            ensure!(begin > alone, "the checkpoint began before reads were looked at without it");
-            seen[0].add(&window(&samples, alone..begin));
-            seen[1].add(&window(&samples, begin..end));
+            // Skip the first second, which is still affected by the overwrites.
+            let baseline_start = started + Duration::from_secs(1);
+            ensure!(begin > baseline_start, "the checkpoint started before baseline reads could be measured");
+            pair[0].add(&window(&samples, baseline_start..begin));
+            pair[1].add(&window(&samples, begin..end));
         }
     }
     let mut table =
         output::table(2, ["", "", "reads/s", "p50 ms", "p99 ms", "p99.9 ms", "seconds", "errors"]);
-    for (operation, [without, with]) in kinds.iter().zip(&seen) {
-        for (what, window) in [("no checkpoint", without), ("checkpoint", with)] {
-            let mut row = vec![operation.to_string(), what.to_owned(), format!("{:.0}", window.rate())];
+    for (operation, [without, with]) in kinds.iter().zip(&windows) {
+        for (label, window) in [("no checkpoint", without), ("checkpoint", with)] {
+            let mut row = vec![operation.to_string(), label.to_owned(), format!("{:.0}", window.rate())];
             row.extend([0.5, 0.99, 0.999].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))));
             row.extend([
                 format!("{:.1}", window.elapsed.as_secs_f64()),
@@ -147,15 +141,15 @@ async fn reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &Watch)
             ]);
             table.add_row(row);
         }
-        let times = format!("{:.2}", with.quantile_ms(0.99) / without.quantile_ms(0.99));
-        table.add_row([operation.to_string(), "times".to_owned(), String::new(), String::new(), times]);
+        let ratio = format!("{:.2}", with.quantile_ms(0.99) / without.quantile_ms(0.99));
+        table.add_row([operation.to_string(), "ratio".to_owned(), String::new(), String::new(), ratio]);
     }
     println!(
-        "\nreads, {READ_CONNECTIONS} connections of each kind, target of p99 at most 2.00 times\n{table}"
+        "\nreads, {READ_CONNECTIONS} connections of each kind; target: p99 ratio at most 2.00\n{table}"
     );
-    written_seconds.sort_by(f64::total_cmp);
-    let longest = written_seconds.last().copied().unwrap_or(f64::NAN);
-    println!("{} checkpoints, the longest {longest:.1} s", written_seconds.len());
+    checkpoint_seconds.sort_by(f64::total_cmp);
+    let longest = checkpoint_seconds.last().copied().unwrap_or(f64::NAN);
+    println!("{} checkpoints, the longest {longest:.1} s", checkpoint_seconds.len());
     Ok(())
 }
 
@@ -170,7 +164,7 @@ fn print_memory(cluster: &Cluster, when: &str, data_bytes: u64) -> Result<()> {
         }
         table.add_row(row);
     }
-    println!("\nresident memory {when}, target at most 2.50 of the data\n{table}");
+    println!("\nresident memory {when}; target: at most 2.50 times the data size\n{table}");
     Ok(())
 }
 
@@ -179,7 +173,7 @@ type Sample = (Instant, Result<Duration, String>);
 
 /// Keeps every sample, because the start of a checkpoint is only known after it has ended.
 struct SamplingReader {
-    client: Prepared,
+    client: PreparedRequester,
     pause: Duration,
     samples: Vec<Sample>,
 }
@@ -204,8 +198,8 @@ fn window(samples: &[Sample], interval: Range<Instant>) -> Window {
     let recorder = Recorder::new(1);
     for (_, result) in samples.iter().filter(|(completed, _)| interval.contains(completed)) {
         match result {
-            Ok(latency) => recorder.answered(0, *latency, false),
-            Err(reason) => recorder.failed(reason),
+            Ok(latency) => recorder.record_success(0, *latency, false),
+            Err(reason) => recorder.record_failure(reason),
         }
     }
     Window { elapsed: interval.end - interval.start, results: recorder.take() }
@@ -216,12 +210,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_contains_the_reads_completed_in_it() {
+    fn window_contains_reads_completed_within_it() {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let mut samples: Vec<Sample> = (0..10).map(|n| (start + ms(n), Ok(ms(n)))).collect();
         samples.extend([3, 7].map(|n| (start + ms(n), Err("rejected".to_owned()))));
         let window = window(&samples, start + ms(2)..start + ms(5));
-        assert_eq!((window.results.answers(), window.results.failures(), window.elapsed), (3, 1, ms(3)));
+        assert_eq!((window.results.successes(), window.results.failures(), window.elapsed), (3, 1, ms(3)));
         assert_eq!([0.0, 0.5, 1.0].map(|q| window.quantile_ms(q).round()), [2.0, 3.0, 4.0]);
     }
 }

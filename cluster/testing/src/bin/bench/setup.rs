@@ -17,7 +17,7 @@ pub struct ServerArguments {
 }
 
 impl ServerArguments {
-    /// Options for `nodes` nodes with `flags`, followed by the flags from the command line.
+    /// Returns the options for `nodes` nodes with `flags`, followed by the flags from the command line.
     pub fn options(&self, nodes: usize, flags: &[&str]) -> Options {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).chain(self.flags.iter().cloned()).collect();
         Options { nodes, flags, ..Options::default() }
@@ -46,17 +46,17 @@ pub fn peer_secret_flag(directory: &Path) -> Result<String> {
     Ok(format!("--security-peer-secret={}", path.display()))
 }
 
-/// Client addresses of all nodes.
+/// Returns the client addresses of all nodes.
 pub fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes().iter().map(|node| node.http).collect()
 }
 
-/// Total CPU time of all nodes since they started.
+/// Returns the total CPU time of all nodes since they started.
 pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
     cluster.nodes().iter().map(|node| node.process()?.cpu_time()).sum()
 }
 
-/// CPU usage of `process` during the next `window`, in percent of one core.
+/// Measures the CPU usage of `process` during the next `window`, in percent of one core.
 pub async fn cpu_percent(process: &Process, window: Duration) -> Result<f64> {
     let (start, before) = (Instant::now(), process.cpu_time()?);
     tokio::time::sleep(window).await;

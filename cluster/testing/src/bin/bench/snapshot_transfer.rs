@@ -1,18 +1,13 @@
-//! `bench snapshot-transfer`: what it costs the writes when a node comes back for which only a snapshot is left.
+//! `bench snapshot-transfer`: measures the impact on writes of a node that has to catch up by snapshot.
 //!
-//! Three nodes are filled with a gibibyte. One is killed, the others write on until their logs no longer
-//! hold what it misses, and it comes back while writers go on in a closed loop at the two others. The
-//! table compares the writes before, during and after the transfer, which lasts from the start of the
-//! process until it is ready.
+//! Three nodes are loaded with 1 GiB. One is killed, and the other two keep writing until they have purged the log entries that it is missing. It is then restarted while closed-loop writers run against the other two. The table compares writes before, during and after the transfer, which lasts from the start of the process until it is ready.
 //!
-//! Known shortcomings: all three nodes share processors and one disk. What the returning node does, it
-//! takes from the others, which on machines of their own it would not: before the transfer there are two, and
-//! what a third one takes by merely being there is in the figures after it.
+//! Known limitation: all three nodes share the CPUs and one disk, so the restarted node slows the others down more than it would on separate machines. Only two nodes run before the transfer. The results after the transfer include the ordinary overhead of a third node.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use hearth_testing::checkpoints::Watch;
+use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, wait};
 
@@ -20,13 +15,13 @@ use crate::output::{self, mib};
 use crate::requests::{self, KEY_BYTES, Operation};
 use crate::setup::{self, ServerArguments};
 
-/// Connections that fill the store.
+/// Number of connections used to load data.
 const FILL_CONNECTIONS: usize = 64;
-/// How long the logs may take to be purged.
-const PURGED_BOUND: Duration = Duration::from_secs(120);
-/// How long the transfer may take.
-const TRANSFER_BOUND: Duration = Duration::from_secs(240);
-/// Time after which a checkpoint is written.
+/// Maximum time for the logs to be purged.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum duration of the transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(240);
+/// Interval between checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Measure write latency while a lagging node receives a snapshot.
@@ -54,22 +49,22 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
 
     let nodes = setup::addresses(&cluster);
-    let begun = Instant::now();
+    let started = Instant::now();
     requests::fill(&nodes, FILL_CONNECTIONS, 0..arguments.keys, arguments.value_bytes).await?;
     let data_bytes = u64::from(arguments.keys) * (KEY_BYTES + arguments.value_bytes as u64);
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     println!("\n{} keys, {:.0} MiB, written in {seconds:.1} s", arguments.keys, mib(data_bytes));
 
     let leader = cluster.leader().await?;
-    let (away, other) = ((leader + 1) % nodes.len(), (leader + 2) % nodes.len());
-    leave_behind(&mut cluster, &arguments, away, [leader, other]).await?;
+    let (lagging, other) = ((leader + 1) % nodes.len(), (leader + 2) % nodes.len());
+    make_node_lag(&mut cluster, &arguments, lagging, [leader, other]).await?;
 
-    let staying = [nodes[leader], nodes[other]];
+    let healthy = [nodes[leader], nodes[other]];
     let clients: Vec<_> = [leader, other].map(|node| cluster.node(node).client.clone()).to_vec();
-    let checkpoints = Watch::start(&clients);
-    checkpoints.wait_written(PURGED_BOUND).await?;
+    let checkpoints = CheckpointMonitor::start(&clients);
+    checkpoints.wait_written(PURGE_TIMEOUT).await?;
     let writers =
-        requests::connect(&staying, arguments.connections, Operation::Put, arguments.value_bytes).await?;
+        requests::connect(&healthy, arguments.connections, Operation::Put, arguments.value_bytes).await?;
     let mut writes = Load::start(writers, arguments.keys);
     writes.run_for(Duration::from_secs(2)).await;
     let measured = Duration::from_secs(arguments.seconds);
@@ -82,13 +77,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let resident = cluster.node(leader).process()?.resident_bytes()?;
     let before = writes.take();
-    cluster.spawn(away)?;
-    wait_installed(&cluster, away).await?;
+    cluster.spawn(lagging)?;
+    wait_installed(&cluster, lagging).await?;
     let installing = writes.take();
     cluster.wait_ready().await?;
     let catching_up = writes.take();
     let peak = |node: usize| cluster.node(node).process()?.resident_peak_bytes();
-    let (sender_peak, receiver_peak) = (peak(leader)?, peak(away)?);
+    let (sender_peak, receiver_peak) = (peak(leader)?, peak(lagging)?);
     let after = writes.run_for(measured).await;
     let end = Instant::now();
     let term_after = clients[0].metric("hearth_raft_term").await?;
@@ -106,29 +101,29 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         ("- while it catches up", &catching_up),
         ("after", &after),
     ];
-    for (what, window) in windows {
-        let mut row = vec![what.to_owned(), format!("{:.0}", window.rate())];
+    for (label, window) in windows {
+        let mut row = vec![label.to_owned(), format!("{:.0}", window.rate())];
         row.extend([0.5, 0.99, 0.999, 1.0].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))));
         row.extend([format!("{:.1}", window.elapsed.as_secs_f64()), window.results.failures().to_string()]);
         table.add_row(row);
     }
     println!("{table}");
-    // What checkpoints do to writes comes with and without a transfer.
-    let seen = checkpoints.seen();
-    let count = seen.iter().filter(|seen| seen.end > start && seen.end < end).count();
-    println!("checkpoints of the two staying nodes meanwhile: {count}");
-    let times = |of: &Window| during.quantile_ms(0.99) / of.quantile_ms(0.99);
+    // Checkpoints affect writes independently of the transfer, so report their number.
+    let spans = checkpoints.completed();
+    let count = spans.iter().filter(|spans| spans.end > start && spans.end < end).count();
+    println!("checkpoints on the two healthy nodes during the measurement: {count}");
+    let ratio = |reference: &Window| during.quantile_ms(0.99) / reference.quantile_ms(0.99);
     println!(
-        "times of p99: {:.2} of before, target at most 2.00; {:.2} of after, with as many nodes",
-        times(&before),
-        times(&after)
+        "p99 ratio: {:.2} relative to before (target: at most 2.00); {:.2} relative to after (same number of nodes)",
+        ratio(&before),
+        ratio(&after)
     );
     println!(
-        "term {term} before, {term_after} after: {}, target none",
+        "term {term} before, {term_after} after: {} (target: no election)",
         if term == term_after { "no election" } else { "an election" }
     );
     println!(
-        "peak memory: sender {:.0} MiB ({:.0} before), receiver {:.0} MiB, {:.2} of the data",
+        "peak memory: sender {:.0} MiB ({:.0} before), receiver {:.0} MiB, {:.2} times the data size",
         mib(sender_peak),
         mib(resident),
         mib(receiver_peak),
@@ -137,26 +132,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Kills `away` and writes at the `others` until their logs no longer hold what it misses.
-async fn leave_behind(
+/// Kills the node `lagging` and writes to the `others` until they have purged the log entries that it is missing.
+async fn make_node_lag(
     cluster: &mut Cluster,
     arguments: &Arguments,
-    away: usize,
+    lagging: usize,
     others: [usize; 2],
 ) -> Result<()> {
     cluster.wait_converged().await?;
-    cluster.kill(away)?;
+    cluster.kill(lagging)?;
     let clients = others.map(|node| cluster.node(node).client.clone());
     let nodes = others.map(|node| cluster.node(node).http);
     let last = clients[0].metric("hearth_raft_last_log_index").await?;
-    wait::until(PURGED_BOUND, "the logs purged past what the dead node has", async || {
+    wait::until(PURGE_TIMEOUT, "the logs are purged beyond the killed node's last entry", async || {
         let error = |error: anyhow::Error| format!("{error:#}");
         let keys = 0..arguments.keys.min(20_000);
         requests::fill(&nodes, FILL_CONNECTIONS, keys, arguments.value_bytes).await.map_err(error)?;
         for client in &clients {
             let purged = client.metric("hearth_raft_purged_index").await.map_err(error)?;
             if purged <= last {
-                return Err(format!("purged {purged}, wanted more than {last}"));
+                return Err(format!("purged up to {purged}, expected more than {last}"));
             }
         }
         Ok(())
@@ -167,7 +162,7 @@ async fn leave_behind(
 /// Waits until the node has installed a snapshot.
 async fn wait_installed(cluster: &Cluster, node: usize) -> Result<()> {
     let client = &cluster.node(node).client;
-    wait::until(TRANSFER_BOUND, "a snapshot installed", async || {
+    wait::until(TRANSFER_TIMEOUT, "a snapshot is installed", async || {
         match client.metric("hearth_raft_snapshot_installs_total").await {
             Ok(1..) => Ok(()),
             Ok(_) => Err("none yet".to_owned()),

@@ -1,8 +1,6 @@
-//! `bench space`: what the state takes on disk while the same keys are overwritten again and again.
+//! `bench space`: measures the disk usage of the state while the same keys are overwritten repeatedly.
 //!
-//! One node, a closed loop of overwrites, and checkpoints much more often than by default. Prints the
-//! bytes on disk of `state/` against the live data, over time and number of checkpoints. A directory of sled's has
-//! half a megabyte at least: below some MiB of data the ratio says nothing.
+//! Runs closed-loop overwrites against one node, with far more frequent checkpoints than the default. Prints the disk usage of `state/` relative to the live data, along with the elapsed time and the number of checkpoints. A sled directory takes at least half a megabyte, so the ratio is meaningless below a few MiB of data.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,10 +13,10 @@ use crate::output::mib;
 use crate::requests::{self, Operation};
 use crate::setup::{self, ServerArguments};
 
-/// Connections that write.
+/// Number of writer connections.
 const CONNECTIONS: usize = 64;
-/// How often the disk is looked at.
-const INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between disk usage samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Unit of a file's allocated blocks, in bytes, see stat(2).
 const BLOCK_BYTES: u64 = 512;
 
@@ -54,47 +52,47 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let state = node.data_dir.join("state");
     println!(
         "\n{:>7} {:>11} {:>11} {:>9} {:>9} {:>7}",
-        "seconds", "overwrites", "checkpoints", "state MiB", "live MiB", "times"
+        "seconds", "overwrites", "checkpoints", "state MiB", "live MiB", "ratio"
     );
-    let (begun, steps) = (Instant::now(), 12);
+    let (started, steps) = (Instant::now(), 12);
     let step = Duration::from_secs(arguments.seconds) / steps;
     let mut worst: f64 = 0.0;
     for number in 1..=steps {
-        let (mut most, until) = (0, begun + step * number);
+        let (mut peak_bytes, until) = (0, started + step * number);
         while Instant::now() < until {
-            tokio::time::sleep(INTERVAL).await;
-            most = most.max(disk_bytes(&state)?);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            peak_bytes = peak_bytes.max(disk_bytes(&state)?);
         }
         let live = node.client.metric("hearth_store_bytes").await?;
         let checkpoints = node.client.metric("hearth_store_checkpoint_duration_seconds_count").await?;
-        let (seconds, ratio) = (begun.elapsed().as_secs_f64(), most as f64 / live as f64);
-        overwrites += writes.take().results.answers();
+        let (seconds, ratio) = (started.elapsed().as_secs_f64(), peak_bytes as f64 / live as f64);
+        overwrites += writes.take().results.successes();
         println!(
             "{seconds:>7.0} {overwrites:>11} {checkpoints:>11} {:>9.1} {:>9.1} {ratio:>7.2}",
-            mib(most),
+            mib(peak_bytes),
             mib(live)
         );
         worst = worst.max(ratio);
     }
     let now = disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
     println!(
-        "the most on disk, journal and all: {worst:.2} times the live data; at the end {now:.2}; target below 3.00"
+        "peak disk usage including the journal: {worst:.2} times the live data; final: {now:.2}; target: below 3.00"
     );
     Ok(())
 }
 
-/// Bytes that all files below `dir` take on disk.
+/// Returns the total disk usage of the files under `dir`, in bytes.
 fn disk_bytes(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).with_context(|| format!("read {}", dir.display()))? {
         let entry = entry?;
         let path = entry.path();
-        // Files come and go while the node works.
+        // The running node may delete a file during the scan.
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => bytes += disk_bytes(&path).unwrap_or(0),
             Ok(metadata) => bytes += metadata.blocks() * BLOCK_BYTES,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("look at {}", path.display())),
+            Err(error) => return Err(error).with_context(|| format!("stat {}", path.display())),
         }
     }
     Ok(bytes)

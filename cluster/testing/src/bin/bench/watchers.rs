@@ -1,19 +1,14 @@
-//! `bench watchers`: what watch streams cost, and how fast a write reaches them.
+//! `bench watchers`: measures the cost of watch streams and the latency of event delivery.
 //!
-//! Three nodes; all streams are on the leader, which has the most to do. First the idle ones, each of a prefix
-//! of its own: memory for each, writes in a closed loop with and without them, and processor use while nothing
-//! happens. Then `--listeners` further streams of one prefix, to which one key after the other is
-//! written: the time from sending the write until the last of them has the event. `--plain` only opens
-//! connections that have asked for something small, to see what a connection costs without a stream.
+//! Uses three nodes, with all streams on the leader because it is the busiest. First opens idle streams, each on its own prefix, and measures the memory per stream, the closed-loop write throughput with and without them, and the idle CPU usage. Then opens `--listeners` more streams on one prefix, writes keys under it sequentially, and measures the time from sending a write until the last stream has received its event. `--plain` only opens connections that have made one small request, to measure the cost of a connection without a stream.
 //!
-//! Known shortcomings: the nodes and all their clients share this machine's processors, so that what the
-//! clients need to read is a part of the times.
+//! Known limitation: the nodes and all clients share this machine's CPUs, so the latencies include the time that the clients need to read.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::streams::{Listeners, open_idle, open_plain};
+use hearth_testing::streams::{Watchers, open_idle, open_plain};
 
 use crate::output::{self, mib};
 use crate::requests;
@@ -21,11 +16,11 @@ use crate::setup::{self, ServerArguments};
 
 /// Target for the memory of an idle stream, in bytes.
 const STREAM_BYTES_MAX: f64 = 20.0 * 1024.0;
-/// Target for the time until all listeners have an event.
-const REACH_MAX: Duration = Duration::from_millis(50);
-/// How long things settle before they are measured.
-const SETTLE: Duration = Duration::from_secs(2);
-/// Longer than the heartbeats are apart (15 s): memory that they touch is touched.
+/// Target for the time until all listeners have received an event.
+const DELIVERY_TIME_MAX: Duration = Duration::from_millis(50);
+/// Delay before each measurement.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Longer than the heartbeat interval (15 s), so that the measurement includes the memory that heartbeats touch.
 const IDLE_WINDOW: Duration = Duration::from_secs(18);
 
 /// Measure the cost of watch streams and the latency of event delivery.
@@ -60,35 +55,35 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (node, process) = (cluster.node(leader).http, cluster.node(leader).process()?);
     let nodes = setup::addresses(&cluster);
 
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = process.resident_bytes()?;
     let idle = match arguments.plain {
         true => open_plain(node, arguments.idle).await?,
         false => open_idle(node, arguments.idle).await?,
     };
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let memory = process.resident_bytes()?;
-    let each = memory.saturating_sub(before) as f64 / arguments.idle.max(1) as f64;
+    let stream_bytes = memory.saturating_sub(before) as f64 / arguments.idle.max(1) as f64;
     let kind = if arguments.plain { "plain connections" } else { "idle streams" };
     println!(
         "\n{} {kind}: {:.1} MiB resident before, {:.1} with them, {:.2} KiB each",
         arguments.idle,
         mib(before),
         mib(memory),
-        each / 1024.0
+        stream_bytes / 1024.0
     );
     if arguments.plain {
         return Ok(());
     }
 
-    let mut table = output::table(1, ["writes beside", "/s", "p50 ms", "p99 ms"]);
+    let mut table = output::table(1, ["writes with", "/s", "p50 ms", "p99 ms"]);
     let with_streams = format!("{} idle streams", arguments.idle);
-    table.add_row(writes(&with_streams, &nodes, &arguments).await?);
+    table.add_row(measure_writes(&with_streams, &nodes, &arguments).await?);
     drop(idle);
-    tokio::time::sleep(SETTLE).await;
-    table.add_row(writes("none", &nodes, &arguments).await?);
+    tokio::time::sleep(SETTLE_TIME).await;
+    table.add_row(measure_writes("none", &nodes, &arguments).await?);
     let idle = open_idle(node, arguments.idle).await?;
-    table.add_row(writes(&with_streams, &nodes, &arguments).await?);
+    table.add_row(measure_writes(&with_streams, &nodes, &arguments).await?);
     println!("\n{table}");
 
     println!(
@@ -97,32 +92,32 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         setup::cpu_percent(process, IDLE_WINDOW).await?
     );
 
-    let mut listeners = Listeners::open(node, arguments.listeners).await?;
-    let mut took = Vec::new();
+    let mut listeners = Watchers::open(node, arguments.listeners).await?;
+    let mut latencies = Vec::new();
     for round in 0..arguments.rounds {
-        took.push(listeners.reach(node, round, arguments.value_bytes).await?);
+        latencies.push(listeners.measure_fanout(node, round, arguments.value_bytes).await?);
     }
-    took.sort_unstable();
-    let worst = took.last().copied().unwrap_or_default();
-    let ms = |took: Duration| took.as_secs_f64() * 1e3;
+    latencies.sort_unstable();
+    let worst = latencies.last().copied().unwrap_or_default();
+    let ms = |latencies: Duration| latencies.as_secs_f64() * 1e3;
     println!(
-        "one write, sent until {} streams have it, with {} idle ones beside: median {:.1} ms, max {:.1} ms of {}",
+        "delivery of one write to {} streams, with {} more idle: median {:.1} ms, max {:.1} ms over {} writes",
         arguments.listeners,
         arguments.idle,
-        ms(took[took.len() / 2]),
+        ms(latencies[latencies.len() / 2]),
         ms(worst),
         arguments.rounds
     );
     drop(idle);
-    ensure!(each <= STREAM_BYTES_MAX, "{each:.0} bytes for an idle stream, more than {STREAM_BYTES_MAX}");
-    ensure!(worst <= REACH_MAX, "{worst:?} until all have it, more than {REACH_MAX:?}");
+    ensure!(stream_bytes <= STREAM_BYTES_MAX, "an idle stream uses {stream_bytes:.0} bytes, more than the target of {STREAM_BYTES_MAX}");
+    ensure!(worst <= DELIVERY_TIME_MAX, "delivery to all streams took {worst:?}, more than the target of {DELIVERY_TIME_MAX:?}");
     Ok(())
 }
 
-/// A row of the table: how fast writes are beside the streams that `name` says.
-async fn writes(name: &str, nodes: &[SocketAddr], arguments: &Arguments) -> Result<[String; 4]> {
-    let seen =
+/// Measures write throughput and latency, and returns them as a table row labelled `name`.
+async fn measure_writes(name: &str, nodes: &[SocketAddr], arguments: &Arguments) -> Result<[String; 4]> {
+    let window =
         requests::measure_puts(nodes, arguments.value_bytes, Duration::from_secs(arguments.seconds)).await?;
-    let [p50, p99] = [0.5, 0.99].map(|quantile| format!("{:.2}", seen.quantile_ms(quantile)));
-    Ok([name.to_owned(), format!("{:.0}", seen.rate()), p50, p99])
+    let [p50, p99] = [0.5, 0.99].map(|quantile| format!("{:.2}", window.quantile_ms(quantile)));
+    Ok([name.to_owned(), format!("{:.0}", window.rate()), p50, p99])
 }

@@ -1,4 +1,4 @@
-//! `chaos churn`: members that change under load while nodes are killed, stopped and cut off, see [`hearth_testing::churn`].
+//! `chaos churn`: membership changes under load while nodes are killed, paused and partitioned. See [`hearth_testing::churn`].
 
 use std::time::Instant;
 
@@ -15,17 +15,17 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut churn = Churn::start(seed::random(0)).await?;
-    let ended = async {
-        while churn.made() < arguments.changes {
+    let test = async {
+        while churn.changes_applied() < arguments.changes {
             churn.step().await?;
         }
         churn.check().await
     };
-    if let Err(error) = ended.await {
+    if let Err(error) = test.await {
         return Err(error.context(format!("data and logs: {}", churn.keep().display())));
     }
-    println!("{churn}, in {:.0} s", began.elapsed().as_secs_f64());
+    println!("{churn}, in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }

@@ -1,13 +1,13 @@
-//! `chaos nemesis`: faults of all kinds at once on a cluster that clients use, see [`hearth_testing::storm`].
+//! `chaos nemesis`: combined faults of every kind on a cluster under client load. See [`hearth_testing::storm`].
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use comfy_table::{Table, presets};
 use hearth_testing::seed;
-use hearth_testing::storm::{CONTENDERS, Kind, Storm};
+use hearth_testing::storm::{CONTENDERS, FaultKind, Nemesis};
 
-/// Rounds on the same cluster.
+/// Number of rounds before a new cluster is started.
 const ROUNDS_PER_CLUSTER: u64 = 20;
 
 /// Combine process, network and disk faults under load, and check linearizability.
@@ -29,52 +29,52 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let (began, all) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
+    let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
     let (mut clusters, mut operations) = (0, 0);
-    let mut seen = std::collections::BTreeMap::<Kind, (usize, usize)>::new();
-    while began.elapsed() < all {
-        let mut storm =
-            Storm::start(arguments.nodes.into(), arguments.contenders, seed::random(clusters)).await?;
+    let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
+    while started.elapsed() < run_time {
+        let mut nemesis =
+            Nemesis::start(arguments.nodes.into(), arguments.contenders, seed::random(clusters)).await?;
         for round in 0..ROUNDS_PER_CLUSTER {
-            if began.elapsed() >= all {
+            if started.elapsed() >= run_time {
                 break;
             }
-            match storm.round(Duration::from_secs(arguments.seconds)).await {
-                Ok(proven) => println!("cluster {clusters}, round {round}: {proven}"),
+            match nemesis.run_round(Duration::from_secs(arguments.seconds)).await {
+                Ok(summary) => println!("cluster {clusters}, round {round}: {summary}"),
                 Err(error) => {
-                    let kept = storm.keep().display().to_string();
+                    let kept = nemesis.keep().display().to_string();
                     return Err(
                         error.context(format!("cluster {clusters}, round {round}; data and logs: {kept}"))
                     );
                 }
             }
         }
-        for (kind, times) in storm.seen() {
-            let all = seen.entry(*kind).or_default();
-            *all = (all.0 + times.came, all.1 + times.bit);
+        for (kind, counts) in nemesis.fault_counts() {
+            let total = totals.entry(*kind).or_default();
+            *total = (total.0 + counts.injected, total.1 + counts.effective);
         }
-        operations += storm.operations();
+        operations += nemesis.operations();
         clusters += 1;
     }
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(["FAULT", "TIMES", "BIT"]);
-    for (kind, (came, bit)) in &seen {
-        table.add_row([kind.to_string(), came.to_string(), bit.to_string()]);
+    table.set_header(["FAULT", "INJECTED", "EFFECTIVE"]);
+    for (kind, (injected, effective)) in &totals {
+        table.add_row([kind.to_string(), injected.to_string(), effective.to_string()]);
     }
     println!(
-        "{table}\n{operations} operations judged in {:.0} s: nothing was wrong",
-        began.elapsed().as_secs_f64()
+        "{table}\n{operations} operations checked in {:.0} s: no violations",
+        started.elapsed().as_secs_f64()
     );
-    let never: Vec<String> = Kind::ALL
+    let ineffective: Vec<String> = FaultKind::ALL
         .into_iter()
-        .filter(|kind| seen.get(kind).is_none_or(|times| times.1 == 0))
+        .filter(|kind| totals.get(kind).is_none_or(|counts| counts.1 == 0))
         .map(|kind| kind.to_string())
         .collect();
     ensure!(
-        never.is_empty(),
-        "these never bit, and nothing is proven of them: {}; take longer",
-        never.join(", ")
+        ineffective.is_empty(),
+        "these faults never took effect and remain untested: {}. Increase --minutes",
+        ineffective.join(", ")
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `chaos peer-fuzz`: mutated and made up frames of peers against a live cluster, see [`hearth_testing::peer_fuzz`].
+//! `chaos peer-fuzz`: sends mutated and generated peer frames to a live cluster. See [`hearth_testing::peer_fuzz`].
 
 use anyhow::Result;
 use hearth_testing::{peer_fuzz, seed};
@@ -19,13 +19,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     println!("seed {seed}");
     let report = peer_fuzz::run(arguments.frames, seed).await?;
     println!(
-        "{} frames on {} connections, {:.0} a second; {} answers; a node took {} MiB at most",
+        "{} frames on {} connections, {:.0} per second; {} responses; peak memory of a node: {} MiB",
         report.frames,
         report.connections,
         report.frames as f64 / report.elapsed.as_secs_f64(),
-        report.answers,
+        report.responses,
         report.resident_peak_bytes >> 20,
     );
-    println!("passed: all nodes run, take writes, and hold the same");
+    println!("passed: all nodes are running, accept writes and have the same data");
     Ok(())
 }

@@ -1,23 +1,21 @@
-//! `upgrade`: a rolling upgrade from the release before, a way back, and the step after which there is none, under load.
+//! `chaos upgrade`: a rolling upgrade from the previous release, a rollback and the irreversible feature level upgrade, all under load.
 //!
 //! ```text
 //! .ci/checks/upgrade
 //! ```
 //!
-//! Clients write and read through whatever node `/readyz` says is ready, as behind a load balancer. One node after the
-//! other is stopped and started as the other release. No request may fail. Then all are upgraded again. If this build
-//! has a newer feature level, the cluster is raised to it, and the previous release must refuse to start.
+//! Clients write and read through any node whose `/readyz` succeeds, as they would behind a load balancer. The nodes are restarted one at a time with the other release, and no request may fail. After the rollback, all nodes are upgraded again. If this build has a newer feature level, the cluster is raised to it, and the previous release must then refuse to start.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_testing::load::balanced::Balanced;
+use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 use hyper::Method;
 
-/// How long a node that stops still takes requests: several looks of the clients.
+/// Time for which a stopping node still accepts requests. It spans several readiness checks by the clients.
 const STOP_DELAY: &str = "2s";
-/// Requests between one restart and the next, at least.
+/// Minimum number of requests between two restarts.
 const REQUESTS_BETWEEN: u64 = 200;
 
 /// Perform a rolling upgrade and a rollback under load, and check that no request fails.
@@ -40,41 +38,41 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     cluster.restart_all().await?;
     let (level_before, _) = levels(&cluster).await?;
-    let load = Balanced::start(&cluster, arguments.clients);
+    let load = BalancedLoad::start(&cluster, arguments.clients);
 
     for (release, program) in
-        [("this release", None), ("the release before", Some(before.as_path())), ("this release", None)]
+        [("this release", None), ("the previous release", Some(before.as_path())), ("this release", None)]
     {
         for i in 0..3 {
-            load.wait_answered(REQUESTS_BETWEEN).await?;
+            load.wait_for_successes(REQUESTS_BETWEEN).await?;
             let status = cluster.terminate(i).await?;
-            ensure!(status.success(), "n{} ended with {status}", i + 1);
+            ensure!(status.success(), "n{} exited with {status}", i + 1);
             cluster.set_program(i, program);
             cluster.restart(i).await?;
-            println!("n{} runs {release}; {} requests so far", i + 1, load.answered());
+            println!("n{} runs {release}; {} requests so far", i + 1, load.successes());
             verify_replicas(&cluster).await?;
         }
     }
     let (level, level_max) = levels(&cluster).await?;
     ensure!(level == level_before, "the level changed from {level_before} to {level} without a commit");
     let client = &cluster.node(0).client;
-    let raised = client.request(Method::POST, "v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
+    let response = client.request(Method::POST, "v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
     let has_new_level = level_max > level;
     let is_expected =
-        if has_new_level { raised.status == 200 } else { raised.text().contains("pointless_change") };
-    ensure!(is_expected, "upgrade from level {level} to {level_max}: {} {}", raised.status, raised.text());
+        if has_new_level { response.status == 200 } else { response.text().contains("pointless_change") };
+    ensure!(is_expected, "upgrade from level {level} to {level_max}: {} {}", response.status, response.text());
     // Also waits until every member has applied the change.
     verify_replicas(&cluster).await?;
     ensure!(levels(&cluster).await?.0 == level_max, "the cluster is not at level {level_max}");
-    load.wait_answered(REQUESTS_BETWEEN).await?;
-    let answered = load.stop().await?;
+    load.wait_for_successes(REQUESTS_BETWEEN).await?;
+    let completed = load.stop().await?;
 
     if has_new_level {
         println!("the previous release refuses to start: {}", start_refused(&mut cluster, &before).await?);
     } else {
-        println!("both builds are at level {level}, and the commit was refused as expected");
+        println!("both builds are at level {level}, and the commit was rejected as expected");
     }
-    println!("{answered} requests, none failed");
+    println!("{completed} requests, none failed");
     Ok(())
 }
 
@@ -99,8 +97,8 @@ async fn start_refused(cluster: &mut Cluster, before: &Path) -> Result<String> {
     cluster.set_program(2, Some(before));
     cluster.spawn(2)?;
     let status = cluster.wait_stopped(2).await?;
-    ensure!(!status.success(), "the release before ended with {status}");
+    ensure!(!status.success(), "the previous release should have failed to start, but exited with {status}");
     let log = std::fs::read_to_string(&cluster.node(2).log)?;
     let line = log.lines().rfind(|line| line.contains("a newer Hearth wrote it"));
-    line.map(ToOwned::to_owned).context("it does not say that a newer Hearth wrote the data")
+    line.map(ToOwned::to_owned).context("the previous release did not report that a newer Hearth wrote the data")
 }

@@ -1,4 +1,4 @@
-//! What a batch answers.
+//! The response types of a batch.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -8,26 +8,26 @@ use utoipa::ToSchema;
 use crate::http::answer::Base64;
 use crate::http::problem::{Code, Outcome, Problem};
 
-/// What became of each operation.
+/// The results of a batch.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchDone)]
-pub(crate) struct Results {
-    /// One for each operation, in their order.
-    pub(super) results: Vec<Done>,
+pub(crate) struct BatchResponse {
+    /// One result per operation, in request order.
+    pub(super) results: Vec<OpResult>,
 }
 
-/// What became of one: `status` is what it would have been answered alone.
+/// The result of one operation. `status` is the HTTP status that it would have had as a separate request.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchResult)]
 #[serde(untagged)]
-pub(crate) enum Done {
-    /// It was not done, or nobody knows.
+pub(crate) enum OpResult {
+    /// The operation failed, or its outcome is unknown.
     Failed {
         #[schema(minimum = 400, maximum = 599)]
         status: u16,
         code: Code,
         detail: String,
-        /// Whether the same operation may succeed later.
+        /// Whether retrying the operation may succeed.
         retryable: bool,
         outcome: Outcome,
     },
@@ -38,11 +38,11 @@ pub(crate) enum Done {
         /// The revision that last wrote the key.
         revision: u64,
         created_revision: u64,
-        /// As it was put; null when it was put without one.
+        /// The content type that the value was written with, or null if it has none.
         content_type: Option<String>,
-        /// Until the key goes away by itself; null when it stays.
+        /// Milliseconds until the key expires, or null if it has no TTL.
         expires_in_ms: Option<u64>,
-        /// In base64, or as it is in CBOR.
+        /// The value: base64 in JSON, or a byte string in CBOR.
         #[schema(value_type = String)]
         value: Base64<Bytes>,
     },
@@ -50,12 +50,12 @@ pub(crate) enum Done {
     Written {
         #[schema(minimum = 200, maximum = 201)]
         status: u16,
-        /// Its revision.
+        /// The revision of the write.
         revision: u64,
-        /// The sum, of `add`.
+        /// The new value, for an `add` operation.
         #[serde(skip_serializing_if = "Option::is_none")]
         result: Option<i64>,
-        /// Whether it had been applied before, under the same idempotency key.
+        /// Whether the write had already been applied under the same idempotency key.
         replayed: bool,
     },
 }
@@ -72,14 +72,14 @@ pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-pub(super) fn failed(problem: Problem) -> Done {
+pub(super) fn failed(problem: Problem) -> OpResult {
     let (code, detail) = problem.into_parts();
     let (status, retryable, outcome) = (code.status().as_u16(), code.retryable(), code.outcome());
-    Done::Failed { status, code, detail, retryable, outcome }
+    OpResult::Failed { status, code, detail, retryable, outcome }
 }
 
-impl Done {
-    /// A write that was applied for the first time.
+impl OpResult {
+    /// Builds the result of a write that was applied for the first time.
     pub(super) fn written(status: StatusCode, revision: u64) -> Self {
         Self::Written { status: status.as_u16(), revision, result: None, replayed: false }
     }

@@ -1,7 +1,6 @@
-//! Carries out the operations of a batch.
+//! Executes the operations of a batch.
 //!
-//! What stands alone and depends on nothing goes together, as one transaction of puts and deletes: one entry of the log,
-//! with one revision. Whoever looks at a key sees the same as when each has its own.
+//! Unconditional puts and deletes that are the only operation on their key are combined into one transaction, so they share a log entry and a revision. For any single key, the effect is the same as with separate entries.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,11 +8,11 @@ use std::sync::{Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
-use hearth_raft::{IdempotencyKey, Op, Reply, SessionRefusal, TXN_OPS_MAX, Txn, TxnOp, TxnResult, Written};
+use hearth_raft::{IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp, TxnResult, CommittedWrite};
 use tokio::sync::OnceCell;
 
 use crate::http::answer::Base64;
-use crate::http::api::batch::results::{Done, failed, not_found, precondition_failed};
+use crate::http::api::batch::results::{OpResult, failed, not_found, precondition_failed};
 use crate::http::api::txn;
 use crate::http::app::buffers::Reservation;
 use crate::http::problem::{Code, Outcome, Problem};
@@ -21,34 +20,34 @@ use crate::http::request::caller::Caller;
 use crate::http::request::session;
 use crate::http::request::write::WriteOptions;
 
-/// Bytes of all values that are read.
+/// Maximum total size of the values that a batch reads, in bytes.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// What an operation is about: operations on the same are done in their order.
+/// The key or age list that an operation accesses. Operations with the same target run in request order.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) enum On {
+pub(super) enum Target {
     Key(String),
     Ages(String),
 }
 
-impl On {
-    pub(super) fn text(&self) -> &str {
+impl Target {
+    pub(super) fn name(&self) -> &str {
         let (Self::Key(text) | Self::Ages(text)) = self;
         text
     }
 }
 
-/// An operation that is valid.
+/// A validated operation.
 #[derive(Debug)]
 pub(super) struct Task {
-    pub(super) on: On,
-    /// `None`: the key is read.
+    pub(super) target: Target,
+    /// The write to perform, or `None` for a read.
     pub(super) write: Option<(Op, Option<IdempotencyKey>)>,
 }
 
 impl Task {
-    /// The same as a part of a transaction, unless it depends on what the key has, or has to be known again.
-    fn as_part(&self) -> Option<TxnOp> {
+    /// Converts the task to a transaction operation, unless it depends on the key's state or has an idempotency key.
+    fn to_txn_op(&self) -> Option<TxnOp> {
         let Some((op, None)) = &self.write else { return None };
         let (key, value, content_type, ttl_ms) = match op {
             Op::Put { key, value, content_type } => (key, value, content_type, None),
@@ -63,13 +62,13 @@ impl Task {
     }
 }
 
-/// What the operations of one request share.
-pub(super) struct Work<'a> {
+/// State shared by the operations of one batch.
+pub(super) struct BatchExecutor<'a> {
     caller: &'a Caller,
     options: WriteOptions,
     /// The revision of a linearizable read. Every read of the batch reflects at least this.
     read_revision: OnceCell<Result<u64, Problem>>,
-    /// Bytes of all values that were read.
+    /// Total size of the values read so far, in bytes.
     read_bytes: AtomicUsize,
     /// The part of `read_bytes` that was reserved in advance.
     reserved_read_bytes: usize,
@@ -77,7 +76,7 @@ pub(super) struct Work<'a> {
     reservation: Mutex<Reservation>,
 }
 
-impl<'a> Work<'a> {
+impl<'a> BatchExecutor<'a> {
     pub(super) fn new(
         caller: &'a Caller,
         options: WriteOptions,
@@ -98,127 +97,127 @@ impl<'a> Work<'a> {
         self.reservation.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does all of them, and says what became of each, in their order.
-    pub(super) async fn all(&self, tasks: &[Task]) -> Vec<Done> {
-        let mut by_key = HashMap::<&On, Vec<usize>>::new();
-        for (at, task) in tasks.iter().enumerate() {
-            by_key.entry(&task.on).or_default().push(at);
+    /// Runs all `tasks` and returns their results in request order.
+    pub(super) async fn run(&self, tasks: &[Task]) -> Vec<OpResult> {
+        let mut by_key = HashMap::<&Target, Vec<usize>>::new();
+        for (index, task) in tasks.iter().enumerate() {
+            by_key.entry(&task.target).or_default().push(index);
         }
-        // In the order of the first operation of each: those of one key that wait do not hold up the others.
+        // Order the chains by their first operation. A chain that is waiting does not block the others.
         let mut chains: Vec<Vec<usize>> = by_key.into_values().collect();
         chains.sort_unstable();
-        let mut plain = Vec::new();
+        let mut combinable = Vec::new();
         chains.retain(|chain| {
-            let part = if let [at] = chain[..] { tasks[at].as_part().map(|part| (at, part)) } else { None };
-            let is_alone = part.is_none();
-            plain.extend(part);
-            is_alone
+            let txn_op = if let [index] = chain[..] { tasks[index].to_txn_op().map(|txn_op| (index, txn_op)) } else { None };
+            let runs_separately = txn_op.is_none();
+            combinable.extend(txn_op);
+            runs_separately
         });
-        let mut groups = Vec::with_capacity(plain.len().div_ceil(TXN_OPS_MAX));
-        while !plain.is_empty() {
-            let rest = plain.split_off(plain.len().min(TXN_OPS_MAX));
-            groups.push(self.together(std::mem::replace(&mut plain, rest), tasks));
+        let mut groups = Vec::with_capacity(combinable.len().div_ceil(TXN_OPS_MAX));
+        while !combinable.is_empty() {
+            let rest = combinable.split_off(combinable.len().min(TXN_OPS_MAX));
+            groups.push(self.run_combined(std::mem::replace(&mut combinable, rest), tasks));
         }
-        let together = join_all(groups);
-        let alone = join_all(chains.iter().map(|chain| self.chain(chain, tasks)));
-        let (together, alone) = join(together, alone).await;
-        let mut done: Vec<(usize, Done)> = together.into_iter().chain(alone).flatten().collect();
-        done.sort_unstable_by_key(|(at, _)| *at);
-        done.into_iter().map(|(_, done)| done).collect()
+        let combined = join_all(groups);
+        let separate = join_all(chains.iter().map(|chain| self.run_chain(chain, tasks)));
+        let (combined, separate) = join(combined, separate).await;
+        let mut results: Vec<(usize, OpResult)> = combined.into_iter().chain(separate).flatten().collect();
+        results.sort_unstable_by_key(|(index, _)| *index);
+        results.into_iter().map(|(_, results)| results).collect()
     }
 
-    /// Writes different keys by one entry of the log.
-    async fn together(&self, plain: Vec<(usize, TxnOp)>, tasks: &[Task]) -> Vec<(usize, Done)> {
-        let (plain, then): (Vec<usize>, Vec<TxnOp>) = plain.into_iter().unzip();
+    /// Writes distinct keys in a single log entry.
+    async fn run_combined(&self, combinable: Vec<(usize, TxnOp)>, tasks: &[Task]) -> Vec<(usize, OpResult)> {
+        let (combinable, then): (Vec<usize>, Vec<TxnOp>) = combinable.into_iter().unzip();
         let one_by_one = async || {
-            let each = join_all(plain.iter().map(|at| self.chain(std::slice::from_ref(at), tasks)));
+            let each = join_all(combinable.iter().map(|index| self.run_chain(std::slice::from_ref(index), tasks)));
             each.await.into_iter().flatten().collect()
         };
-        if plain.len() < 2 {
+        if combinable.len() < 2 {
             return one_by_one().await;
         }
         let txn = Op::Txn(Txn { then, ..Txn::default() });
         let problem = match self.options.submit(self.caller, &txn, None).await {
-            Ok(Written { reply: Reply::Txn(reply), revision, .. }) if reply.results.len() == plain.len() => {
-                let done = |result: &TxnResult| match result {
-                    TxnResult::Put { created: true } => Done::written(StatusCode::CREATED, revision),
+            Ok(CommittedWrite { reply: Reply::Txn(reply), revision, .. }) if reply.results.len() == combinable.len() => {
+                let to_op_result = |result: &TxnResult| match result {
+                    TxnResult::Put { created: true } => OpResult::written(StatusCode::CREATED, revision),
                     TxnResult::Put { .. } | TxnResult::Deleted { existed: true } => {
-                        Done::written(StatusCode::OK, revision)
+                        OpResult::written(StatusCode::OK, revision)
                     }
                     TxnResult::Deleted { existed: false } => failed(not_found()),
-                    TxnResult::Got(_) | TxnResult::Added(_) => failed(Problem::unexpected()),
+                    TxnResult::Get(_) | TxnResult::Added(_) => failed(Problem::unexpected_response()),
                 };
-                return plain.iter().copied().zip(reply.results.iter().map(done)).collect();
+                return combinable.iter().copied().zip(reply.results.iter().map(to_op_result)).collect();
             }
-            Ok(Written { reply: Reply::SessionRefused(SessionRefusal::NotHeld), .. }) => session::not_held(),
-            Ok(_) => Problem::unexpected(),
-            // There may be room for some of them.
+            Ok(CommittedWrite { reply: Reply::SessionFailed(SessionError::NotHeld), .. }) => session::not_held(),
+            Ok(_) => Problem::unexpected_response(),
+            // Some of the writes may still fit individually.
             Err(problem) if problem.code() == Code::StorageFull => return one_by_one().await,
             Err(problem) => problem,
         };
-        plain.iter().map(|at| (*at, failed(problem.clone()))).collect()
+        combinable.iter().map(|index| (*index, failed(problem.clone()))).collect()
     }
 
-    /// Operations on one key, one after the other. Behind one that may still succeed, or may have, none is tried.
-    async fn chain(&self, chain: &[usize], tasks: &[Task]) -> Vec<(usize, Done)> {
-        let (mut done, mut seen, mut stuck) = (Vec::with_capacity(chain.len()), 0, false);
-        for at in chain {
-            let task = &tasks[*at];
-            if stuck {
-                let detail = "not tried: an operation before it on the same key has to be repeated first";
-                done.push((*at, failed(Problem::new(Code::NoLeader, detail))));
+    /// Runs the operations on one key sequentially. After a retryable failure or an unknown outcome, the rest are skipped.
+    async fn run_chain(&self, chain: &[usize], tasks: &[Task]) -> Vec<(usize, OpResult)> {
+        let (mut results, mut min_revision, mut is_blocked) = (Vec::with_capacity(chain.len()), 0, false);
+        for index in chain {
+            let task = &tasks[*index];
+            if is_blocked {
+                let detail = "skipped: an earlier operation on the same key must be retried first";
+                results.push((*index, failed(Problem::new(Code::NoLeader, detail))));
                 continue;
             }
             let result = match &task.write {
-                Some((op, key)) => self.write(op, key.as_ref(), &mut seen).await,
-                None => self.read(task.on.text(), seen).await,
+                Some((op, key)) => self.write(op, key.as_ref(), &mut min_revision).await,
+                None => self.read(task.target.name(), min_revision).await,
             };
             let result = result.unwrap_or_else(failed);
-            stuck = matches!(result, Done::Failed { retryable, outcome, .. } if retryable || matches!(outcome, Outcome::Unknown));
-            done.push((*at, result));
+            is_blocked = matches!(result, OpResult::Failed { retryable, outcome, .. } if retryable || matches!(outcome, Outcome::Unknown));
+            results.push((*index, result));
         }
-        done
+        results
     }
 
-    /// Writes, also when that turns out to change nothing: `seen` is the revision at which it was found out.
-    async fn write(&self, op: &Op, key: Option<&IdempotencyKey>, seen: &mut u64) -> Result<Done, Problem> {
-        let Written { reply, revision, replayed } = self.options.submit(self.caller, op, key).await?;
-        *seen = revision.max(*seen);
-        let done = |status: StatusCode, result| {
-            Ok(Done::Written { status: status.as_u16(), revision, result, replayed })
+    /// Performs a write and raises `min_revision` to its revision, even if it changed nothing.
+    async fn write(&self, op: &Op, key: Option<&IdempotencyKey>, min_revision: &mut u64) -> Result<OpResult, Problem> {
+        let CommittedWrite { reply, revision, replayed } = self.options.submit(self.caller, op, key).await?;
+        *min_revision = revision.max(*min_revision);
+        let success = |status: StatusCode, result| {
+            Ok(OpResult::Written { status: status.as_u16(), revision, result, replayed })
         };
         match reply {
             Reply::Written { created: true } if !matches!(op, Op::AgeAppend { .. }) => {
-                done(StatusCode::CREATED, None)
+                success(StatusCode::CREATED, None)
             }
-            Reply::Written { .. } | Reply::Deleted { existed: true } => done(StatusCode::OK, None),
+            Reply::Written { .. } | Reply::Deleted { existed: true } => success(StatusCode::OK, None),
             Reply::Deleted { existed: false } => Err(not_found()),
             Reply::PreconditionFailed { current } => Err(precondition_failed(current)),
-            Reply::Added(sum) => done(StatusCode::OK, Some(sum)),
-            Reply::SessionRefused(refusal) => Err(match op {
-                Op::PutInSession { session, .. } => session::refusal(*session, refusal),
+            Reply::Added(sum) => success(StatusCode::OK, Some(sum)),
+            Reply::SessionFailed(rejection) => Err(match op {
+                Op::PutInSession { session, .. } => session::rejection_problem(*session, rejection),
                 _ => session::not_held(),
             }),
-            Reply::TxnRefused { reason, .. } => Err(txn::refusal("", reason)),
+            Reply::TxnFailed { reason, .. } => Err(txn::rejection_problem("", reason)),
             Reply::KeyReused => {
                 let detail =
-                    "idempotency_key: it was used for another operation; each needs a key of its own";
+                    "idempotency_key: already used for a different operation. Use a unique key for each operation";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail))
             }
-            _ => Err(Problem::unexpected()),
+            _ => Err(Problem::unexpected_response()),
         }
     }
 
-    /// Reads a key as it is at revision `seen` or behind it.
-    async fn read(&self, key: &str, seen: u64) -> Result<Done, Problem> {
+    /// Reads a key at revision `min_revision` or later.
+    async fn read(&self, key: &str, min_revision: u64) -> Result<OpResult, Problem> {
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
         let record =
-            self.caller.view_from(revision.max(seen)).await?.keys.get(key).cloned().ok_or_else(not_found)?;
+            self.caller.view_from(revision.max(min_revision)).await?.keys.get(key).cloned().ok_or_else(not_found)?;
         let value = record.to_value();
         let read_bytes = self.read_bytes.fetch_add(value.len(), Ordering::Relaxed) + value.len();
         if read_bytes > READ_BYTES_MAX {
-            let detail = format!("the values that are read have more than {READ_BYTES_MAX} bytes together");
+            let detail = format!("the values read by this batch exceed the maximum of {READ_BYTES_MAX} bytes in total. Split the batch");
             return Err(Problem::new(Code::ResultTooLarge, detail));
         }
         let store = self.caller.store().await?;
@@ -229,11 +228,11 @@ impl<'a> Work<'a> {
                 .await?;
             self.reservation.lock().unwrap_or_else(PoisonError::into_inner).merge(memory);
         }
-        Ok(Done::Read {
+        Ok(OpResult::Read {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
             created_revision: record.created_revision,
-            content_type: Some(record.content_type.to_string()).filter(|given| !given.is_empty()),
+            content_type: Some(record.content_type.to_string()).filter(|media_type| !media_type.is_empty()),
             expires_in_ms: record.expires_in_ms(store.now_ms()),
             value: Base64(value),
         })

@@ -1,10 +1,9 @@
-//! What all changes of the members have in common: they can be planned first, a risk is taken by its name, and the
-//! answer has the members before and after.
+//! Shared handling for membership changes: dry runs, accepting a named risk, and a response that lists the members before and after.
 
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_raft::{ChangeRequest, Changed, MemberChange, MemberSummary, Risk, Step, quorum};
+use hearth_raft::{ChangeRequest, ChangeOutcome, MemberChange, MemberSummary, Risk, ChangeMode, quorum};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -13,46 +12,46 @@ use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 
-/// How far a change goes.
+/// Query parameters of a membership change.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "only documents the parameters; a custom parser rejects unknown and duplicate ones")]
 pub(crate) struct ChangeQuery {
-    /// Only say what the change would do, or why it is refused.
+    /// Report what the change would do, or why it would be rejected, without applying it.
     dry_run: Option<bool>,
-    /// The risk that a refusal named (`Hearth-Risk`), and that is taken.
+    /// The risk to accept, as named in the `Hearth-Risk` header of an earlier rejection.
     #[param(pattern = "^(quorum|even-voters|no-downgrade)$")]
     accept: Option<String>,
 }
 
-/// What a change did, or would do.
+/// The actual or planned result of a membership change.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = MembershipChange)]
-pub(crate) struct Answer {
-    /// The change in words: `remove n2`.
+pub(crate) struct ChangeResponse {
+    /// A description of the change, such as `remove n2`.
     change: String,
-    /// Whether nothing was changed.
+    /// Whether this was a dry run, in which case nothing was changed.
     dry_run: bool,
-    /// Log index of the entry that made it; null when nothing had to be written.
+    /// Log index of the membership entry, or null if no entry was written.
     revision: Option<u64>,
-    before: Composition,
-    after: Composition,
+    before: MembershipSummary,
+    after: MembershipSummary,
 }
 
-/// The members at one moment.
+/// The membership before or after a change.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = MembershipComposition)]
-struct Composition {
-    /// Null while there is none.
+struct MembershipSummary {
+    /// The leader's name, or null if there is no leader.
     leader: Option<String>,
-    /// Voters that must agree to a write.
+    /// Number of voters required to commit a write.
     quorum: usize,
-    /// Voters that may fail, beside those that do not answer already, before writes stop.
+    /// Number of additional voter failures that the cluster can tolerate before writes become unavailable.
     failures_left: usize,
     members: Vec<Member>,
 }
 
-/// A member as the leader sees it.
+/// A member's status according to the leader.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = MembershipStanding)]
 struct Member {
@@ -60,56 +59,56 @@ struct Member {
     name: String,
     /// `voter` or `learner`.
     role: &'static str,
-    /// Whether the leader has heard of it within the last seconds.
+    /// Whether the leader has heard from the member in the last few seconds.
     reachable: bool,
 }
 
-/// Makes a change, or plans it, as the query of the request says.
-pub(super) async fn change(caller: &Caller, uri: &Uri, change: MemberChange) -> Result<Answer, Problem> {
-    let (step, accepted) = how_far(uri)?;
-    let words = change.to_string();
+/// Applies or plans `change`, depending on the query parameters in `uri`.
+pub(super) async fn execute_change(caller: &Caller, uri: &Uri, change: MemberChange) -> Result<ChangeResponse, Problem> {
+    let (step, accepted) = parse_change_query(uri)?;
+    let description = change.to_string();
     caller.revalidate_with_leader().await?;
-    let changed = caller.store().await?.change(&ChangeRequest { change, accepted, step }).await?;
-    Ok(Answer::new(words, step, changed))
+    let outcome = caller.store().await?.change_membership(&ChangeRequest { change, accepted, step }).await?;
+    Ok(ChangeResponse::new(description, step, outcome))
 }
 
-fn how_far(uri: &Uri) -> Result<(Step, Option<Risk>), Problem> {
-    let query = Parameters::of(uri, &["dry_run", "accept"])?;
-    let step = if query.flag("dry_run")? { Step::Plan } else { Step::Make };
+fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
+    let query = Parameters::parse(uri, &["dry_run", "accept"])?;
+    let step = if query.flag("dry_run")? { ChangeMode::Plan } else { ChangeMode::Apply };
     let accepted = match query.get("accept") {
         None => None,
-        Some(name) => Some(risk(name)?),
+        Some(name) => Some(parse_risk(name)?),
     };
     Ok((step, accepted))
 }
 
-fn risk(name: &str) -> Result<Risk, Problem> {
+fn parse_risk(name: &str) -> Result<Risk, Problem> {
     Risk::ALL.into_iter().find(|risk| risk.name() == name).ok_or_else(|| {
         let names = Risk::ALL.map(Risk::name).join(", ");
-        invalid(format!("accept: {name:?} is none of {names}"))
+        invalid(format!("accept: {name:?} must be one of {names}"))
     })
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for ChangeResponse {
     fn into_response(self) -> Response {
         let object = format!("{}{}", self.change, if self.dry_run { " (dry run)" } else { "" });
         (Extension(AuditObject(object)), Json(self)).into_response()
     }
 }
 
-impl Answer {
-    fn new(change: String, step: Step, changed: Changed) -> Self {
+impl ChangeResponse {
+    fn new(change: String, step: ChangeMode, outcome: ChangeOutcome) -> Self {
         Self {
             change,
-            dry_run: step == Step::Plan,
-            revision: changed.revision,
-            before: Composition::new(changed.leader_before, changed.before),
-            after: Composition::new(changed.leader_after, changed.after),
+            dry_run: step == ChangeMode::Plan,
+            revision: outcome.revision,
+            before: MembershipSummary::new(outcome.leader_before, outcome.before),
+            after: MembershipSummary::new(outcome.leader_after, outcome.after),
         }
     }
 }
 
-impl Composition {
+impl MembershipSummary {
     fn new(leader: String, members: Vec<MemberSummary>) -> Self {
         let voters = members.iter().filter(|member| member.is_voter);
         let reachable = voters.clone().filter(|member| member.is_reachable).count();
@@ -135,28 +134,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_risk_is_taken_by_its_name_only() {
+    fn parses_dry_run_and_named_risk() {
         for (uri, expected) in [
-            ("/", Ok((Step::Make, None))),
-            ("/?dry_run=true", Ok((Step::Plan, None))),
-            ("/?dry_run=false&accept=quorum", Ok((Step::Make, Some(Risk::Quorum)))),
-            ("/?accept=even-voters", Ok((Step::Make, Some(Risk::EvenVoters)))),
-            ("/?accept=all", Err("accept: \\\"all\\\" is none of quorum, even-voters, no-downgrade")),
-            ("/?force=quorum", Err("force: not known here")),
-            ("/?dry_run=yes", Err("neither true nor false")),
+            ("/", Ok((ChangeMode::Apply, None))),
+            ("/?dry_run=true", Ok((ChangeMode::Plan, None))),
+            ("/?dry_run=false&accept=quorum", Ok((ChangeMode::Apply, Some(Risk::Quorum)))),
+            ("/?accept=even-voters", Ok((ChangeMode::Apply, Some(Risk::EvenVoters)))),
+            ("/?accept=all", Err("accept: \\\"all\\\" must be one of quorum, even-voters, no-downgrade")),
+            ("/?force=quorum", Err("force: unknown parameter")),
+            ("/?dry_run=yes", Err("expected true or false")),
         ] {
-            match (how_far(&uri.parse().unwrap()), expected) {
-                (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{uri}"),
+            match (parse_change_query(&uri.parse().unwrap()), expected) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
                 (Err(problem), Err(expected)) => {
                     assert!(format!("{problem:?}").contains(expected), "{uri}: {problem:?}");
                 }
-                (got, _) => panic!("{uri}: {got:?}"),
+                (actual, _) => panic!("{uri}: {actual:?}"),
             }
         }
     }
 
     #[test]
-    fn voters_that_do_not_answer_have_failed_already() {
+    fn unreachable_voters_reduce_failures_left() {
         let member = |id: u64, is_voter, is_reachable| MemberSummary {
             id,
             name: format!("n{id}"),
@@ -170,8 +169,8 @@ mod tests {
             (vec![member(1, true, true), member(2, true, false), member(3, true, false)], 2, 0),
             (vec![member(1, true, true), member(2, false, true), member(3, false, true)], 1, 0),
         ] {
-            let shown = Composition::new("n1".to_owned(), members);
-            assert_eq!((shown.quorum, shown.failures_left), (quorum, left), "{shown:?}");
+            let summary = MembershipSummary::new("n1".to_owned(), members);
+            assert_eq!((summary.quorum, summary.failures_left), (quorum, left), "{summary:?}");
         }
     }
 }

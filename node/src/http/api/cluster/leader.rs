@@ -1,11 +1,11 @@
-//! `/v1/cluster/leader`: another member leads.
+//! `/v1/cluster/leader`: leadership transfer.
 
 use axum::body::Body;
 use hearth_raft::MemberChange;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
+use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
@@ -15,25 +15,25 @@ use crate::http::request::caller::Caller;
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible, NotCaughtUp,
     MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
 
-/// Who is to lead.
+/// The target of a leadership transfer.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewLeader {
-    /// A voter, by name or id; without it the one that has most of the log.
+    /// Name or ID of a voter. Defaults to the voter with the most up-to-date log.
     #[serde(default)]
     to: Option<String>,
 }
 
-/// Hand leadership over
+/// Transfer leadership
 ///
-/// Writes wait meanwhile. When the new leader does not take over in time, another voter does.
+/// Writes are paused during the transfer. If the target does not take over in time, another voter does.
 #[utoipa::path(
     post, path = "/v1/cluster/leader", tag = "cluster", operation_id = "cluster_transfer",
     params(ChangeQuery),
     request_body(content = NewLeader),
-    responses((status = 200, description = "It leads", body = Answer), TransferErrors),
+    responses((status = 200, description = "Leadership was transferred", body = ChangeResponse), TransferErrors),
 )]
-pub(crate) async fn transfer(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
+pub(crate) async fn transfer(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
     let NewLeader { to } = read(&caller, &head, body).await?;
-    change(&caller, &head.uri, MemberChange::Transfer { to }).await
+    execute_change(&caller, &head.uri, MemberChange::Transfer { to }).await
 }

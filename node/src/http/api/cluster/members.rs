@@ -1,22 +1,22 @@
-//! `/v1/cluster/members`: places for new members, votes, addresses, and leaving.
+//! `/v1/cluster/members`: adding, promoting, demoting and removing members, and updating their addresses.
 
 use axum::body::Body;
 use axum::http::Uri;
-use hearth_raft::{ChangeRefusal, Member, MemberChange, Role};
+use hearth_raft::{ChangeError, Member, MemberChange, Role};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::addresses::address;
-use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
+use crate::addresses::parse_address;
+use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
 use crate::http::request::body::read;
 use crate::http::request::caller::Caller;
-use crate::http::request::path::percent_decoded;
+use crate::http::request::path::percent_decode;
 
-/// What all paths of one member begin with.
-const MEMBERS: &str = "/v1/cluster/members/";
+/// The common prefix of all single-member paths.
+const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";
 
 errors!(AddErrors: InvalidParameter, InvalidBody, MemberNotFound, NameTaken, AddressTaken, Pointless, Risky, Impossible,
     ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
@@ -27,75 +27,75 @@ errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless,
 errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible, ChangeUnderway,
     LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
-/// A place for a node that will join.
+/// A member to add, for a node that will join later.
 #[derive(Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewMember {
-    /// Unique among the members: 1 to 64 letters, digits, dots, dashes and underscores.
+    /// A unique member name of 1 to 64 letters, digits, dots, dashes and underscores.
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     name: String,
-    /// `host:port` of its peer listener; it says so itself when it comes.
+    /// The `host:port` of the peer listener. Optional, because the node advertises it when it joins.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     peer: Option<String>,
-    /// `host:port` of its HTTP listener. Only looked at: it must not be another member's.
+    /// The `host:port` of the HTTP listener. It is not stored, only checked against the other members' addresses.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     http: Option<String>,
-    /// What it is to be.
+    /// The role of the new member.
     #[serde(default)]
     role: NewRole,
-    /// The member, by name or id, whose place it takes once it has caught up.
+    /// Name or ID of the member to replace once the new one has caught up.
     #[serde(default)]
     replaces: Option<String>,
 }
 
-/// What a new member is to be.
+/// The role of a new member.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum NewRole {
-    /// It gets a vote once it has caught up.
+    /// Becomes a voter once it has caught up.
     #[default]
     Voter,
-    /// It answers whatever any node answers, and never votes.
+    /// Serves the same requests as any other node, but never votes.
     Learner,
 }
 
-/// Where a member is found from now on; what is left out stays.
+/// A member's new addresses. Omitted fields are left unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewAddress {
-    /// `host:port` of its peer listener.
+    /// The `host:port` of the peer listener.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     peer: Option<String>,
-    /// `host:port` of its HTTP listener.
+    /// The `host:port` of the HTTP listener.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     http: Option<String>,
 }
 
-/// Where others can connect: `host:port`, with an IPv6 address in brackets.
+/// An address that other nodes can connect to, as `host:port`. An IPv6 address must be in brackets.
 #[derive(ToSchema)]
 #[schema(
     max_length = 261,
     pattern = r"^([^:\s]+|\[\S*\]):0*([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])$"
 )]
-#[allow(dead_code, reason = "says what is accepted; `reachable` refuses everything else")]
+#[allow(dead_code, reason = "only documents the schema; `parse_address_field` does the validation")]
 struct Address(String);
 
-/// Make a place for a new member
+/// Add a member
 ///
-/// The node is then started with `--join`. It catches up as a learner first.
+/// Reserves a member ID. Then start the node with `--join`. It catches up as a learner first.
 #[utoipa::path(
     post, path = "/v1/cluster/members", tag = "cluster", operation_id = "cluster_member_add",
     params(ChangeQuery),
     request_body(content = NewMember),
-    responses((status = 200, description = "The place is there", body = Answer), AddErrors),
+    responses((status = 200, description = "The member ID was reserved", body = ChangeResponse), AddErrors),
 )]
-pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
+pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
     let NewMember { name, peer, http, role, replaces } = read(&caller, &head, body).await?;
-    let peer = peer.map(|peer| reachable("peer", &peer)).transpose()?;
+    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
     if let Some(http) = http {
         let members = caller.store().await?.members().await;
         let members = members.iter().map(|status| (status.id, &status.member));
@@ -105,98 +105,98 @@ pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result
         NewRole::Voter => Role::Voter,
         NewRole::Learner => Role::Learner,
     };
-    let wanted = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
-    change(&caller, &head.uri, wanted).await
+    let request = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
+    execute_change(&caller, &head.uri, request).await
 }
 
-/// Refuses an address at which a member answers clients, other than the one that is replaced.
+/// Rejects an HTTP address that is already used by a member, other than the one being replaced.
 fn check_http<'a>(
     mut members: impl Iterator<Item = (u64, &'a Member)>,
     http: &str,
     replaces: Option<&str>,
 ) -> Result<(), Problem> {
-    let http = reachable("http", http)?;
+    let http = parse_address_field("http", http)?;
     let is_replaced =
         |id: u64, member: &Member| replaces.is_some_and(|old| old == member.name || old == id.to_string());
     match members.find(|(id, member)| member.http == http && !is_replaced(*id, member)) {
-        Some((_, by)) => Err(ChangeRefusal::AddressTaken { address: http, by: by.name.clone() }.into()),
+        Some((_, owner)) => Err(ChangeError::AddressTaken { address: http, by: owner.name.clone() }.into()),
         None => Ok(()),
     }
 }
 
-/// The address in a field of a body, when others can connect to it.
+/// Parses the address in a body field and checks that it can be connected to.
 ///
 /// # Errors
-/// 400, naming the field.
-fn reachable(field: &str, text: &str) -> Result<String, Problem> {
-    let found = match address(text) {
-        Ok(_) if text.trim_end_matches('0').ends_with(':') => Err("nobody can connect to port 0".to_owned()),
-        found => found,
+/// Returns a 400 problem that names the field.
+fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
+    let parsed = match parse_address(text) {
+        Ok(_) if text.trim_end_matches('0').ends_with(':') => Err("the port must not be 0".to_owned()),
+        parsed => parsed,
     };
-    found.map_err(|reason| Problem::new(Code::InvalidBody, format!("{field}: {reason}")))
+    parsed.map_err(|reason| Problem::new(Code::InvalidBody, format!("{field}: {reason}")))
 }
 
-/// Give a learner a vote
+/// Promote a learner to voter
 ///
-/// Only once it has caught up.
+/// The learner must have caught up with the log.
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/promote", tag = "cluster", operation_id = "cluster_member_promote",
-    params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "It votes", body = Answer), PromoteErrors),
+    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
+    responses((status = 200, description = "The member is now a voter", body = ChangeResponse), PromoteErrors),
 )]
-pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
-    let member = member(&uri, "/promote")?;
-    change(&caller, &uri, MemberChange::Promote { member }).await
+pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+    let member = member_from_path(&uri, "/promote")?;
+    execute_change(&caller, &uri, MemberChange::Promote { member }).await
 }
 
-/// Take a voter's vote
+/// Demote a voter to learner
 ///
-/// It stays as a learner. A leader hands over first.
+/// The member stays in the cluster as a learner. If it is the leader, it transfers leadership first.
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/demote", tag = "cluster", operation_id = "cluster_member_demote",
-    params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "It is a learner", body = Answer), LeaveErrors),
+    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
+    responses((status = 200, description = "The member is now a learner", body = ChangeResponse), LeaveErrors),
 )]
-pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
-    let member = member(&uri, "/demote")?;
-    change(&caller, &uri, MemberChange::Demote { member }).await
+pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+    let member = member_from_path(&uri, "/demote")?;
+    execute_change(&caller, &uri, MemberChange::Demote { member }).await
 }
 
 /// Remove a member
 ///
-/// For good: its data directory can never be used in this cluster again. A leader hands over first.
+/// Removal is permanent: the member's data directory can never be used in this cluster again. If the member is the leader, it transfers leadership first.
 #[utoipa::path(
     delete, path = "/v1/cluster/members/{member}", tag = "cluster", operation_id = "cluster_member_remove",
-    params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "It is gone", body = Answer), LeaveErrors),
+    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
+    responses((status = 200, description = "The member was removed", body = ChangeResponse), LeaveErrors),
 )]
-pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
-    let member = member(&uri, "")?;
-    change(&caller, &uri, MemberChange::Remove { member }).await
+pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+    let member = member_from_path(&uri, "")?;
+    execute_change(&caller, &uri, MemberChange::Remove { member }).await
 }
 
-/// Say where a member is found
+/// Update a member's addresses
 ///
-/// Members say so themselves when they start; this is for those that cannot.
+/// Members advertise their own addresses at startup. Use this only for a member that cannot do so.
 #[utoipa::path(
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster", operation_id = "cluster_member_address",
-    params(("member" = String, Path, description = "Its name or id", min_length = 1), ChangeQuery),
+    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
     request_body(content = NewAddress),
-    responses((status = 200, description = "The others connect there", body = Answer), AddressErrors),
+    responses((status = 200, description = "The addresses were updated", body = ChangeResponse), AddressErrors),
 )]
-pub(crate) async fn update_address(caller: Caller, head: RequestHead, body: Body) -> Result<Answer, Problem> {
-    let member = member(&head.uri, "/address")?;
+pub(crate) async fn update_address(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
+    let member = member_from_path(&head.uri, "/address")?;
     let NewAddress { peer, http } = read(&caller, &head, body).await?;
-    let peer = peer.map(|peer| reachable("peer", &peer)).transpose()?;
-    let http = http.map(|http| reachable("http", &http)).transpose()?;
-    change(&caller, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
+    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
+    let http = http.map(|http| parse_address_field("http", &http)).transpose()?;
+    execute_change(&caller, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
 }
 
-/// The member in a path: what is between [`MEMBERS`] and `tail`, decoded.
-fn member(uri: &Uri, tail: &str) -> Result<String, Problem> {
-    let rest = uri.path().strip_prefix(MEMBERS).unwrap_or_default();
-    let raw = rest.strip_suffix(tail).unwrap_or_default();
-    Ok(percent_decoded("member", Code::InvalidName, raw)?.into_owned())
+/// Returns the percent-decoded member name between [`MEMBER_PATH_PREFIX`] and `suffix` in the path.
+fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
+    let rest = uri.path().strip_prefix(MEMBER_PATH_PREFIX).unwrap_or_default();
+    let raw = rest.strip_suffix(suffix).unwrap_or_default();
+    Ok(percent_decode("member", Code::InvalidName, raw)?.into_owned())
 }
 
 #[cfg(test)]
@@ -205,20 +205,20 @@ mod tests {
     use crate::http::request::body::parse;
 
     #[test]
-    fn the_member_is_what_stands_between() {
+    fn extracts_member_from_path() {
         for (path, tail, expected) in [
             ("/v1/cluster/members/n1", "", "n1"),
             ("/v1/cluster/members/n1/promote", "/promote", "n1"),
             ("/v1/cluster/members/%6e1/address", "/address", "n1"),
             ("/v1/cluster/members/promote/promote", "/promote", "promote"),
         ] {
-            assert_eq!(member(&path.parse().unwrap(), tail).unwrap(), expected, "{path}");
+            assert_eq!(member_from_path(&path.parse().unwrap(), tail).unwrap(), expected, "{path}");
         }
-        assert!(member(&"/v1/cluster/members/%zz".parse().unwrap(), "").is_err());
+        assert!(member_from_path(&"/v1/cluster/members/%zz".parse().unwrap(), "").is_err());
     }
 
     #[test]
-    fn nobody_answers_clients_where_another_member_does() {
+    fn rejects_http_address_of_another_member() {
         let members: Vec<(u64, Member)> = (1..=2)
             .map(|id| {
                 let member = Member::new(format!("n{id}"), format!("h{id}:7080"));
@@ -227,22 +227,22 @@ mod tests {
             .collect();
         for (http, replaces, expected) in [
             ("h3:8080", None, None),
-            ("h1:8080", None, Some("h1:8080 is the address of n1")),
-            ("h1:8080", Some("n2"), Some("h1:8080 is the address of n1")),
+            ("h1:8080", None, Some("h1:8080 is already used by member n1")),
+            ("h1:8080", Some("n2"), Some("h1:8080 is already used by member n1")),
             ("h1:8080", Some("n1"), None),
             ("h1:8080", Some("1"), None),
             ("h1", None, Some("http: ")),
-            ("h3:00", None, Some("http: nobody can connect to port 0")),
+            ("h3:00", None, Some("http: the port must not be 0")),
         ] {
             let members = members.iter().map(|(id, member)| (*id, member));
-            let refused = check_http(members, http, replaces).err().map(|problem| format!("{problem:?}"));
-            assert_eq!(refused.is_some(), expected.is_some(), "{http}: {refused:?}");
-            assert!(refused.unwrap_or_default().contains(expected.unwrap_or_default()), "{http}");
+            let error = check_http(members, http, replaces).err().map(|problem| format!("{problem:?}"));
+            assert_eq!(error.is_some(), expected.is_some(), "{http}: {error:?}");
+            assert!(error.unwrap_or_default().contains(expected.unwrap_or_default()), "{http}");
         }
     }
 
     #[test]
-    fn bodies_name_what_is_wrong_with_them() {
+    fn body_errors_name_the_problem() {
         let new = parse::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
         let expected = NewMember {
             name: "n4".to_owned(),

@@ -1,4 +1,4 @@
-//! `/v1/cluster`: every member as this node sees it, and what is below: the changes of the members, one resource a file.
+//! `/v1/cluster`: the status of every member as seen from this node. The submodules implement the membership changes, one resource per file.
 
 mod change;
 pub(crate) mod leader;
@@ -19,79 +19,79 @@ use utoipa::ToSchema;
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::no_query;
+use crate::http::request::parameters::reject_query;
 
-/// The cluster, as JSON.
+/// The status of the cluster.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Cluster {
-    /// 32 hexadecimal digits.
+    /// The cluster ID, as 32 hexadecimal digits.
     cluster_id: String,
-    /// The node that answers.
+    /// Name of the responding node.
     node: String,
-    /// Null while none is known, and always on a node that was removed.
+    /// The leader's name. Null if no leader is known, and always null on a removed node.
     leader: Option<String>,
     term: u64,
     /// Log index of the last entry that this node applied.
     revision: u64,
     /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises it.
     level: u16,
-    /// Voters that must agree to a write.
+    /// Number of voters required to commit a write.
     quorum: usize,
-    /// Voters that may fail, beside those that this node does not reach, before writes stop.
+    /// Number of additional voter failures that the cluster can tolerate before writes become unavailable. Voters that this node cannot reach count as failed.
     failures_left: usize,
-    /// Whether a change of the voters has begun and is not done.
+    /// Whether a change to the set of voters is in progress.
     changing: bool,
-    /// Why the node that answers is no member any more; null while it is one. What it says of the others is old then.
+    /// The reason why the responding node is no longer a member, or null if it still is. If set, the information about other members is stale.
     removed: Option<String>,
     members: Vec<Member>,
 }
 
-/// One member. What only the member itself can say is null when it did not answer in time.
+/// The status of one member. Fields that only the member itself can report are null if it did not respond in time.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub(crate) struct Member {
     id: u64,
     name: String,
     /// `voter` or `learner`.
     role: &'static str,
-    /// What it is to be: a new member gets its vote once it has caught up.
+    /// The target role. A new member becomes a voter only after it has caught up.
     wanted_role: &'static str,
-    /// Whether its place is made and it has never been there.
+    /// Whether the member ID is reserved for a node that has not joined yet.
     awaited: bool,
-    /// The member whose place it takes once it has caught up.
+    /// The member that this one will replace once it has caught up.
     replaces: Option<String>,
     /// `leader`, `follower`, `candidate`, `learner`, `shutdown` or `unreachable`.
     state: String,
     peer: String,
     http: Option<String>,
     version: Option<String>,
-    /// The newest level that its program can do; null while that is not known.
+    /// The highest feature level that the member's binary supports, or null if unknown.
     level_max: Option<u16>,
     term: Option<u64>,
     last_log_index: Option<u64>,
     applied_index: Option<u64>,
-    /// Entries that the furthest member has and this one has not applied.
+    /// Number of entries by which this member's applied index trails the most advanced member's.
     lag: Option<u64>,
-    /// Milliseconds since it last answered the leader; only the leader knows.
+    /// Milliseconds since the member last responded to the leader. Only reported by the leader.
     last_contact_ms: Option<u64>,
     disk_free_bytes: Option<u64>,
     data_bytes: Option<u64>,
     keys: Option<u64>,
-    /// 16 hexadecimal digits; equal on members with the same `applied_index`.
+    /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same `applied_index`.
     state_hash: Option<String>,
     error: Option<String>,
 }
 
 errors!(StatusErrors: InvalidParameter, NoLeader);
 
-/// The members as this node sees them
+/// Get the cluster status
 ///
-/// Asks every member at once; takes at most half a second.
+/// Returns the members as seen from this node. Queries all members concurrently and takes at most half a second.
 #[utoipa::path(
     get, path = "/v1/cluster", tag = "cluster", operation_id = "cluster_status",
-    responses((status = 200, description = "The cluster", body = Cluster), StatusErrors),
+    responses((status = 200, description = "The cluster status", body = Cluster), StatusErrors),
 )]
 pub(crate) async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluster>, Problem> {
-    no_query(&uri)?;
+    reject_query(&uri)?;
     let store = app.store().await?;
     let ClusterStatus { node, level, is_changing, members: reports } = store.cluster().await;
     let voters = reports.iter().filter(|member| member.voter);
@@ -99,7 +99,7 @@ pub(crate) async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json
     let quorum = quorum(voters.count());
     let names: BTreeMap<u64, String> =
         reports.iter().map(|member| (member.id, member.member.name.clone())).collect();
-    let furthest = reports
+    let highest_applied = reports
         .iter()
         .filter_map(|member| member.report.as_ref().ok())
         .map(|report| report.applied_index)
@@ -115,11 +115,11 @@ pub(crate) async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json
         failures_left: reachable.saturating_sub(quorum),
         changing: is_changing,
         removed: node.removed,
-        members: reports.into_iter().map(|report| member(report, furthest, &names)).collect(),
+        members: reports.into_iter().map(|report| to_member_json(report, highest_applied, &names)).collect(),
     }))
 }
 
-fn member(status: MemberStatus, furthest: Option<u64>, names: &BTreeMap<u64, String>) -> Member {
+fn to_member_json(status: MemberStatus, highest_applied: Option<u64>, names: &BTreeMap<u64, String>) -> Member {
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
     let base = Member {
         id: status.id,
@@ -129,7 +129,7 @@ fn member(status: MemberStatus, furthest: Option<u64>, names: &BTreeMap<u64, Str
             Role::Voter => "voter",
             Role::Learner => "learner",
         },
-        awaited: status.member.awaited,
+        awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
         level_max: status.level_max,
         peer: status.member.peer,
@@ -141,7 +141,7 @@ fn member(status: MemberStatus, furthest: Option<u64>, names: &BTreeMap<u64, Str
     match status.report {
         Err(error) => Member { state: "unreachable".to_owned(), error: Some(error), ..base },
         Ok(report) => Member {
-            lag: furthest.map(|furthest| furthest.saturating_sub(report.applied_index)),
+            lag: highest_applied.map(|highest_applied| highest_applied.saturating_sub(report.applied_index)),
             state: report.state,
             http: Some(report.http),
             version: Some(report.version),

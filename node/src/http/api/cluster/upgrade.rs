@@ -1,9 +1,9 @@
-//! `/v1/cluster/upgrade`: the cluster uses what all its members know.
+//! `/v1/cluster/upgrade`: raises the cluster's feature level.
 
 use axum::http::Uri;
 use hearth_raft::MemberChange;
 
-use crate::http::api::cluster::change::{Answer, ChangeQuery, change};
+use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
@@ -11,14 +11,14 @@ use crate::http::request::caller::Caller;
 errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnreachable, ChangeUnderway, LevelTooLow,
     NoLeader, NoQuorum, OutcomeUnknown);
 
-/// Raise the cluster's level
+/// Raise the cluster's feature level
 ///
-/// To what every member knows. The release before cannot be used any more after that.
+/// Raises it to the highest level that every member supports. Afterwards, members can no longer be downgraded to the previous release.
 #[utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),
-    responses((status = 200, description = "The level is raised", body = Answer), UpgradeErrors),
+    responses((status = 200, description = "The feature level was raised", body = ChangeResponse), UpgradeErrors),
 )]
-pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<Answer, Problem> {
-    change(&caller, &uri, MemberChange::Upgrade).await
+pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+    execute_change(&caller, &uri, MemberChange::Upgrade).await
 }

@@ -1,4 +1,4 @@
-//! What the kernel says of this machine, this process and the disk. Blocks.
+//! Collects diagnostics about the machine, the process and the disk. These functions block.
 
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -8,35 +8,35 @@ use std::path::Path;
 use crate::sys;
 
 /// Maximum number of bytes reported from each of [`sys::DIAGNOSTIC_FILES`].
-const FACT_BYTES_MAX: u64 = 16 * 1024;
-/// Files of the data directory that are told.
+const FILE_BYTES_MAX: u64 = 16 * 1024;
+/// Maximum number of data directory entries to list.
 const FILES_MAX: usize = 1000;
 
-/// Kernel, memory, load, limits: the text of each file under its name.
-pub(super) fn facts() -> String {
+/// Returns kernel, memory, load and limit information, with the contents of each file under its name.
+pub(super) fn system_report() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let mut out = format!("cores: {cores}\n");
     for path in sys::DIAGNOSTIC_FILES {
-        let told = read(path).unwrap_or_else(|error| format!("{error}\n"));
+        let contents = read(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a string does not fail.
-        let _ = write!(out, "\n== {path}\n{told}");
+        let _ = write!(out, "\n== {path}\n{contents}");
     }
     out
 }
 
 fn read(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(FACT_BYTES_MAX).read_to_end(&mut bytes)?;
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Room on the disk of `data_dir`, its file system, and every file in it with its size.
-pub(super) fn disk(data_dir: &Path) -> String {
+/// Returns the capacity, free space and file system of `data_dir`, and lists its files with their sizes.
+pub(super) fn disk_report(data_dir: &Path) -> String {
     let mut out = format!("data_dir: {}\n", data_dir.display());
     let _ = match rustix::fs::statvfs(data_dir) {
         Ok(disk) => writeln!(
             out,
-            "bytes: {} in all, {} free\ninodes: {} in all, {} free",
+            "bytes: {} total, {} free\ninodes: {} total, {} free",
             disk.f_blocks.saturating_mul(disk.f_frsize),
             disk.f_bavail.saturating_mul(disk.f_frsize),
             disk.f_files,
@@ -48,15 +48,15 @@ pub(super) fn disk(data_dir: &Path) -> String {
     let mount = sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
     let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
-    let mut left = FILES_MAX;
-    list(data_dir, &mut left, &mut out);
-    if left == 0 {
+    let mut remaining = FILES_MAX;
+    list(data_dir, &mut remaining, &mut out);
+    if remaining == 0 {
         let _ = writeln!(out, "… more than {FILES_MAX}");
     }
     out
 }
 
-fn list(directory: &Path, left: &mut usize, out: &mut String) {
+fn list(directory: &Path, remaining: &mut usize, out: &mut String) {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) => {
@@ -68,16 +68,16 @@ fn list(directory: &Path, left: &mut usize, out: &mut String) {
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort_unstable();
     for path in paths {
-        if *left == 0 {
+        if *remaining == 0 {
             return;
         }
-        *left -= 1;
+        *remaining -= 1;
         match path.symlink_metadata() {
-            Ok(found) if found.is_dir() => list(&path, left, out),
-            Ok(found) => {
-                let _ = writeln!(out, "{:>12} {}", found.len(), path.display());
+            Ok(metadata) if metadata.is_dir() => list(&path, remaining, out),
+            Ok(metadata) => {
+                let _ = writeln!(out, "{:>12} {}", metadata.len(), path.display());
             }
-            // Removed meanwhile.
+            // The file was removed concurrently.
             Err(_) => {}
         }
     }
@@ -88,15 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_and_files_are_told() {
-        let facts = facts();
+    fn reports_system_information_and_files() {
+        let facts = system_report();
         let expected =
             if cfg!(target_os = "linux") { "== /proc/meminfo\nMemTotal:" } else { "ProductVersion" };
         assert!(facts.contains(expected), "{facts}");
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("log")).unwrap();
         fs::write(directory.path().join("log/1"), "12345").unwrap();
-        let disk = disk(directory.path());
+        let disk = disk_report(directory.path());
         assert!(disk.contains(" free\ninodes: ") && disk.contains("\nmounted: /"), "{disk}");
         assert!(disk.ends_with(&format!("           5 {}/log/1\n", directory.path().display())), "{disk}");
     }

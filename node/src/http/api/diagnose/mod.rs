@@ -1,4 +1,4 @@
-//! `/v1/diagnose`: all that one member can say of itself, for whoever looks for a fault from afar.
+//! `/v1/diagnose`: collects the diagnostics of one member for remote troubleshooting.
 
 mod machine;
 
@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
-use hearth_monitoring::logs::recent::Wanted;
+use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -24,48 +24,46 @@ use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::Parameters;
 
-/// The topic under which members ask each other for a diagnosis.
+/// The topic of the peer RPC that requests a diagnosis.
 pub(crate) const TOPIC: &str = "diagnosis";
-/// How long a member may take to look at itself.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of log lines; with the rest it stays far below what one answer of a member may have.
+/// Maximum time for a member to collect its diagnostics.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the log lines. The whole diagnosis stays well below the size limit of a peer response.
 const LOGS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 
-/// What a member says of itself.
+/// The diagnostics of one member.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Diagnosis {
-    /// The member.
+    /// The name of the member.
     node: String,
-    /// Texts by file name: `node.json`, `cluster.json` (the cluster as this member sees it), `ready.txt`, `config.toml`
-    /// (without secrets), `metrics.txt`, `logs.ndjson`, `machine.txt` and `disk.txt`. A later version may add to them.
+    /// File contents by name: `node.json`, `cluster.json` (this member's view of the cluster), `ready.txt`, `config.toml` (without secrets), `metrics.txt`, `logs.ndjson`, `machine.txt` and `disk.txt`. Future versions may add files.
     files: BTreeMap<String, String>,
-    /// Why the member said nothing; null when it did.
+    /// The reason why the diagnostics could not be collected. Null on success.
     error: Option<String>,
 }
 
 /// Diagnose a member
 ///
-/// Status, configuration without secrets, metrics, the newest log lines, and what its machine and disk are like. Any node
-/// answers for any member: one that cannot be reached has an `error` in place of `files`.
+/// Returns the member's status, configuration without secrets, metrics, recent log lines, and machine and disk information. Any node can serve this for any member. If the member is unreachable, `error` is set and `files` is empty.
 #[utoipa::path(
     get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
-    params(("node" = Option<String>, Query, description = "The member, by name; without it, the node that answers")),
-    responses((status = 200, description = "What it says", body = Diagnosis), DiagnoseErrors),
+    params(("node" = Option<String>, Query, description = "The name of the member. Defaults to the node that receives the request")),
+    responses((status = 200, description = "The member's diagnostics", body = Diagnosis), DiagnoseErrors),
 )]
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let app = &caller.app;
-    let given = Parameters::of(&uri, &["node"])?;
-    let node = app.chosen_member(&given)?.unwrap_or_else(|| app.name.clone());
-    let _place = app.insight.enter()?;
+    let params = Parameters::parse(&uri, &["node"])?;
+    let node = app.selected_member(&params)?.unwrap_or_else(|| app.name.clone());
+    let _permit = app.diagnostics.enter()?;
     let reservation = app.diagnostic_buffers.reserve(caller.name(), 2 * LOGS_BYTES_MAX).await?;
-    let answer = match node == app.name {
-        true => answer(app).await,
-        false => app.ask_member(&node, TOPIC, Bytes::new(), ANSWER_TIMEOUT).await,
+    let response = match node == app.name {
+        true => collect_local(app).await,
+        false => app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
     };
-    let files = answer.and_then(|answer| {
-        serde_json::from_slice(&answer).map_err(|error| format!("its answer makes no sense: {error}"))
+    let files = response.and_then(|response| {
+        serde_json::from_slice(&response).map_err(|error| format!("the member sent an invalid response: {error}"))
     });
     let diagnosis = match files {
         Ok(files) => Diagnosis { node, files, error: None },
@@ -74,17 +72,17 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
     reservation.into_response(&diagnosis, Format::Json)
 }
 
-/// This node's files, as members give them to each other: a JSON object of texts by name.
-pub(crate) async fn answer(app: &Arc<App>) -> Result<Bytes, String> {
+/// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps file names to contents.
+pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
     let uri = Uri::from_static("/v1/cluster");
     let cluster = match cluster::status(State(Arc::clone(app)), uri).await {
         Ok(Json(cluster)) => pretty(&cluster),
-        Err(problem) => problem.json(""),
+        Err(problem) => problem.to_json(""),
     };
-    let data_dir = app.insight.data_dir.clone();
-    let looked = tokio::task::spawn_blocking(move || (machine::facts(), machine::disk(&data_dir)));
-    let (machine, disk) = looked.await.map_err(|error| error.to_string())?;
-    let newest = Wanted {
+    let data_dir = app.diagnostics.data_dir.clone();
+    let reports = tokio::task::spawn_blocking(move || (machine::system_report(), machine::disk_report(&data_dir)));
+    let (machine, disk) = reports.await.map_err(|error| error.to_string())?;
+    let newest = LogQuery {
         after: None,
         level: tracing::Level::TRACE,
         since: None,
@@ -93,21 +91,21 @@ pub(crate) async fn answer(app: &Arc<App>) -> Result<Bytes, String> {
         bytes_max: LOGS_BYTES_MAX,
     };
     let files = BTreeMap::from([
-        ("node.json", node(app)),
+        ("node.json", node_json(app)),
         ("cluster.json", cluster),
         ("ready.txt", health::readiness(app).await),
-        ("config.toml", app.insight.config.clone()),
-        ("metrics.txt", metrics::all(app).unwrap_or_else(|error| error.to_string())),
-        ("logs.ndjson", app.insight.recent.select(&newest).lines),
+        ("config.toml", app.diagnostics.config.clone()),
+        ("metrics.txt", metrics::encode_all(app).unwrap_or_else(|error| error.to_string())),
+        ("logs.ndjson", app.diagnostics.recent_logs.select(&newest).lines),
         ("machine.txt", machine),
         ("disk.txt", disk),
     ]);
     serde_json::to_vec(&files).map(Into::into).map_err(|error| error.to_string())
 }
 
-/// Who this is and how it stands.
+/// The identity and status of this node.
 #[derive(Serialize)]
-struct Node<'a> {
+struct NodeSummary<'a> {
     name: &'a str,
     version: &'a str,
     running_seconds: u64,
@@ -119,14 +117,14 @@ struct Node<'a> {
     revision: Option<u64>,
 }
 
-fn node(app: &App) -> String {
+fn node_json(app: &App) -> String {
     let store = app.store.get();
     let status = store.map(|store| store.status());
-    pretty(&Node {
+    pretty(&NodeSummary {
         name: &app.name,
         version: env!("CARGO_PKG_VERSION"),
-        running_seconds: app.insight.begun.elapsed().as_secs(),
-        data_dir: &app.insight.data_dir,
+        running_seconds: app.diagnostics.started.elapsed().as_secs(),
+        data_dir: &app.diagnostics.data_dir,
         cluster_id: store.map(|store| format!("{:032x}", store.identity().cluster_id)),
         node_id: store.map(|store| store.identity().node_id),
         term: status.as_ref().map(|status| status.term),
@@ -135,7 +133,7 @@ fn node(app: &App) -> String {
     })
 }
 
-/// For people, or what is wrong with it.
+/// Formats `value` as indented JSON, or returns the serialization error as text.
 fn pretty(value: &impl Serialize) -> String {
     serde_json::to_string_pretty(value).unwrap_or_else(|error| error.to_string()) + "\n"
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_raft::{Op, Reply, Store, Watched, WriteError, Written, lock_entry_key};
+use hearth_raft::{Op, Reply, Store, WatchOutcome, WriteError, CommittedWrite, lock_entry_key};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -43,28 +43,28 @@ pub(super) struct Ticket {
 }
 
 /// The ticket of a granted lock, or the error response.
-type Acquired = Result<Ticket, Problem>;
+type AcquireResult = Result<Ticket, Problem>;
 
 /// Acquires a lock, waiting for up to `request.wait`.
-pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: AcquireRequest) -> Acquired {
+pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: AcquireRequest) -> AcquireResult {
     let waiter = Waiter { deadline: Instant::now() + request.wait, caller, request };
     if waiter.request.wait.is_zero() {
         return match waiter.enqueue(options).await? {
             (ticket, true) => Ok(ticket),
             (_, false) => Err(Problem::new(
                 Code::LockTaken,
-                "lock: others hold it; the session's earlier queue entry is kept",
+                "lock: held by another session; this session's earlier queue entry is kept",
             )),
         };
     }
-    // The client may have repeated the request elsewhere, and been told that its wait was cancelled.
+    // The client may have retried the request on another node, and been told that its wait was cancelled.
     if options.sent.elapsed() > waiter.request.wait + ABANDONED_AFTER {
         return Err(Problem::new(
             Code::NoLeader,
-            "this node was paused for longer than the wait. Repeat the request",
+            "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter.caller.app.streams.enter(waiter.caller.name())?;
+    let permit = waiter.caller.app.streams.acquire(waiter.caller.name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to cancel the wait.
     tokio::spawn(async move {
@@ -82,7 +82,7 @@ struct Waiter {
 
 impl Waiter {
     /// Waits and responds. Sending fails only if the client has disconnected.
-    async fn run(&self, options: WriteOptions, mut respond: oneshot::Sender<Acquired>) {
+    async fn run(&self, options: WriteOptions, mut respond: oneshot::Sender<AcquireResult>) {
         // Retries under an idempotency key share this wait, so a broken connection must not cancel it.
         let may_be_retried = options.key.is_some();
         let enqueued = async { Ok((self.caller.store().await?, self.enqueue(options).await?)) };
@@ -91,8 +91,8 @@ impl Waiter {
             decided => return drop(respond.send(decided.map(|(_, (ticket, _))| ticket))),
         };
         let unauthorized = tokio::select! {
-            decided = self.decision(store, ticket) => return drop(respond.send(decided)),
-            problem = self.revocation() => Some(problem),
+            decided = self.wait_for_decision(store, ticket) => return drop(respond.send(decided)),
+            problem = self.wait_for_revocation() => Some(problem),
             () = sleep_until(self.deadline) => None,
             () = respond.closed(), if !may_be_retried => None,
         };
@@ -102,10 +102,10 @@ impl Waiter {
 
         let mut cancelled = self.cancel(store, ticket).await;
         drop(respond.send(match &cancelled {
-            Ok(Written { reply: Reply::Lock { token, granted: true }, revision, .. }) => {
+            Ok(CommittedWrite { reply: Reply::Lock { token, granted: true }, revision, .. }) => {
                 Ok(Ticket { token: *token, revision: *revision })
             }
-            Ok(Written { reply: Reply::Lock { .. }, .. }) => {
+            Ok(CommittedWrite { reply: Reply::Lock { .. }, .. }) => {
                 Err(interrupted("a later request of the session has taken over the wait"))
             }
             Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timed_out("the wait was cancelled"))),
@@ -131,7 +131,7 @@ impl Waiter {
             value: value.clone(),
             wait: !wait.is_zero(),
         };
-        let (Written { reply, revision, replayed }, _) = options.write(&self.caller, &op).await?;
+        let (CommittedWrite { reply, revision, replayed }, _) = options.write(&self.caller, &op).await?;
         match reply {
             // The lock may have been released since the cached reply.
             Reply::Lock { token, .. } if replayed => {
@@ -142,18 +142,18 @@ impl Waiter {
                 Ok((Ticket { token, revision }, granted))
             }
             Reply::Lock { token, granted } => Ok((Ticket { token, revision }, granted)),
-            Reply::SessionRefused(refusal) => Err(session::refusal(session, refusal)),
-            _ => Err(Problem::unexpected()),
+            Reply::SessionFailed(rejection) => Err(session::rejection_problem(session, rejection)),
+            _ => Err(Problem::unexpected_response()),
         }
     }
 
-    /// Waits until the entry is granted or removed, or until this node can no longer tell.
-    async fn decision(&self, store: &Store, Ticket { token, .. }: Ticket) -> Acquired {
+    /// Waits until the entry is granted or removed, or until this node can no longer observe it.
+    async fn wait_for_decision(&self, store: &Store, Ticket { token, .. }: Ticket) -> AcquireResult {
         let AcquireRequest { ref lock, session, .. } = self.request;
         loop {
             let watcher = store.watch(&lock_entry_key(lock, token), None).await;
             let mut watcher = watcher.map_err(|error| interrupted(&error.to_string()))?;
-            if store.own_view().holds_lock(lock, token) != Some(false) {
+            if store.unchecked_view().holds_lock(lock, token) != Some(false) {
                 // The local state may be stale. Waiters are bounded as streams, not by the read budget.
                 let view =
                     store.linearizable_view().await.map_err(|error| interrupted(&error.to_string()))?;
@@ -164,20 +164,20 @@ impl Waiter {
                         self.caller.revalidate()?;
                         return Err(view
                             .session(session)
-                            .map_or_else(|| session::not_found(session), |_| lost(session)));
+                            .map_or_else(|| session::not_found(session), |_| lock_lost(session)));
                     }
                 }
             }
             match watcher.changed().await {
-                Watched::Events | Watched::Overflow => {}
-                Watched::Stopped => return Err(interrupted("this node is stopping or out of service")),
-                Watched::Stale => return Err(interrupted("this node cannot confirm that it is current")),
+                WatchOutcome::Events | WatchOutcome::Overflow => {}
+                WatchOutcome::Stopped => return Err(interrupted("this node is stopping or quarantined")),
+                WatchOutcome::Stale => return Err(interrupted("this node cannot confirm that it is up to date")),
             }
         }
     }
 
     /// Waits until the client's credentials become invalid.
-    async fn revocation(&self) -> Problem {
+    async fn wait_for_revocation(&self) -> Problem {
         loop {
             sleep(REVALIDATION_INTERVAL).await;
             if let Err(problem) = self.caller.revalidate() {
@@ -187,7 +187,7 @@ impl Waiter {
     }
 
     /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation and under load.
-    async fn cancel(&self, store: &Store, ticket: Ticket) -> Result<Written, WriteError> {
+    async fn cancel(&self, store: &Store, ticket: Ticket) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);
         store.write(&Op::CancelWait { lock, session, revision: ticket.revision }).await
     }
@@ -195,19 +195,19 @@ impl Waiter {
     fn timed_out(&self, consequence: &str) -> Problem {
         Problem::new(
             Code::LockTaken,
-            format!("lock: others held it for {:?}; {consequence}", self.request.wait),
+            format!("lock: still held by another session after {:?}; {consequence}", self.request.wait),
         )
     }
 }
 
 fn interrupted(reason: &str) -> Problem {
     let detail = format!(
-        "{reason}. The session may still get the lock: repeat the request on any node, or release the lock"
+        "{reason}. The session may still acquire the lock: retry the request on any node, or release the lock"
     );
     Problem::new(Code::WaitInterrupted, detail)
 }
 
 /// Returns the error for a session without a queue entry.
-pub(super) fn lost(session: u64) -> Problem {
-    Problem::new(Code::LockLost, format!("session: {session} neither holds the lock nor waits for it"))
+pub(super) fn lock_lost(session: u64) -> Problem {
+    Problem::new(Code::LockLost, format!("session: {session} is neither holding nor waiting for the lock"))
 }

@@ -1,4 +1,4 @@
-//! `/v1/elections/{name}`: locks whose holder says something, such as where it is.
+//! `/v1/elections/{name}`: leader election, implemented as a lock whose holder publishes a value such as its address.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,131 +10,129 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
-use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, Watched, Watcher, lock_prefix};
+use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::http::answer::{X_ACCEL_BUFFERING, data_headers, json_string_bytes};
 use crate::http::api::kv::TimeToLive;
-use crate::http::api::locks::{Held, LeaveErrors, LeaveQuery, TakeErrors, request_lock};
+use crate::http::api::locks::{AcquiredLock, LeaveErrors, ReleaseQuery, TakeErrors, request_lock};
 use crate::http::app::App;
-use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, Place};
+use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{Received, receive};
+use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::Parameters;
 use crate::http::request::write::WriteHeaders;
 use crate::http::request::{RequestHead, path};
 
-/// How long a browser waits before it opens a stream that broke off again.
+/// Delay before a browser reconnects a broken event stream.
 const RETRY_MS: u32 = 1000;
 
 errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLeader);
 
-/// The query of who wants to lead.
+/// The query parameters of a campaign request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct CampaignQuery {
-    /// The session that is to lead, with which it ends.
+    /// The session that campaigns. Its leadership ends when the session ends.
     #[param(minimum = 1)]
     session: u64,
-    /// Like `30s`, up to 1 hour: waits so long, behind all who came before. Without it, the answer comes at once.
+    /// Maximum time to wait for leadership, up to 1 hour, such as `30s`. Candidates are served in order of arrival. If omitted, the request returns immediately.
     #[param(inline, value_type = Option<TimeToLive>)]
     wait: Option<String>,
-    /// Whether the place among those who wait is kept when that time is over: for who asks again.
+    /// Whether to keep the queue entry when the wait times out, so that a retry keeps its position.
     #[param(default = false)]
     keep: Option<bool>,
 }
 
-/// The query of who wants to know who leads.
+/// The query parameters of a request for the current leader.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct WatchQuery {
-    /// Whether to go on telling: as server-sent events, `leader` with the same fields each time that there is another one or
-    /// another value, and `vacant` when nobody leads.
+    /// Whether to stream changes as server-sent events. A `leader` event with the same fields is sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
     #[param(default = false)]
     watch: Option<bool>,
 }
 
-/// Who leads.
+/// The current leader of an election.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct Leader {
     name: String,
     session: u64,
-    /// Grows from leader to leader. For `If-Fence: name/token`.
+    /// The fencing token, which increases with each new leader. Use it in `If-Fence: name/token`.
     #[schema(minimum = 1)]
     token: u64,
-    /// What it says; empty when it says nothing.
+    /// The value that the leader published. Empty if there is none.
     value: String,
 }
 
-/// Stand for election
+/// Campaign for leadership
 ///
-/// The body is what the session announces when it leads: up to 4,096 bytes of text, such as its address. Who leads may send
-/// another one. Everything else is as for a lock: who leads the election `jobs` holds the lock `jobs`.
+/// The body is the value that the session publishes once it is leader: up to 4,096 bytes of text, such as its address. The leader can update the value by sending the request again. In all other respects an election is a lock: the leader of the election `jobs` holds the lock `jobs`.
 #[utoipa::path(
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
+        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
         CampaignQuery, WriteHeaders,
     ),
-    request_body(content = String, content_type = "text/plain", description = "What to announce; may be empty"),
-    responses((status = 200, description = "The session leads", body = Held), TakeErrors),
+    request_body(content = String, content_type = "text/plain", description = "The value to publish. May be empty"),
+    responses((status = 200, description = "The session is the leader", body = AcquiredLock), TakeErrors),
 )]
 pub(crate) async fn put(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
-    let given = Parameters::of(&head.uri, &["session", "wait", "keep"])?;
-    let Received { bytes, reservation } =
+    let params = Parameters::parse(&head.uri, &["session", "wait", "keep"])?;
+    let ReceivedBody { bytes, reservation } =
         receive(&caller, "value", &head.headers, body, LOCK_VALUE_BYTES_MAX).await?;
-    // As long as the value is, the places are small; a wait is bounded by itself.
+    // The value is small, and the number of waits is limited separately, so release the buffer reservation now.
     drop(reservation);
     if std::str::from_utf8(&bytes).is_err() {
-        return Err(Problem::new(Code::InvalidBody, "value: not UTF-8"));
+        return Err(Problem::new(Code::InvalidBody, "value: not valid UTF-8"));
     }
     let value = Bytes::copy_from_slice(&bytes);
-    request_lock(caller, &head, &given, 1, value).await
+    request_lock(caller, &head, &params, 1, value).await
 }
 
-/// Give up leading
+/// Resign from an election
 ///
-/// Or standing for election. The session lives on.
+/// Gives up leadership, or withdraws a pending campaign. The session stays open.
 #[utoipa::path(
     delete, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_resign",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
-        LeaveQuery, WriteHeaders,
+        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
+        ReleaseQuery, WriteHeaders,
     ),
-    responses((status = 204, description = "The session does not lead any more"), LeaveErrors),
+    responses((status = 204, description = "The session is no longer the leader or a candidate"), LeaveErrors),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     super::delete(caller, head).await
 }
 
-/// Show who leads
+/// Get the leader of an election
 #[utoipa::path(
     get, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_get",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded; slashes may stand as they are", min_length = 1, max_length = 256),
+        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
         WatchQuery,
     ),
     responses(
-        (status = 200, description = "Who leads", content((Leader = "application/json"), (String = "text/event-stream"))),
+        (status = 200, description = "The current leader", content((Leader = "application/json"), (String = "text/event-stream"))),
         GetErrors,
     ),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["watch"])?;
+    let params = Parameters::parse(&uri, &["watch"])?;
     let name = path::lock(&uri)?;
-    let place = given.flag("watch")?.then(|| caller.app.streams.enter(caller.name())).transpose()?;
+    let permit = params.flag("watch")?.then(|| caller.app.streams.acquire(caller.name())).transpose()?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let mut headers = data_headers(store, view.revision());
     let current = leader(&view, &name);
     drop(view);
-    let Some(place) = place else {
+    let Some(permit) = permit else {
         return match current {
             Some(leader) => {
                 let bytes = 128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
@@ -142,7 +140,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
                 Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
             }
             None => {
-                let problem = Problem::new(Code::NotElected, format!("name: nobody leads {name:?}"));
+                let problem = Problem::new(Code::NotElected, format!("name: election {name:?} has no leader"));
                 Err(problem.with_headers(headers))
             }
         };
@@ -155,7 +153,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         sent: None,
         watcher: Some(watcher),
         app: Arc::clone(&caller.app),
-        _place: place,
+        _permit: permit,
     };
     let events = stream::unfold(leaders, |mut leaders| async {
         Some((Ok::<_, Infallible>(leaders.next().await?), leaders))
@@ -177,7 +175,7 @@ struct LeaderStream {
     /// `None` after the last event.
     watcher: Option<Watcher>,
     app: Arc<App>,
-    _place: Place,
+    _permit: StreamPermit,
 }
 
 impl LeaderStream {
@@ -188,18 +186,18 @@ impl LeaderStream {
         let mut watcher = self.watcher.take()?;
         let heartbeat = tokio::time::Instant::now() + app.streams.heartbeat_interval();
         let text = loop {
-            if let Some(event) = self.event(&store.own_view()) {
+            if let Some(event) = self.event(&store.unchecked_view()) {
                 break event;
             }
             match tokio::time::timeout_at(heartbeat, watcher.changed()).await {
                 Err(_) => break ": heartbeat\n\n".to_owned(),
-                Ok(Watched::Events) => {}
+                Ok(WatchOutcome::Events) => {}
                 // Only the current leader matters, so missed events do not.
-                Ok(Watched::Overflow) => match store.watch(&lock_prefix(&self.name), None).await {
+                Ok(WatchOutcome::Overflow) => match store.watch(&lock_prefix(&self.name), None).await {
                     Ok(new) => watcher = new,
                     Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
                 },
-                Ok(Watched::Stopped | Watched::Stale) => return Some(INTERRUPTED_EVENT.to_owned()),
+                Ok(WatchOutcome::Stopped | WatchOutcome::Stale) => return Some(INTERRUPTED_EVENT.to_owned()),
             }
         };
         self.watcher = Some(watcher);
@@ -215,7 +213,7 @@ impl LeaderStream {
             Some(_) => String::new(),
         };
         let (event, data) = match self.sent.insert(current) {
-            // Strings and numbers always have a JSON form.
+            // Serializing strings and numbers cannot fail.
             Some(leader) => ("leader", serde_json::to_string(leader).unwrap_or_default()),
             None => ("vacant", "{}".to_owned()),
         };

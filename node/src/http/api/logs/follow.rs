@@ -1,17 +1,14 @@
-//! The lines of several members as one stream.
+//! Merges the logs of several members into one stream.
 //!
-//! There is no queue: hyper asks for the next piece when the client has taken what was before, and only then the members
-//! are asked. A client that is slower than the logs grow loses lines, and is told how many.
+//! There is no queue. hyper polls for the next chunk once the client has consumed the previous one, and only then are the members queried. A client that reads more slowly than the logs grow loses lines, and is told how many.
 //!
-//! **Order.** Members are asked at the same time and answer one after the other, so that one may give a line that is newer
-//! than what another gives only when it is asked again. Lines that were logged after the question wait for the next piece:
-//! then they are in the order of time, as far as the members' clocks agree.
+//! **Ordering.** Members are queried concurrently but respond at different times, so one member may return a line that is newer than a line which another returns only in the next poll. Lines logged after a poll started are therefore deferred to the next chunk. This keeps the stream in time order, as far as the members' clocks agree.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use hearth_monitoring::logs::recent::{Position, Selected, timestamp};
+use hearth_monitoring::logs::recent::{LogPosition, LogSelection, timestamp};
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -19,65 +16,65 @@ use tokio::time::Instant;
 use crate::http::api::logs::question::{self, Filter};
 use crate::http::app::App;
 
-/// How often members are asked for new lines.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member may take to answer; the others' lines wait for it.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long one that did not answer is left alone while the others are followed.
-const SILENT_PAUSE: Duration = Duration::from_secs(5);
-/// Lines of one member in one piece of a stream that is followed.
-const PIECE_LINES_MAX: usize = 10_000;
+/// Interval at which members are polled for new lines.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a member's response. The other members' lines are delayed until then.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an unreachable member is skipped while following.
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum number of lines per member in one chunk while following.
+const CHUNK_LINES_MAX: usize = 10_000;
 
-/// The time as lines have it.
+/// Returns the current time in the format of log timestamps.
 fn now() -> String {
     humantime::format_rfc3339_micros(SystemTime::now()).to_string()
 }
 
-/// Where a stream ends.
+/// Determines when a stream ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
-    /// With the newest line that there is.
+pub(super) enum StreamMode {
+    /// Ends after the newest existing line.
     UntilNow,
-    /// With the client, or the node.
+    /// Continues until the client disconnects or the node stops.
     Follow,
 }
 
-/// Reads the logs of all members, or of one.
-pub(super) struct Reader {
+/// Reads the logs of all members, or of a single member.
+pub(super) struct LogReader {
     app: Arc<App>,
-    _place: OwnedSemaphorePermit,
-    /// The one member that is wanted.
+    _permit: OwnedSemaphorePermit,
+    /// The only member to read, if any.
     only: Option<String>,
     filter: Filter,
-    /// Lines of the first piece.
+    /// Maximum number of lines in the first chunk.
     limit: usize,
-    extent: Extent,
-    sources: Vec<Source>,
-    /// Lines that wait for the next piece.
-    held: Vec<String>,
-    /// When the last piece was made; `None` before the first one.
-    told: Option<Instant>,
+    mode: StreamMode,
+    sources: Vec<MemberLog>,
+    /// Lines deferred to the next chunk.
+    deferred: Vec<String>,
+    /// Time at which the last chunk was produced, or `None` before the first.
+    last_sent: Option<Instant>,
 }
 
-/// The log of one member.
-struct Source {
+/// The read state of one member's log.
+struct MemberLog {
     name: String,
-    /// How far it was read.
-    position: Option<Position>,
-    /// When it did not answer, if that was the last time.
-    silent_at: Option<Instant>,
+    /// The position up to which the log has been read.
+    position: Option<LogPosition>,
+    /// Time of the last poll, if that poll failed.
+    failed_at: Option<Instant>,
 }
 
-/// What is new in the log of one member.
+/// The result of polling one member.
 #[derive(Default)]
-struct News {
-    /// Each with its line end.
+struct PollResult {
+    /// The new lines, each terminated by a newline.
     lines: String,
-    /// What is to be said about them, in the same form.
+    /// Notices about this member's log, formatted as log lines.
     notices: Vec<String>,
 }
 
-/// A line about the logs, in the form of a line of the logs.
+/// A synthetic log line that reports the state of a member's log.
 #[derive(Serialize)]
 struct Notice<'a> {
     timestamp: String,
@@ -91,70 +88,70 @@ struct Notice<'a> {
     missed: Option<u64>,
 }
 
-impl Reader {
+impl LogReader {
     pub(super) fn new(
         app: Arc<App>,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         only: Option<String>,
         filter: Filter,
         limit: usize,
-        extent: Extent,
+        mode: StreamMode,
     ) -> Self {
         Self {
             app,
-            _place: place,
+            _permit: permit,
             only,
             filter,
             limit,
-            extent,
+            mode,
             sources: Vec::new(),
-            held: Vec::new(),
-            told: None,
+            deferred: Vec::new(),
+            last_sent: None,
         }
     }
 
-    /// The next lines; `None` when there will be no more.
+    /// Returns the next chunk of lines, or `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Option<String> {
-        let Some(told) = self.told else {
-            let piece = self.read(self.limit, self.limit).await;
-            self.told = Some(Instant::now());
-            return Some(piece);
+        let Some(last_sent) = self.last_sent else {
+            let chunk = self.read(self.limit, self.limit).await;
+            self.last_sent = Some(Instant::now());
+            return Some(chunk);
         };
-        while self.extent == Extent::Follow && !self.app.is_stopping() {
-            tokio::time::sleep(INTERVAL).await;
-            let mut piece = self.read(PIECE_LINES_MAX, usize::MAX).await;
-            if piece.is_empty() && told.elapsed() >= self.app.streams.heartbeat_interval() {
-                piece.push('\n');
+        while self.mode == StreamMode::Follow && !self.app.is_stopping() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let mut chunk = self.read(CHUNK_LINES_MAX, usize::MAX).await;
+            if chunk.is_empty() && last_sent.elapsed() >= self.app.streams.heartbeat_interval() {
+                chunk.push('\n');
             }
-            if !piece.is_empty() {
-                self.told = Some(Instant::now());
-                return Some(piece);
+            if !chunk.is_empty() {
+                self.last_sent = Some(Instant::now());
+                return Some(chunk);
             }
         }
         None
     }
 
-    /// What is new, by time: at most `each_max` lines of a member, and the newest `all_max` of all.
+    /// Returns the new lines in time order: at most `each_max` per member, and the newest `all_max` overall.
     async fn read(&mut self, each_max: usize, all_max: usize) -> String {
-        self.look_for_members();
-        let asked_at = now();
+        self.refresh_members();
+        let polled_at = now();
         let (app, filter) = (&self.app, &self.filter);
         let reads = self.sources.iter_mut().map(|source| source.read(app, filter, each_max));
-        let news = join_all(reads).await;
-        let lines = news.iter().flat_map(|news| news.lines.split_inclusive('\n')).map(str::to_owned);
-        let is_due = |line: &String| self.extent == Extent::UntilNow || timestamp(line) < asked_at.as_str();
+        let results = join_all(reads).await;
+        let lines = results.iter().flat_map(|results| results.lines.split_inclusive('\n')).map(str::to_owned);
+        let is_due = |line: &String| self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str();
         let (mut due, later): (Vec<String>, Vec<String>) = lines.partition(is_due);
-        due.extend(std::mem::replace(&mut self.held, later));
+        due.extend(std::mem::replace(&mut self.deferred, later));
         // Stable: lines of one member stay in their order.
-        due.sort_by(|one, other| timestamp(one).cmp(timestamp(other)));
+        due.sort_by(|left, right| timestamp(left).cmp(timestamp(right)));
         due.drain(..due.len().saturating_sub(all_max));
-        // These are told in any case, and are newer.
-        due.extend(news.into_iter().flat_map(|news| news.notices));
+        // Notices are exempt from the limit, and are newer than all other lines.
+        due.extend(results.into_iter().flat_map(|results| results.notices));
         due.concat()
     }
 
-    /// Members come and go while their logs are followed.
-    fn look_for_members(&mut self) {
+    /// Updates the sources, because the membership can change while logs are followed.
+    fn refresh_members(&mut self) {
         let names = match &self.only {
             Some(name) => vec![name.clone()],
             None => self.app.member_names(),
@@ -162,47 +159,47 @@ impl Reader {
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {
             if !self.sources.iter().any(|source| source.name == name) {
-                self.sources.push(Source { name, position: None, silent_at: None });
+                self.sources.push(MemberLog { name, position: None, failed_at: None });
             }
         }
     }
 }
 
-impl Source {
-    async fn read(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> News {
-        if self.silent_at.is_some_and(|at| at.elapsed() < SILENT_PAUSE) {
-            return News::default();
+impl MemberLog {
+    async fn read(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> PollResult {
+        if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
+            return PollResult::default();
         }
-        let answer = async {
-            let question = question::question(filter, self.position, lines_max)?;
-            let answer = match self.name == app.name {
-                true => question::answer(&app.insight.recent, &question)?,
-                false => app.ask_member(&self.name, question::TOPIC, question, ANSWER_TIMEOUT).await?,
+        let response = async {
+            let request = question::encode_request(filter, self.position, lines_max)?;
+            let response = match self.name == app.name {
+                true => question::handle_request(&app.diagnostics.recent_logs, &request)?,
+                false => app.call_member(&self.name, question::TOPIC, request, RESPONSE_TIMEOUT).await?,
             };
-            question::read(&answer)
+            question::decode_response(&response)
         };
         let (node, mut notices) = (self.name.as_str(), Vec::new());
-        let lines = match answer.await {
-            Ok(Selected { lines, position, missed }) => {
+        let lines = match response.await {
+            Ok(LogSelection { lines, position, missed }) => {
                 self.position = Some(position);
-                if self.silent_at.take().is_some() {
-                    notices.push(Notice::new("INFO", node, "its lines come again".to_owned()));
+                if self.failed_at.take().is_some() {
+                    notices.push(Notice::new("INFO", node, "logs are available again".to_owned()));
                 }
                 if missed > 0 {
-                    let message = format!("{missed} lines came faster than they were read, and are gone");
+                    let message = format!("{missed} lines were dropped because they were logged faster than they were read");
                     notices.push(Notice { missed: Some(missed), ..Notice::new("WARN", node, message) });
                 }
                 lines
             }
             Err(reason) => {
-                if self.silent_at.replace(Instant::now()).is_none() {
-                    let message = format!("its lines are missing: {reason}");
+                if self.failed_at.replace(Instant::now()).is_none() {
+                    let message = format!("logs are unavailable: {reason}");
                     notices.push(Notice { unreachable: Some(reason), ..Notice::new("WARN", node, message) });
                 }
                 String::new()
             }
         };
-        News { lines, notices: notices.iter().map(Notice::line).collect() }
+        PollResult { lines, notices: notices.iter().map(Notice::line).collect() }
     }
 }
 
@@ -220,7 +217,7 @@ impl<'a> Notice<'a> {
     }
 
     fn line(&self) -> String {
-        // Texts and numbers always have a JSON form.
+        // Serializing strings and numbers cannot fail.
         serde_json::to_string(self).unwrap_or_default() + "\n"
     }
 }

@@ -1,16 +1,15 @@
-//! What one member is asked for, and what it answers, as they go between nodes: JSON, so that a later version can add to
-//! both. The answer is a line about itself, and the log lines behind it as they are.
+//! The request and response with which members fetch each other's log lines. Both use JSON so that later versions can add fields. A response is one header line followed by the log lines, verbatim.
 
 use bytes::Bytes;
-use hearth_monitoring::logs::recent::{Position, Recent, Selected, Wanted};
+use hearth_monitoring::logs::recent::{LogPosition, RecentLogs, LogSelection, LogQuery};
 use serde::{Deserialize, Serialize};
 
-/// The topic under which members ask each other for log lines.
+/// The topic of log requests between members.
 pub(crate) const TOPIC: &str = "logs";
-/// Bytes of lines in one answer.
-const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of the lines in one response.
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-/// How severe a line is.
+/// The severity of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Level {
@@ -22,9 +21,9 @@ pub(super) enum Level {
 }
 
 impl Level {
-    /// The level with this name.
-    pub(super) fn of(word: &str) -> Option<Self> {
-        Some(match word {
+    /// Parses a level name.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        Some(match name {
             "error" => Self::Error,
             "warn" => Self::Warn,
             "info" => Self::Info,
@@ -47,71 +46,71 @@ impl From<Level> for tracing::Level {
     }
 }
 
-/// Which lines a client wants.
+/// Selects the lines that a client wants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Filter {
     pub(super) level: Level,
-    /// Written as the lines have it.
+    /// Earliest timestamp, in the format of log timestamps.
     pub(super) since: Option<String>,
     pub(super) request_id: Option<String>,
 }
 
-/// What a member is asked.
+/// A request for a member's log lines.
 #[derive(Debug, Serialize, Deserialize)]
-struct Question {
+struct LogRequest {
     #[serde(flatten)]
     filter: Filter,
-    /// Behind which place: process, and number of the next line.
+    /// The position after which to read: the process ID and the number of the next line.
     after: Option<(u64, u64)>,
     lines_max: usize,
 }
 
-/// What an answer begins with.
+/// The first line of a response.
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct ResponseHeader {
     position: (u64, u64),
     missed: u64,
 }
 
-/// The question for lines behind `after`, or for the newest ones.
-pub(super) fn question(filter: &Filter, after: Option<Position>, lines_max: usize) -> Result<Bytes, String> {
-    let after = after.map(|Position { process, next }| (process, next));
-    let question = Question { filter: filter.clone(), after, lines_max };
-    serde_json::to_vec(&question).map(Into::into).map_err(|error| error.to_string())
+/// Encodes a request for the lines after `after`, or for the most recent lines.
+pub(super) fn encode_request(filter: &Filter, after: Option<LogPosition>, lines_max: usize) -> Result<Bytes, String> {
+    let after = after.map(|LogPosition { process, next }| (process, next));
+    let request = LogRequest { filter: filter.clone(), after, lines_max };
+    serde_json::to_vec(&request).map(Into::into).map_err(|error| error.to_string())
 }
 
-/// Answers a question with what is in `recent`.
+/// Handles a request with the lines in `recent`.
 ///
 /// # Errors
-/// What is wrong with the question.
-pub(crate) fn answer(recent: &Recent, question: &[u8]) -> Result<Bytes, String> {
-    let Question { filter, after, lines_max } =
-        serde_json::from_slice(question).map_err(|error| format!("a question for log lines: {error}"))?;
-    let Selected { lines, position, missed } = recent.select(&Wanted {
-        after: after.map(|(process, next)| Position { process, next }),
+/// Fails if the request is malformed.
+pub(crate) fn handle_request(recent: &RecentLogs, request: &[u8]) -> Result<Bytes, String> {
+    let LogRequest { filter, after, lines_max } =
+        serde_json::from_slice(request).map_err(|error| format!("invalid log request: {error}"))?;
+    let LogSelection { lines, position, missed } = recent.select(&LogQuery {
+        after: after.map(|(process, next)| LogPosition { process, next }),
         level: filter.level.into(),
         since: filter.since.as_deref(),
         request_id: filter.request_id.as_deref(),
         lines_max,
-        bytes_max: ANSWER_BYTES_MAX,
+        bytes_max: RESPONSE_BYTES_MAX,
     });
-    let head = Head { position: (position.process, position.next), missed };
-    let mut answer = serde_json::to_string(&head).map_err(|error| error.to_string())?;
-    answer.reserve(lines.len() + 1);
-    answer.push('\n');
-    answer.push_str(&lines);
-    Ok(answer.into())
+    let header = ResponseHeader { position: (position.process, position.next), missed };
+    let mut response = serde_json::to_string(&header).map_err(|error| error.to_string())?;
+    response.reserve(lines.len() + 1);
+    response.push('\n');
+    response.push_str(&lines);
+    Ok(response.into())
 }
 
-/// Reads an answer.
+/// Decodes a response.
 ///
 /// # Errors
-/// When it is none, as a phrase.
-pub(super) fn read(answer: &[u8]) -> Result<Selected, String> {
-    let wrong = |what: String| format!("its answer makes no sense: {what}");
-    let text = std::str::from_utf8(answer).map_err(|error| wrong(error.to_string()))?;
-    let (head, lines) = text.split_once('\n').ok_or_else(|| wrong("it has no line".to_owned()))?;
-    let Head { position: (process, next), missed } =
-        serde_json::from_str(head).map_err(|error| wrong(error.to_string()))?;
-    Ok(Selected { lines: lines.to_owned(), position: Position { process, next }, missed })
+/// Fails if the response is malformed.
+pub(super) fn decode_response(response: &[u8]) -> Result<LogSelection, String> {
+    let invalid = |reason: String| format!("invalid response: {reason}");
+    let text = std::str::from_utf8(response).map_err(|error| invalid(error.to_string()))?;
+    let (header, lines) = text.split_once('\n').ok_or_else(|| invalid("missing header line".to_owned()))?;
+    let ResponseHeader { position: (process, next), missed } =
+        serde_json::from_str(header).map_err(|error| invalid(error.to_string()))?;
+    Ok(LogSelection { lines: lines.to_owned(), position: LogPosition { process, next }, missed })
 }

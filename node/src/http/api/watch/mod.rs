@@ -1,9 +1,6 @@
-//! `/v1/watch?prefix=`: changes of keys as they happen, as server-sent events.
+//! `/v1/watch?prefix=`: streams key changes as server-sent events.
 //!
-//! A stream has no queue: it reads the store's history at the pace of its client, and ends with an
-//! `overflow` when that has passed over it. So what a client costs is bounded, and what it got is without
-//! gaps. Streams are not counted as requests at work ([`admission`](crate::http::app::admission)): they wait most of the
-//! time, and have a bound of their own, `watch.streams_max`.
+//! A stream has no queue. It reads the store's history at the client's pace, and ends with an `overflow` event if unread events are evicted. The cost of a client is therefore bounded, and the events that it receives have no gaps. Streams are mostly idle, so they do not count as in-flight requests ([`admission`](crate::http::app::admission)) and have their own limit, `watch.streams_max`.
 
 mod stream;
 
@@ -30,55 +27,49 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
 
-/// The query of a stream.
+/// The query parameters of a watch.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "says what is accepted; the parser refuses unknown and doubled parameters")]
+#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
 pub(crate) struct WatchQuery {
-    /// What the keys begin with, up to 1,024 bytes; without it, all keys.
+    /// Key prefix to watch, up to 1,024 bytes. If omitted, all keys are watched.
     #[param(max_length = 1024)]
     prefix: Option<String>,
-    /// A revision, or the id of an event, behind which the stream begins; without it, with what is written
-    /// from now on.
+    /// Revision or event ID after which the stream starts. If omitted, the stream starts with the next write.
     #[param(pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
     after: Option<String>,
-    /// Whether to give the values too.
+    /// Whether to include values in the events.
     #[param(default = true)]
     values: Option<bool>,
 }
 
-/// The header with which a stream is resumed.
+/// The header that resumes a stream.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "says what is accepted; hearth_raft parses it")]
+#[allow(dead_code, reason = "documents the header; hearth_raft parses it")]
 pub(crate) struct LastEventId {
-    /// The id that came last; goes before `after`. Any node takes it.
+    /// ID of the last event received. Takes precedence over `after` and is valid on any node.
     #[param(rename = "Last-Event-ID", pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
     last_event_id: Option<String>,
 }
 
 /// Watch keys
 ///
-/// A stream of server-sent events (`text/event-stream`), one for each change of the keys that begin with
-/// `prefix`, in the order of the log, none left out and none twice.
+/// Streams one server-sent event (`text/event-stream`) for each change to a key that starts with `prefix`. Events arrive in log order, without gaps or duplicates.
 ///
-/// - `put`: `{"key","revision","created_revision","created","content_type","size","expires_in_ms","value"}`,
-///   the value in base64; without `expires_in_ms` when the key stays, and with `session` when it goes away with one.
+/// - `put`: `{"key","revision","created_revision","created","content_type","size","expires_in_ms","value"}`. The value is base64-encoded. `expires_in_ms` is omitted if the key has no TTL, and `session` is added if the key is attached to a session.
 /// - `delete` and `expire`: `{"key","revision"}`.
-/// - `overflow`: `{"code","detail","resume_after"}`. The client was so slow that events are gone; the
-///   stream ends.
-/// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is current; the
-///   stream ends. Resume on another node.
+/// - `overflow`: `{"code","detail","resume_after"}`. The client was too slow, and events were evicted before it read them. The stream ends.
+/// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is up to date. The stream ends. Resume on another node.
 ///
-/// Each event has an `id`. A stream that broke off is resumed with it, on any node, in `Last-Event-ID` or as
-/// `after`. A quiet stream sends a comment and a new `id` every 15 seconds.
+/// Each event has an `id`. To resume an interrupted stream on any node, pass the last `id` in `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
 #[utoipa::path(
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
     params(WatchQuery, LastEventId),
     responses(
-        (status = 200, description = "The events; the revision is that behind which the stream begins",
+        (status = 200, description = "The event stream. It starts after the revision given in the response headers",
             body = String, content_type = "text/event-stream",
-            headers(("x-accel-buffering" = String, description = "`no`: proxies pass each event on at once"))),
+            headers(("x-accel-buffering" = String, description = "`no`: tells proxies to forward each event immediately"))),
         WatchErrors,
     ),
 )]
@@ -86,11 +77,11 @@ pub(crate) async fn watch(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
-    let given = Parameters::of(&uri, &["prefix", "after", "values"])?;
-    let prefix = path::not_too_long("prefix", given.get("prefix").unwrap_or_default().to_owned())?;
-    let after = resume_after(&given, &headers)?;
-    let values = given.get("values").is_none() || given.flag("values")?;
-    let place = caller.app.streams.enter(caller.name())?;
+    let parameters = Parameters::parse(&uri, &["prefix", "after", "values"])?;
+    let prefix = path::validate_key("prefix", parameters.get("prefix").unwrap_or_default().to_owned())?;
+    let after = resume_after(&parameters, &headers)?;
+    let values = parameters.get("values").is_none() || parameters.flag("values")?;
+    let permit = caller.app.streams.acquire(caller.name())?;
     let store = caller.store().await?;
     if after.is_none() {
         caller.linearizable_view().await?;
@@ -98,22 +89,22 @@ pub(crate) async fn watch(
     let mut watcher = store.watch(&prefix, after).await?;
     caller.revalidate()?;
     let after = watcher.position();
-    let mut headers = data_headers(store, after.whole_revision());
+    let mut headers = data_headers(store, after.last_complete_revision());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, values, place);
+    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, values, permit);
     Ok((headers, Extension(IsStream), Body::new(stream)).into_response())
 }
 
-/// Where the stream is to begin, when the client says.
-fn resume_after(given: &Parameters, headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
-    let after = given.get("after").map(str::parse).transpose();
-    let after = after.map_err(|what: String| invalid(format!("after: {what}")))?;
+/// Returns the position after which the stream starts, if the client specified one.
+fn resume_after(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
+    let after = parameters.get("after").map(str::parse).transpose();
+    let after = after.map_err(|reason: String| invalid(format!("after: {reason}")))?;
     match headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => {
             let id = id.to_str().map_err(|_| "not visible ASCII".to_owned()).and_then(str::parse);
-            let wrong = |what: String| Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {what}"));
-            id.map(Some).map_err(wrong)
+            let invalid_header = |reason: String| Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {reason}"));
+            id.map(Some).map_err(invalid_header)
         }
         None => Ok(after),
     }

@@ -1,9 +1,6 @@
-//! The body of a watch: events written as its client takes them.
+//! The response body of a watch, which writes events as fast as the client reads them.
 //!
-//! hyper asks for the next piece when it has room for it, which is when the client has taken what was
-//! before. A piece has some 40 KiB at most, and a long value is encoded piece by piece: that, and hyper's
-//! own bounded buffer, is all that a stream holds. A large value stays in the history, which has a budget, and
-//! is fetched again for each piece.
+//! hyper polls for the next chunk when it has buffer space, that is, once the client has read the earlier data. A chunk is at most about 40 KiB, and a long value is encoded chunk by chunk. A stream therefore holds only one chunk plus hyper's own bounded buffer. A large value stays in the history, which has a memory limit, and is fetched again for each chunk.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -15,27 +12,27 @@ use std::task::{Context, Poll, ready};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use hearth_raft::{Change, Event, EventId, Record, Watched, Watcher};
+use hearth_raft::{Change, Event, EventId, Record, WatchOutcome, Watcher};
 use hyper::body::{Body, Frame};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
 use crate::http::app::App;
-use crate::http::app::streams::{INTERRUPTED_EVENT, Place};
+use crate::http::app::streams::{INTERRUPTED_EVENT, StreamPermit};
 
-/// Events that are taken from the history at once; they hold their values in memory.
-const EVENTS_AT_ONCE: usize = 64;
-/// How long a browser waits before it opens a stream that broke off again.
+/// Maximum number of events read from the history at once. They keep their values in memory.
+const EVENT_BATCH_MAX: usize = 64;
+/// Delay before a browser reconnects an interrupted stream.
 const RETRY_MS: u32 = 1000;
-/// A piece of the stream ends behind the event, or part of a value, that exceeds this.
-const PIECE_BYTES: usize = 16 * 1024;
-/// Bytes of a value that are encoded at once; a multiple of three, so that base64 can be joined.
+/// A chunk ends after the event or value part that makes it reach this size.
+const CHUNK_BYTES: usize = 16 * 1024;
+/// Number of value bytes encoded at once. A multiple of three, so that the base64 parts can be concatenated.
 const VALUE_PART_BYTES: usize = 12 * 1024;
 const _: () = assert!(VALUE_PART_BYTES.is_multiple_of(3));
 
-/// The data of a `put`, but for the value.
+/// The data of a `put` event, excluding the value.
 #[derive(Serialize)]
-struct Put<'a> {
+struct PutEvent<'a> {
     key: &'a str,
     revision: u64,
     created_revision: u64,
@@ -48,27 +45,27 @@ struct Put<'a> {
     session: Option<u64>,
 }
 
-/// The data of a `delete` or `expire`.
+/// The data of a `delete` or `expire` event.
 #[derive(Serialize)]
-struct Gone<'a> {
+struct DeleteEvent<'a> {
     key: &'a str,
     revision: u64,
 }
 
-/// The data of an `overflow`.
+/// The data of an `overflow` event.
 #[derive(Serialize)]
-struct Overflow<'a> {
+struct OverflowEvent<'a> {
     code: &'a str,
     detail: &'a str,
     resume_after: String,
 }
 
-/// An event that was read and is not completely written.
+/// An event that has been read but not completely written.
 struct PendingEvent {
-    /// The text before the value, or all of it if there is no value. Empty once it is written.
-    head: String,
+    /// The text before the value, or the entire event if it has no value. Empty once written.
+    preamble: String,
     value: Option<ValueSource>,
-    /// Bytes of the value that are written.
+    /// Number of value bytes written so far.
     written: usize,
 }
 
@@ -78,14 +75,14 @@ enum ValueSource {
     History(EventId, String),
 }
 
-/// What is left to do besides events.
+/// The lifecycle of a stream.
 enum Phase {
-    /// To tell where the stream begins.
+    /// The start position has yet to be sent.
     Opening(EventId),
     Open,
-    /// To say this when the events are written.
-    Ending(Watched),
-    Ended,
+    /// The final event for this outcome is sent after the pending events.
+    Closing(WatchOutcome),
+    Closed,
 }
 
 /// A stream of server-sent events.
@@ -94,56 +91,56 @@ pub(super) struct EventStream {
     watcher: Watcher,
     values: bool,
     phase: Phase,
-    /// What was read and is not written yet.
+    /// Events that have been read but not yet written.
     events: VecDeque<PendingEvent>,
     heartbeat: Pin<Box<Sleep>>,
-    _place: Place,
+    _permit: StreamPermit,
 }
 
 impl EventStream {
-    pub(super) fn new(app: Arc<App>, watcher: Watcher, after: EventId, values: bool, place: Place) -> Self {
+    pub(super) fn new(app: Arc<App>, watcher: Watcher, after: EventId, values: bool, permit: StreamPermit) -> Self {
         let heartbeat = Box::pin(tokio::time::sleep(app.streams.heartbeat_interval()));
         let (phase, events) = (Phase::Opening(after), VecDeque::new());
-        Self { app, watcher, values, phase, events, heartbeat, _place: place }
+        Self { app, watcher, values, phase, events, heartbeat, _permit: permit }
     }
 
     fn prepare(&self, Event { id, key, change }: Event) -> PendingEvent {
-        let (mut head, mut value) = (String::new(), None);
-        let gone = Gone { key: &key, revision: id.revision() };
+        let (mut preamble, mut value) = (String::new(), None);
+        let deletion = DeleteEvent { key: &key, revision: id.revision() };
         match &change {
             Change::Put { record, created } => {
-                write_head(&mut head, "put", id, &self.put(&key, record, *created));
+                write_event_fields(&mut preamble, "put", id, &self.put_event(&key, record, *created));
                 value = self.values.then(|| match change.is_large() {
                     true => ValueSource::History(id, key.to_string()),
                     false => ValueSource::Retained(record.clone()),
                 });
             }
-            Change::Deleted => write_head(&mut head, "delete", id, &gone),
-            Change::Expired => write_head(&mut head, "expire", id, &gone),
+            Change::Deleted => write_event_fields(&mut preamble, "delete", id, &deletion),
+            Change::Expired => write_event_fields(&mut preamble, "expire", id, &deletion),
         }
         if value.is_some() {
             // Reopens the JSON object for one more field.
-            head.pop();
-            head.push_str(",\"value\":\"");
+            preamble.pop();
+            preamble.push_str(",\"value\":\"");
         } else {
-            head.push_str("\n\n");
+            preamble.push_str("\n\n");
         }
-        PendingEvent { head, value, written: 0 }
+        PendingEvent { preamble, value, written: 0 }
     }
 
     /// Writes `event` with the next part of its value, and requeues it if more remains.
     fn write_event(&mut self, mut event: PendingEvent, out: &mut String) {
-        out.push_str(&std::mem::take(&mut event.head));
+        out.push_str(&std::mem::take(&mut event.preamble));
         let record = match &event.value {
             None => return,
             Some(ValueSource::Retained(record)) => Some(record.clone()),
             Some(ValueSource::History(id, key)) => self.watcher.record(*id, key),
         };
         let Some(record) = record else {
-            // No event can follow half of one. The client discards it, resumes, and gets `compacted`.
-            self.app.streams.note_overflow();
+            // No event can follow a partial one. The client discards the partial event, resumes, and gets `compacted`.
+            self.app.streams.record_overflow();
             self.events.clear();
-            self.phase = Phase::Ended;
+            self.phase = Phase::Closed;
             return;
         };
         let rest = &record.value()[event.written..];
@@ -156,75 +153,75 @@ impl EventStream {
         }
     }
 
-    fn put<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> Put<'a> {
+    fn put_event<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEvent<'a> {
         let now_ms = || self.app.store.get().map_or(0, |store| store.now_ms());
-        Put {
+        PutEvent {
             key,
             revision: record.revision,
             created_revision: record.created_revision,
             created,
-            content_type: Some(&*record.content_type).filter(|given| !given.is_empty()),
+            content_type: Some(&*record.content_type).filter(|content_type| !content_type.is_empty()),
             size: record.value().len(),
             expires_in_ms: record.expires_at_ms().map(|at_ms| at_ms.saturating_sub(now_ms())),
             session: record.session(),
         }
     }
 
-    /// Writes what is there, and what is to be said when there is nothing.
-    fn write_piece(&mut self, out: &mut String) {
+    /// Writes the next chunk: the opening comment, pending events and the final event, as applicable.
+    fn write_chunk(&mut self, out: &mut String) {
         if let Phase::Opening(after) = self.phase {
-            // A client that breaks off before the first event knows where to resume all the same.
+            // Send an ID immediately, so that a client that disconnects before the first event can still resume.
             let _ = writeln!(out, "retry: {RETRY_MS}");
             write_comment(out, "watching", after);
             self.phase = Phase::Open;
         }
-        while out.len() < PIECE_BYTES
+        while out.len() < CHUNK_BYTES
             && let Some(event) = self.events.pop_front()
         {
             self.write_event(event, out);
         }
-        if out.len() < PIECE_BYTES
-            && let Phase::Ending(watched) = self.phase
+        if out.len() < CHUNK_BYTES
+            && let Phase::Closing(outcome) = self.phase
         {
-            self.write_end(watched, out);
-            self.phase = Phase::Ended;
+            self.write_end(outcome, out);
+            self.phase = Phase::Closed;
         }
     }
 
-    fn write_end(&mut self, watched: Watched, out: &mut String) {
-        match watched {
-            Watched::Overflow => {
-                self.app.streams.note_overflow();
-                let data = Overflow {
+    fn write_end(&mut self, outcome: WatchOutcome, out: &mut String) {
+        match outcome {
+            WatchOutcome::Overflow => {
+                self.app.streams.record_overflow();
+                let data = OverflowEvent {
                     code: "overflow",
-                    detail: "events are gone before they were read: the client is too slow, or the history too short (watch.history_bytes, watch.backlog_bytes)",
+                    detail: "events were evicted before the client read them. Read faster, or raise watch.history_bytes or watch.backlog_bytes",
                     resume_after: self.watcher.position().to_string(),
                 };
                 let _ = write!(out, "event: overflow\ndata: {}\n\n", json(&data));
             }
-            Watched::Stopped | Watched::Stale => out.push_str(INTERRUPTED_EVENT),
-            // Not an end.
-            Watched::Events => {}
+            WatchOutcome::Stopped | WatchOutcome::Stale => out.push_str(INTERRUPTED_EVENT),
+            // This outcome does not end the stream.
+            WatchOutcome::Events => {}
         }
     }
 
-    /// The next piece.
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<String>> {
+    /// Polls for the next chunk.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<String>> {
         let mut out = String::new();
         loop {
-            self.write_piece(&mut out);
+            self.write_chunk(&mut out);
             if !out.is_empty() {
                 return Poll::Ready(Some(out));
             }
-            if let Phase::Ended = self.phase {
+            if let Phase::Closed = self.phase {
                 return Poll::Ready(None);
             }
             let mut events = VecDeque::new();
-            let watched = self.watcher.poll_events(cx, EVENTS_AT_ONCE, &mut events);
+            let outcome = self.watcher.poll_events(cx, EVENT_BATCH_MAX, &mut events);
             self.events = events.into_iter().map(|event| self.prepare(event)).collect();
-            match watched {
-                Poll::Ready(Watched::Events) => {}
-                Poll::Ready(ended) => self.phase = Phase::Ending(ended),
+            match outcome {
+                Poll::Ready(WatchOutcome::Events) => {}
+                Poll::Ready(ended) => self.phase = Phase::Closing(ended),
                 Poll::Pending => {
                     ready!(self.heartbeat.as_mut().poll(cx));
                     write_comment(&mut out, "heartbeat", self.watcher.position());
@@ -243,29 +240,29 @@ impl Body for EventStream {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
-        let piece = ready!(this.poll_piece(cx));
+        let chunk = ready!(this.poll_chunk(cx));
         this.heartbeat.as_mut().reset(Instant::now() + this.app.streams.heartbeat_interval());
-        Poll::Ready(piece.map(|piece| Ok(Frame::data(piece.into()))))
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.phase, Phase::Ended)
+        matches!(self.phase, Phase::Closed)
     }
 }
 
-/// The lines of an event, without the line end behind its data.
-fn write_head(out: &mut String, event: &str, id: EventId, data: &impl Serialize) {
-    // Writing to a string does not fail.
+/// Writes the lines of an event, without the newline after its data.
+fn write_event_fields(out: &mut String, event: &str, id: EventId, data: &impl Serialize) {
+    // Writing to a `String` cannot fail.
     let _ = write!(out, "event: {event}\nid: {id}\ndata: {}", json(data));
 }
 
-/// A comment, which clients ignore. The id is theirs to resume after.
+/// Writes a comment, which clients ignore, and an ID that they can resume after.
 fn write_comment(out: &mut String, text: &str, id: EventId) {
     let _ = write!(out, ": {text}\nid: {id}\n\n");
 }
 
-/// On one line, as JSON is when nothing else is asked for.
+/// Serializes `data` as single-line JSON.
 fn json(data: &impl Serialize) -> String {
-    // Strings and numbers always have a JSON form.
+    // Serializing strings and numbers cannot fail.
     serde_json::to_string(data).unwrap_or_default()
 }

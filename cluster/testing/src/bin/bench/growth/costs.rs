@@ -1,4 +1,4 @@
-//! What a cluster of a certain size costs.
+//! Measures the cost of operations on a cluster of a given size.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,39 +8,39 @@ use hearth_cli::batch;
 use hearth_cli::client::Client;
 use hearth_cli::kv::Consistency;
 use hearth_cli::load::http1;
-use hearth_cli::load::request::{KEY_PLACE, Prepared, Request};
+use hearth_cli::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
 use hearth_cli::options::Options;
-use hearth_testing::checkpoints::Watch;
+use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::load::Load;
-use hearth_testing::streams::Listeners;
+use hearth_testing::streams::Watchers;
 use hearth_testing::{Cluster, wait};
 
 use super::Costs;
 use crate::requests::{self, BATCH_PUTS, Operation};
 use crate::setup::{self, ServerArguments};
 
-/// Connections that ask, and that fill.
+/// Number of connections used for loading data and for measuring.
 const CONNECTIONS: usize = 16;
-/// Values up to this length are put in batches, in bytes.
+/// Maximum value size that is written in batches, in bytes.
 const BATCH_VALUE_BYTES_MAX: usize = 4 << 10;
-/// Keys of a page.
+/// Number of keys per page.
 const PAGE_KEYS: u32 = 100;
-/// Batches that are overwritten for a checkpoint: about a thousand keys.
+/// Number of batches overwritten before a measured checkpoint, about a thousand keys in total.
 const CHANGED_BATCHES: u32 = 31;
-/// Events that are waited for, one after the other.
+/// Number of watch events measured, one at a time.
 const EVENTS: u32 = 100;
-/// Ages that one request appends.
+/// Number of ages appended per request.
 const AGES: u32 = 1000;
-/// Time after which a checkpoint is written.
+/// Interval between checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long nodes may be at what is left to do after many writes.
-const SETTLE_BOUND: Duration = Duration::from_secs(600);
-/// Of a processor: nodes that take less have nothing left to do.
-const SETTLED: f64 = 0.05;
-/// How long that is looked at.
-const SETTLED_WINDOW: Duration = Duration::from_millis(500);
+/// Maximum time for the nodes to finish background work after a bulk load.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// CPU usage, as a fraction of one core, below which a node is considered idle.
+const IDLE_CPU_MAX: f64 = 0.05;
+/// Window over which the CPU usage is measured.
+const IDLE_WINDOW: Duration = Duration::from_millis(500);
 
-/// What a cluster is and has.
+/// The size of a cluster and of its data set.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     pub nodes: usize,
@@ -48,52 +48,52 @@ pub struct Size {
     pub value_bytes: usize,
 }
 
-/// A cluster with its keys.
-pub struct Filled {
+/// A cluster populated with keys.
+pub struct PopulatedCluster {
     cluster: Cluster,
     size: Size,
-    /// Numbers that keys are made of. Each stands in one key, or in those of a batch.
-    numbers: u32,
+    /// Number of distinct key numbers. Each identifies one key or one batch of keys.
+    key_numbers: u32,
     window: Duration,
 }
 
-impl Filled {
+impl PopulatedCluster {
     /// Starts a cluster and writes its keys.
     pub async fn start(servers: &ServerArguments, size: Size, window: Duration) -> Result<Self> {
         let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
         let cluster = servers.start(size.nodes, &[&interval]).await?;
         let is_batched = size.value_bytes <= BATCH_VALUE_BYTES_MAX;
-        let numbers = if is_batched { size.keys.div_ceil(u32::try_from(BATCH_PUTS)?) } else { size.keys };
-        let filled = Self { cluster, size, numbers, window };
-        let writers = if is_batched { filled.batches().await? } else { filled.open(&filled.put()).await? };
-        requests::send_each(writers, 0..numbers).await?;
-        filled.settle().await?;
-        Ok(filled)
+        let key_numbers = if is_batched { size.keys.div_ceil(u32::try_from(BATCH_PUTS)?) } else { size.keys };
+        let populated = Self { cluster, size, key_numbers, window };
+        let writers = if is_batched { populated.batches().await? } else { populated.open(&populated.put()).await? };
+        requests::send_each(writers, 0..key_numbers).await?;
+        populated.settle().await?;
+        Ok(populated)
     }
 
-    /// Any node.
+    /// Returns the HTTP address of one of the nodes.
     pub fn node(&self) -> SocketAddr {
         self.cluster.node(0).http
     }
 
-    /// Processor time of all nodes for each request, in microseconds.
-    pub async fn requests(&self) -> Result<Costs> {
-        let get = http1::get(&format!("/v1/kv/{KEY_PLACE}/0"));
-        let page = http1::get(&format!("/v1/kv?after={KEY_PLACE}&limit={PAGE_KEYS}"));
+    /// Measures the CPU time per request of each type, summed over all nodes, in microseconds.
+    pub async fn request_costs(&self) -> Result<Costs> {
+        let get = http1::get(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"));
+        let page = http1::get(&format!("/v1/kv?after={KEY_PLACEHOLDER}&limit={PAGE_KEYS}"));
         Ok(vec![
-            ("put µs".to_owned(), self.ask(&self.put()).await?),
-            ("get µs".to_owned(), self.ask(&Request::new(get, Some(self.size.value_bytes))).await?),
-            ("page of 100 µs".to_owned(), self.ask(&Request::new(page, None)).await?),
+            ("put µs".to_owned(), self.cpu_per_request(&self.put()).await?),
+            ("get µs".to_owned(), self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes))).await?),
+            ("page of 100 µs".to_owned(), self.cpu_per_request(&Request::new(page, None)).await?),
         ])
     }
 
-    /// What goes on beside requests, in microseconds that go by, and memory.
-    pub async fn upkeep(&mut self) -> Result<Costs> {
+    /// Measures the wall-clock time of background operations, in microseconds, and the memory usage.
+    pub async fn maintenance_costs(&mut self) -> Result<Costs> {
         let keys = f64::from(self.size.keys);
-        let mut listener = Listeners::open(self.node(), 1).await?;
+        let mut listener = Watchers::open(self.node(), 1).await?;
         let mut events = Vec::new();
         for event in 0..EVENTS {
-            events.push(listener.reach(self.node(), event, self.size.value_bytes).await?);
+            events.push(listener.measure_fanout(self.node(), event, self.size.value_bytes).await?);
         }
         drop(listener);
         events.sort_unstable();
@@ -102,11 +102,11 @@ impl Filled {
         let checkpoint = self.checkpoint().await?;
         let backup = self.backup().await? / keys;
         let resident_bytes = self.cluster.node(0).process()?.resident_bytes()?;
-        let again = (self.cluster.leader().await? + 1) % self.size.nodes;
-        self.cluster.kill(again)?;
-        let begun = Instant::now();
-        self.cluster.restart(again).await?;
-        let start = micros(begun.elapsed()) / keys;
+        let restarted = (self.cluster.leader().await? + 1) % self.size.nodes;
+        self.cluster.kill(restarted)?;
+        let started = Instant::now();
+        self.cluster.restart(restarted).await?;
+        let start = micros(started.elapsed()) / keys;
         Ok(vec![
             ("event µs".to_owned(), micros(event)),
             ("checkpoint µs/change".to_owned(), checkpoint),
@@ -116,40 +116,40 @@ impl Filled {
         ])
     }
 
-    /// Time that a checkpoint takes for each key that was changed.
+    /// Measures the checkpoint time per changed key.
     async fn checkpoint(&self) -> Result<f64> {
         let clients: Vec<_> = self.cluster.nodes().iter().map(|node| node.client.clone()).collect();
-        let checkpoints = Watch::start(&clients);
-        checkpoints.wait_written(SETTLE_BOUND).await?;
-        let before = checkpoints.seen().len();
-        let batches = self.numbers.min(CHANGED_BATCHES);
+        let checkpoints = CheckpointMonitor::start(&clients);
+        checkpoints.wait_written(SETTLE_TIMEOUT).await?;
+        let before = checkpoints.completed().len();
+        let batches = self.key_numbers.min(CHANGED_BATCHES);
         requests::send_each(self.batches().await?, 0..batches).await?;
-        checkpoints.wait_written(SETTLE_BOUND).await?;
-        // So that the watch has seen the last one.
+        checkpoints.wait_written(SETTLE_TIMEOUT).await?;
+        // Give the watcher time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let seen = checkpoints.seen();
-        let took: Duration = seen[before.min(seen.len())..].iter().map(|seen| seen.end - seen.begin).sum();
-        Ok(micros(took) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
+        let seen = checkpoints.completed();
+        let total: Duration = seen[before.min(seen.len())..].iter().map(|seen| seen.end - seen.start).sum();
+        Ok(micros(total) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
     }
 
-    /// Time in which a copy of everything arrives: what a follower that is far behind gets is the same stream.
+    /// Measures the time to download a backup. A follower that is far behind receives the same stream.
     async fn backup(&self) -> Result<f64> {
         let client = Client::new(vec![self.node().into()], Options::default())?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let (mut download, mut bytes) = (client.backup(Consistency::Linearizable).await?, 0);
         while let Some(chunk) = download.next().await.map_err(Error::msg)? {
             bytes += chunk.len();
         }
         let bytes_min = self.size.keys as usize * self.size.value_bytes;
         ensure!(bytes > bytes_min, "the backup has {bytes} bytes, expected more than {bytes_min}");
-        Ok(micros(begun.elapsed()))
+        Ok(micros(started.elapsed()))
     }
 
     fn put(&self) -> Request {
-        Request::new(http1::put(&format!("/v1/kv/{KEY_PLACE}/0"), &"v".repeat(self.size.value_bytes)), None)
+        Request::new(http1::put(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"), &"v".repeat(self.size.value_bytes)), None)
     }
 
-    async fn batches(&self) -> Result<Vec<Prepared>> {
+    async fn batches(&self) -> Result<Vec<PreparedRequester>> {
         requests::connect(
             &setup::addresses(&self.cluster),
             CONNECTIONS,
@@ -159,52 +159,52 @@ impl Filled {
         .await
     }
 
-    /// Connections that ask `request`.
-    async fn open(&self, request: &Request) -> Result<Vec<Prepared>> {
+    /// Opens connections that send `request`.
+    async fn open(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
         requests::connect_with(&setup::addresses(&self.cluster), CONNECTIONS, request).await
     }
 
-    /// Processor time of all nodes for one request, in microseconds.
-    async fn ask(&self, request: &Request) -> Result<f64> {
+    /// Measures the CPU time per request, summed over all nodes, in microseconds.
+    async fn cpu_per_request(&self, request: &Request) -> Result<f64> {
         self.settle().await?;
-        let mut load = Load::start(self.open(request).await?, self.numbers);
+        let mut load = Load::start(self.open(request).await?, self.key_numbers);
         let before = setup::cpu_time(&self.cluster)?;
         tokio::time::sleep(self.window).await;
         load.stop().await?;
         let window = load.take().ensure_no_errors()?;
-        ensure!(window.results.answers() > 0, "no request completed in {:?}", self.window);
+        ensure!(window.results.successes() > 0, "no request completed in {:?}", self.window);
         Ok(window.per_success_us(setup::cpu_time(&self.cluster)? - before))
     }
 
-    /// Waits until the nodes have done what many writes leave to do.
+    /// Waits until the nodes have finished the background work caused by earlier writes.
     async fn settle(&self) -> Result<()> {
-        wait::until(SETTLE_BOUND, "the nodes at rest", async || {
+        wait::until(SETTLE_TIMEOUT, "the nodes are idle", async || {
             let cpu_time = || setup::cpu_time(&self.cluster).map_err(|error| format!("{error:#}"));
-            let (begun, before) = (Instant::now(), cpu_time()?);
-            tokio::time::sleep(SETTLED_WINDOW).await;
-            let busy = (cpu_time()? - before).as_secs_f64() / begun.elapsed().as_secs_f64();
-            if busy <= SETTLED * self.size.nodes as f64 {
+            let (started, before) = (Instant::now(), cpu_time()?);
+            tokio::time::sleep(IDLE_WINDOW).await;
+            let busy = (cpu_time()? - before).as_secs_f64() / started.elapsed().as_secs_f64();
+            if busy <= IDLE_CPU_MAX * self.size.nodes as f64 {
                 Ok(())
             } else {
-                Err(format!("{busy:.2} processors"))
+                Err(format!("{busy:.2} CPUs busy"))
             }
         })
         .await
     }
 }
 
-/// What it costs to append an age to a name that has `ages`; with none each goes to a name of its own.
-pub async fn age_appends(filled: &Filled, ages: u32) -> Result<Costs> {
-    let name = if ages == 0 { KEY_PLACE } else { "long" };
+/// Measures the cost of appending to an age list that already has `ages` entries. If `ages` is 0, each append goes to a different name.
+pub async fn age_appends(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
+    let name = if ages == 0 { KEY_PLACEHOLDER } else { "long" };
     if ages > 0 {
         let appends: Vec<_> = (0..AGES).map(|_| batch::Operation::age(name, 40)).collect();
         let request = requests::with_body("POST /v1/batch", "application/cbor", &batch::to_cbor(&appends)?);
-        let writers = filled.open(&Request::new(request, None).without(Some("dcode"))).await?;
+        let writers = populated.open(&Request::new(request, None).with_forbidden_text(Some("dcode"))).await?;
         requests::send_each(writers, 0..ages / AGES).await?;
     }
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
     let append = requests::with_body("PUT /age", "application/json", body.as_bytes());
-    Ok(vec![("append µs".to_owned(), filled.ask(&Request::new(append, None)).await?)])
+    Ok(vec![("append µs".to_owned(), populated.cpu_per_request(&Request::new(append, None)).await?)])
 }
 
 fn micros(time: Duration) -> f64 {

@@ -1,11 +1,8 @@
-//! `bench growth`: what ten times as much does to the cost of everything.
+//! `bench growth`: measures how costs change as the workload grows tenfold.
 //!
-//! One thing after the other grows, each time in clusters of its own: the keys on one node and on three, the length of
-//! values, the nodes, the watch streams, the ages of one name. All figures are costs of one request, one change or one
-//! key, so what stays the same in a column grows linearly at most.
+//! Each dimension is scaled separately, on new clusters: the number of keys on one node and on three, the value size, the number of nodes, the number of watch streams and the length of an age list. All results are costs per request, change or key, so a constant column means that the total cost grows at most linearly.
 //!
-//! Known shortcomings: the nodes and the load share this machine's processors. Requests are told by the processor time of
-//! all nodes, which does not depend on that, the rest by the time that goes by.
+//! Known limitation: the nodes and the load generator share this machine's CPUs. Requests are measured by the CPU time of all nodes, which is unaffected by that. Everything else is measured by wall-clock time.
 
 mod costs;
 mod plot;
@@ -19,25 +16,25 @@ use comfy_table::Table;
 use hearth_testing::streams;
 use serde_json::{Value, json};
 
-use self::costs::{Filled, Size, age_appends};
+use self::costs::{PopulatedCluster, Size, age_appends};
 use crate::output;
 use crate::setup::{self, ServerArguments};
 
-/// Length of values where something else grows, in bytes.
+/// Value size while another dimension is scaled, in bytes.
 const VALUE_BYTES: usize = 64;
-/// Keys where something else grows.
+/// Number of keys while another dimension is scaled.
 const KEYS: u32 = 10_000;
-/// All values of a length take so many bytes at most.
+/// Maximum total size of all values while the value size is scaled, in bytes.
 const VALUES_BYTES_MAX: usize = 64 << 20;
-/// What a put and a get among the most keys may cost, in times of those among [`KEYS`].
-const TIMES_MAX: f64 = 1.5;
+/// Maximum cost of a put or a get at the largest key count, as a multiple of the cost at [`KEYS`].
+const RATIO_MAX: f64 = 1.5;
 
 /// Measure how costs scale with keys, value size, nodes, watchers and list length.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Dimensions to scale.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Growing::value_variants().to_vec())]
-    only: Vec<Growing>,
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Dimension::value_variants().to_vec())]
+    only: Vec<Dimension>,
     /// Maximum number of keys on a single node. Three-node clusters use a tenth of this.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(10_000..=100_000_000))]
     keys_max: u32,
@@ -58,7 +55,7 @@ pub struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Growing {
+enum Dimension {
     /// Keys on one node.
     Keys,
     /// Keys on three nodes.
@@ -73,8 +70,8 @@ enum Growing {
     Ages,
 }
 
-impl Growing {
-    /// What a column of its steps is called.
+impl Dimension {
+    /// Returns the heading of this dimension's column, which also identifies it in JSON.
     fn unit(self) -> &'static str {
         match self {
             Self::Keys => "keys, one node",
@@ -87,43 +84,43 @@ impl Growing {
     }
 }
 
-/// Costs by their names.
+/// Named cost measurements.
 type Costs = Vec<(String, f64)>;
 
-/// What was found while one thing grew.
+/// The results of scaling one dimension.
 struct Series {
-    growing: Growing,
+    dimension: Dimension,
     steps: Vec<(u32, Costs)>,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     if let Some(path) = &arguments.from {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let found = from_json(&text).with_context(|| format!("{} is of another program", path.display()))?;
-        found.iter().for_each(|series| println!("\n{}", table(series)));
-        return draw(&arguments, &found);
+        let results = from_json(&text).with_context(|| format!("{} was not written by `bench growth --json`", path.display()))?;
+        results.iter().for_each(|series| println!("\n{}", table(series)));
+        return draw(&arguments, &results);
     }
     let machine = setup::print_machine()?;
-    let mut found = Vec::new();
-    for growing in &arguments.only {
-        let series = Series { growing: *growing, steps: grow(*growing, &arguments).await? };
+    let mut results = Vec::new();
+    for dimension in &arguments.only {
+        let series = Series { dimension: *dimension, steps: measure_dimension(*dimension, &arguments).await? };
         println!("\n{}", table(&series));
-        if let Some(times) = times_of_keys(&series) {
-            println!("{times}");
+        if let Some(summary) = scaling_summary(&series) {
+            println!("{summary}");
         }
-        found.push(series);
+        results.push(series);
     }
     if let Some(path) = &arguments.json {
-        let series: Vec<Value> = found.iter().map(Series::to_json).collect();
+        let series: Vec<Value> = results.iter().map(Series::to_json).collect();
         let all = json!({ "machine": machine.to_string(), "series": series });
         write(path, &format!("{all:#}\n"))?;
     }
-    draw(&arguments, &found)
+    draw(&arguments, &results)
 }
 
-fn draw(arguments: &Arguments, found: &[Series]) -> Result<()> {
+fn draw(arguments: &Arguments, results: &[Series]) -> Result<()> {
     match &arguments.svg {
-        Some(path) => write(path, &plot::svg(found).context("draw the plot")?),
+        Some(path) => write(path, &plot::svg(results).context("draw the plot")?),
         None => Ok(()),
     }
 }
@@ -132,52 +129,52 @@ fn write(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-async fn grow(growing: Growing, arguments: &Arguments) -> Result<Vec<(u32, Costs)>> {
+async fn measure_dimension(dimension: Dimension, arguments: &Arguments) -> Result<Vec<(u32, Costs)>> {
     let window = Duration::from_secs(arguments.seconds);
     let servers = &arguments.servers;
-    let tens = |from: u32, to: u32| {
+    let powers_of_ten = |from: u32, to: u32| {
         std::iter::successors(Some(from), |n| n.checked_mul(10)).take_while(move |n| *n <= to)
     };
-    let usual = Size { nodes: 1, keys: KEYS, value_bytes: VALUE_BYTES };
+    let default_size = Size { nodes: 1, keys: KEYS, value_bytes: VALUE_BYTES };
     let mut steps = Vec::new();
-    match growing {
-        Growing::Keys | Growing::Replicated => {
-            let (nodes, keys_max) = match growing {
-                Growing::Keys => (1, arguments.keys_max),
+    match dimension {
+        Dimension::Keys | Dimension::Replicated => {
+            let (nodes, keys_max) = match dimension {
+                Dimension::Keys => (1, arguments.keys_max),
                 _ => (3, arguments.keys_max / 10),
             };
-            for keys in tens(1000, keys_max) {
-                let mut filled = Filled::start(servers, Size { nodes, keys, ..usual }, window).await?;
-                let mut costs = filled.requests().await?;
-                costs.extend(filled.upkeep().await?);
+            for keys in powers_of_ten(1000, keys_max) {
+                let mut populated = PopulatedCluster::start(servers, Size { nodes, keys, ..default_size }, window).await?;
+                let mut costs = populated.request_costs().await?;
+                costs.extend(populated.maintenance_costs().await?);
                 steps.push((keys, costs));
             }
         }
-        Growing::Values => {
+        Dimension::Values => {
             for value_bytes in [16, 256, 4 << 10, 64 << 10, 1 << 20] {
                 let keys = KEYS.min(u32::try_from(VALUES_BYTES_MAX / value_bytes)?);
-                let filled = Filled::start(servers, Size { keys, value_bytes, ..usual }, window).await?;
-                steps.push((u32::try_from(value_bytes)?, filled.requests().await?));
+                let populated = PopulatedCluster::start(servers, Size { keys, value_bytes, ..default_size }, window).await?;
+                steps.push((u32::try_from(value_bytes)?, populated.request_costs().await?));
             }
         }
-        Growing::Nodes => {
+        Dimension::Nodes => {
             for nodes in [1, 3, 5, 7] {
-                let filled = Filled::start(servers, Size { nodes, ..usual }, window).await?;
-                steps.push((u32::try_from(nodes)?, filled.requests().await?));
+                let populated = PopulatedCluster::start(servers, Size { nodes, ..default_size }, window).await?;
+                steps.push((u32::try_from(nodes)?, populated.request_costs().await?));
             }
         }
-        Growing::Watchers => {
+        Dimension::Watchers => {
             for watchers in [0, 100, 1000, 10_000] {
-                let filled = Filled::start(servers, usual, window).await?;
-                let streams = streams::open_idle(filled.node(), watchers).await?;
-                steps.push((u32::try_from(watchers)?, filled.requests().await?));
+                let populated = PopulatedCluster::start(servers, default_size, window).await?;
+                let streams = streams::open_idle(populated.node(), watchers).await?;
+                steps.push((u32::try_from(watchers)?, populated.request_costs().await?));
                 drop(streams);
             }
         }
-        Growing::Ages => {
-            let filled = Filled::start(servers, usual, window).await?;
+        Dimension::Ages => {
+            let populated = PopulatedCluster::start(servers, default_size, window).await?;
             for ages in [0, 1_000_000] {
-                steps.push((ages, age_appends(&filled, ages).await?));
+                steps.push((ages, age_appends(&populated, ages).await?));
             }
         }
     }
@@ -186,7 +183,7 @@ async fn grow(growing: Growing, arguments: &Arguments) -> Result<Vec<(u32, Costs
 
 fn table(series: &Series) -> Table {
     let names = series.steps.first().into_iter().flat_map(|(_, costs)| costs).map(|(name, _)| name.as_str());
-    let mut table = output::table(0, std::iter::once(series.growing.unit()).chain(names));
+    let mut table = output::table(0, std::iter::once(series.dimension.unit()).chain(names));
     for (step, costs) in &series.steps {
         let costs = costs.iter().map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
         table.add_row(std::iter::once(step.to_string()).chain(costs));
@@ -194,33 +191,33 @@ fn table(series: &Series) -> Table {
     table
 }
 
-/// What a put and a get among the most keys cost, in times of those among [`KEYS`].
-fn times_of_keys(series: &Series) -> Option<String> {
-    if !matches!(series.growing, Growing::Keys | Growing::Replicated) {
+/// Describes the cost of a put and a get at the largest key count relative to their cost at [`KEYS`].
+fn scaling_summary(series: &Series) -> Option<String> {
+    if !matches!(series.dimension, Dimension::Keys | Dimension::Replicated) {
         return None;
     }
-    let (most, costs) = series.steps.last()?;
-    let (_, few) = series.steps.iter().find(|(keys, _)| *keys == KEYS)?;
-    let times = |at: usize| Some(costs.get(at)?.1 / few.get(at)?.1);
-    let (put, get) = (times(0)?, times(1)?);
+    let (keys_max, costs) = series.steps.last()?;
+    let (_, baseline) = series.steps.iter().find(|(keys, _)| *keys == KEYS)?;
+    let ratio = |index: usize| Some(costs.get(index)?.1 / baseline.get(index)?.1);
+    let (put, get) = (ratio(0)?, ratio(1)?);
     Some(format!(
-        "among {most} keys a put costs {put:.2} times that among {KEYS}, a get {get:.2} times; target at most {TIMES_MAX:.2}"
+        "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as with {KEYS}; target: at most {RATIO_MAX:.2}"
     ))
 }
 
 impl Series {
     fn to_json(&self) -> Value {
-        json!({ "growing": self.growing.unit(), "steps": self.steps })
+        json!({ "growing": self.dimension.unit(), "steps": self.steps })
     }
 }
 
 fn from_json(text: &str) -> Result<Vec<Series>> {
     let all: Value = serde_json::from_str(text)?;
-    let series = all["series"].as_array().context("series")?;
+    let series = all["series"].as_array().context("the field `series` is missing")?;
     let read = series.iter().map(|series| {
-        let is_it = |growing: &&Growing| series["growing"] == growing.unit();
-        let growing = *Growing::value_variants().iter().find(is_it).context("growing")?;
-        Ok(Series { growing, steps: serde_json::from_value(series["steps"].clone())? })
+        let is_match = |dimension: &&Dimension| series["growing"] == dimension.unit();
+        let dimension = *Dimension::value_variants().iter().find(is_match).context("the field `growing` names an unknown dimension")?;
+        Ok(Series { dimension, steps: serde_json::from_value(series["steps"].clone())? })
     });
     read.collect()
 }

@@ -1,15 +1,15 @@
-//! What grows with the keys, drawn with ten times as much at each step on both axes.
+//! Log-log plots of cost against key count.
 
 use std::error::Error;
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
-use super::{Growing, Series};
+use super::{Dimension, Series};
 
-/// Of one chart, in pixels.
+/// Size of one chart, in pixels.
 const SIZE: (u32, u32) = (900, 420);
-/// To the right of it, where its lines are named.
+/// Width of the legend to the right of a chart, in pixels.
 const LEGEND_WIDTH: u32 = 190;
 const COLOURS: [RGBColor; 7] = [
     RGBColor(31, 119, 180),
@@ -21,10 +21,10 @@ const COLOURS: [RGBColor; 7] = [
     RGBColor(23, 190, 207),
 ];
 
-/// Charts of the series about keys, one below the other. Empty when there is none.
-pub fn svg(found: &[Series]) -> anyhow::Result<String> {
-    let of_keys = |series: &&Series| matches!(series.growing, Growing::Keys | Growing::Replicated);
-    let series: Vec<&Series> = found.iter().filter(of_keys).collect();
+/// Renders the key-count series as vertically stacked charts. The image is empty if there are none.
+pub fn svg(results: &[Series]) -> anyhow::Result<String> {
+    let is_key_series = |series: &&Series| matches!(series.dimension, Dimension::Keys | Dimension::Replicated);
+    let series: Vec<&Series> = results.iter().filter(is_key_series).collect();
     draw(&series).map_err(|error| anyhow::anyhow!("{error}"))
 }
 
@@ -44,19 +44,19 @@ fn draw(series: &[&Series]) -> Result<String, Box<dyn Error>> {
 fn chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), Box<dyn Error>> {
     let in_micros = |name: &str| name.contains("µs");
     let all = series.steps.iter().flat_map(|(_, costs)| costs).filter(|(name, _)| in_micros(name));
-    let (least, most) =
-        all.fold((f64::MAX, 0.0_f64), |(least, most), (_, cost)| (least.min(*cost), most.max(*cost)));
+    let (min, max) =
+        all.fold((f64::MAX, 0.0_f64), |(min, max), (_, cost)| (min.min(*cost), max.max(*cost)));
     let (Some((first, costs)), Some((last, _))) = (series.steps.first(), series.steps.last()) else {
         return Ok(());
     };
     let keys = f64::from(*first)..f64::from(*last) * 1.01;
     let mut chart = ChartBuilder::on(area)
-        .caption(format!("Microseconds, by {}", series.growing.unit()), ("sans-serif", 18))
+        .caption(format!("Microseconds, by {}", series.dimension.unit()), ("sans-serif", 18))
         .margin(10)
         .margin_right(LEGEND_WIDTH)
         .x_label_area_size(30)
         .y_label_area_size(60)
-        .build_cartesian_2d(keys.log_scale(), (least / 2.0..most * 2.0).log_scale())?;
+        .build_cartesian_2d(keys.log_scale(), (min / 2.0..max * 2.0).log_scale())?;
     let number = |number: &f64| number.to_string();
     chart
         .configure_mesh()
@@ -66,8 +66,8 @@ fn chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(
         .draw()?;
     let names = costs.iter().enumerate().filter(|(_, (name, _))| in_micros(name));
     let legend_x = i32::try_from(SIZE.0 - LEGEND_WIDTH)? + 20;
-    for (((at, (name, _)), colour), legend_y) in names.zip(COLOURS).zip((60..).step_by(22)) {
-        let points = series.steps.iter().map(|(step, costs)| (f64::from(*step), costs[at].1));
+    for (((index, (name, _)), colour), legend_y) in names.zip(COLOURS).zip((60..).step_by(22)) {
+        let points = series.steps.iter().map(|(step, costs)| (f64::from(*step), costs[index].1));
         chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?;
         let sample = [(legend_x, legend_y + 6), (legend_x + 20, legend_y + 6)];
         area.draw(&PathElement::new(sample, colour.stroke_width(2)))?;

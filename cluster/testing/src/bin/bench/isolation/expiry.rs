@@ -11,7 +11,7 @@ use hearth_testing::http::Reply;
 use super::api::{Api, PAUSE, Request};
 use super::scenarios::SMALL_BYTES;
 
-/// The probes are due this long after the mass.
+/// Time between the deadline of the bulk items and that of the probes.
 const PROBE_DELAY: Duration = Duration::from_millis(300);
 /// Minimum TTL of a session.
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -19,26 +19,25 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Header of the table whose rows [`measure`] prints.
-pub const HEADER: &str = "| mass | count | probe session late, ms | probe key late, ms | mass expired after, ms |\n\
-    |---|--:|--:|--:|--:|";
+pub const HEADER: &str = "| kind | count | probe session late, ms | probe key late, ms | all expired after, ms |\n|---|--:|--:|--:|--:|";
 
 /// The kind of item that expires in bulk.
 #[derive(Clone, Copy, Debug)]
-pub enum Mass {
+pub enum ItemKind {
     Sessions,
     Keys,
 }
 
 /// Creates `count` items that all expire after `lead`, and prints one table row.
-pub async fn measure(api: &Api, mass: Mass, count: usize, lead: Duration) -> Result<()> {
+pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) -> Result<()> {
     let due = Instant::now() + lead;
-    let list = match mass {
-        Mass::Sessions => {
+    let list = match kind {
+        ItemKind::Sessions => {
             let create = |_| Request::post(format!("v1/sessions?ttl={}", ttl_until(due)), "");
             api.send_all(64, &[201], (0..count).map(create)).await?;
             "v1/sessions?limit=1"
         }
-        Mass::Keys => {
+        ItemKind::Keys => {
             api.fill(count, SMALL_BYTES, || format!(r#","ttl":"{}""#, ttl_until(due))).await?;
             "v1/kv?prefix=data/&limit=1"
         }
@@ -53,15 +52,15 @@ pub async fn measure(api: &Api, mass: Mass, count: usize, lead: Duration) -> Res
     );
 
     let is_missing = |reply: &Reply| Ok(reply.status == 404);
-    // The probe session has the highest ID, so it is listed first only when the mass is gone.
+    // The probe session has the highest ID, so it is listed first only after all other sessions have expired.
     let is_drained =
         |reply: &Reply| Ok(reply.json()?["items"].get(0).is_none_or(|item| item["session"] == session));
-    let (session_ms, key_ms, mass_ms) = tokio::try_join!(
+    let (session_ms, key_ms, bulk_ms) = tokio::try_join!(
         lateness_ms(api, Request::get(format!("v1/sessions/{session}")), probe_due, is_missing),
         lateness_ms(api, Request::get("v1/kv/probe"), probe_due, is_missing),
         lateness_ms(api, Request::get(list), due, is_drained),
     )?;
-    println!("| {mass:?} | {count} | {session_ms} | {key_ms} | {mass_ms} |");
+    println!("| {kind:?} | {count} | {session_ms} | {key_ms} | {bulk_ms} |");
     Ok(())
 }
 

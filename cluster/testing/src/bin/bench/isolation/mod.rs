@@ -5,7 +5,7 @@
 //! backlog nor allocated memory. The baseline runs at the start, in the middle and at the end. Rows go to stderr
 //! as they are measured, relative to the baselines so far. The final table on stdout uses the median of all three.
 //!
-//! Known shortcomings: clients and nodes share this machine's processors. Without `--rate`, a stall delays only
+//! Known limitations: clients and nodes share this machine's CPUs. Without `--rate`, a stall delays only
 //! one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have no latency. Memory
 //! is sampled, so short peaks are missed. Concurrent prefix deletes share one set of keys.
 
@@ -21,15 +21,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_cli::load::http1::Connection;
-use hearth_cli::load::request::{self, KEY_PLACE};
-use hearth_cli::load::{Keys, Pace, Plan, Requester, Running};
+use hearth_cli::load::request::{self, KEY_PLACEHOLDER};
+use hearth_cli::load::{KeyDistribution, Pace, Plan, Requester, LoadRunner};
 use hearth_testing::http::{Client, metric_sum};
 use hearth_testing::load::Window;
 use hearth_testing::{Cluster, credentials, seed};
 use tokio::task::JoinSet;
 
 use self::api::{Api, Request, TIMEOUT};
-use self::expiry::Mass;
+use self::expiry::ItemKind;
 use self::other::{OtherClient, Outcome, Tally};
 use self::scenarios::{SMALL_BYTES, Scenario};
 use crate::output::{median, mib};
@@ -42,7 +42,7 @@ const WARMUP: Duration = Duration::from_millis(200);
 /// Interval between memory samples. Frequent scrapes would show in the victim's p99.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Measure put latency beside a client that loops the most expensive request of each route.
+/// Measure put latency while another client repeats the most expensive request of each route.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Run only the baseline and the scenarios whose names contain one of these comma-separated strings.
@@ -83,15 +83,15 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let secrets = directory.path().join("secrets");
-    credentials::make(&["n1=127.0.0.1".to_owned()], &secrets).await?;
+    credentials::generate(&["n1=127.0.0.1".to_owned()], &secrets).await?;
     setup::print_machine()?;
     if !arguments.mass_expiry {
         return run_scenarios(&arguments, &secrets).await;
     }
     println!("\n{}", expiry::HEADER);
-    for (mass, count) in [(Mass::Sessions, arguments.sessions), (Mass::Keys, arguments.keys)] {
+    for (kind, count) in [(ItemKind::Sessions, arguments.sessions), (ItemKind::Keys, arguments.keys)] {
         let (_cluster, _, admin) = start_cluster(&arguments, &secrets).await?;
-        expiry::measure(&admin, mass, count, arguments.expiry_lead).await?;
+        expiry::measure(&admin, kind, count, arguments.expiry_lead).await?;
     }
     Ok(())
 }
@@ -169,7 +169,7 @@ async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> 
         Err(error) = memory.sample_forever(&cluster, &admin) => return Err(error),
     };
     let elapsed = begin.elapsed();
-    victim.ended().await;
+    victim.join().await;
     let mut other = Tally::default();
     for tally in tallies {
         other.add(tally?);
@@ -190,9 +190,9 @@ impl Victim {
         node: SocketAddr,
         authorization: &str,
         begin: Instant,
-    ) -> Result<Running> {
+    ) -> Result<LoadRunner> {
         let put = format!(
-            "PUT /v1/kv/{KEY_PLACE} HTTP/1.1\r\nHost: node\r\nAuthorization: {authorization}\r\n\
+            "PUT /v1/kv/{KEY_PLACEHOLDER} HTTP/1.1\r\nHost: node\r\nAuthorization: {authorization}\r\n\
              Content-Length: {SMALL_BYTES}\r\n\r\n{}",
             "v".repeat(SMALL_BYTES)
         );
@@ -203,8 +203,8 @@ impl Victim {
         let (put, end) = (request::Request::new(put.into_bytes(), None), begin + arguments.duration);
         let victim = Self { connection: Connection::new(node.into(), None), put, end };
         let plan =
-            Plan { shares: vec![1], keys: Keys::Uniform(100), timeout: TIMEOUT, begin, end: end + TIMEOUT };
-        Running::start(plan, vec![(victim, pace)], 1, seed::seed()).context("start the victim's thread")
+            Plan { weights: vec![1], keys: KeyDistribution::Uniform(100), timeout: TIMEOUT, begin, end: end + TIMEOUT };
+        LoadRunner::start(plan, vec![(victim, pace)], 1, seed::seed()).context("start the victim's thread")
     }
 }
 
@@ -214,7 +214,7 @@ impl Requester for Victim {
     }
 
     async fn ask(&mut self, _: usize, key: u32) -> Result<(), String> {
-        self.put.ask(&mut self.connection, key).await
+        self.put.send(&mut self.connection, key).await
     }
 }
 

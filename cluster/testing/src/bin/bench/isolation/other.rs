@@ -1,4 +1,4 @@
-//! The client that loops a scenario beside the victim.
+//! The client that repeats a scenario concurrently with the victim.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -85,7 +85,7 @@ impl OtherClient {
             let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
             tally.add(Tally { outcomes: [(outcome, 1)].into(), fastest });
             if fastest.is_some()
-                && matches!(self.scenario.action, Action::DeletePrefix | Action::EndSession)
+                && matches!(self.scenario.action, Action::DeletePrefix | Action::CloseSession)
                 && let Ok(request) = timeout_at(end.into(), prepare(&self.api, &self.scenario.action)).await
             {
                 self.request = request?;
@@ -137,7 +137,7 @@ async fn prepare(api: &Api, action: &Action) -> Result<Request> {
             api.fill(PREFIX_KEYS, SMALL_BYTES, String::new).await?;
             scenarios::delete_prefix()
         }
-        Action::EndSession => {
+        Action::CloseSession => {
             let session = api.create_session("ttl=1d").await?;
             // Single puts, because earlier releases cannot attach keys in a batch.
             for key in 0..SESSION_KEYS {

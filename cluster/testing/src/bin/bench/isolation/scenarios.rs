@@ -52,8 +52,8 @@ pub enum Action {
     Unread(Request),
     /// Writes [`PREFIX_KEYS`] keys, then deletes them by prefix.
     DeletePrefix,
-    /// Creates a session with [`SESSION_KEYS`] keys, then ends it.
-    EndSession,
+    /// Creates a session with [`SESSION_KEYS`] keys, then closes it.
+    CloseSession,
     /// Watches from the oldest retained revision to the current one.
     Replay,
     /// Joins the queue of the lock `queue` and waits for 1 ms.
@@ -68,7 +68,7 @@ pub fn baseline() -> Scenario {
 
 /// All scenarios except the baseline.
 pub fn all() -> Vec<Scenario> {
-    use Action::{Acquire, DeletePrefix, EndSession, Repeat, Replay, Unread};
+    use Action::{Acquire, DeletePrefix, CloseSession, Repeat, Replay, Unread};
     use Fixture::{Ages, Empty, Keys, Queue};
 
     let get = |path: &str| Repeat(Request::get(path));
@@ -103,7 +103,7 @@ pub fn all() -> Vec<Scenario> {
         ("watch-replay", many, Replay, 200, MIB),
         ("unread-list", page, Unread(Request::get(list)), 200, 0),
         ("unread-txn", large, Unread(Request::txn(&gets(4))), 200, 0),
-        ("session-end", Empty, EndSession, 204, 0),
+        ("session-end", Empty, CloseSession, 204, 0),
         ("session-list", Queue(LOCK_WAITERS), get("v1/sessions?limit=1000"), 200, 256_000),
         ("lock-acquire-last", Queue(LOCK_WAITERS - 1), Acquire, 409, 0),
         ("lock-acquire-refused", Queue(LOCK_WAITERS), Acquire, 429, 0),

@@ -1,4 +1,4 @@
-//! Processor time of servers, client and the rest of the machine over a window.
+//! CPU time of the servers, the client and the rest of the machine over a window.
 
 use std::ops::Sub;
 use std::time::Duration;
@@ -9,40 +9,40 @@ use hearth_testing::sys::machine_cpu_time;
 
 use super::target::TargetCluster;
 
-/// Processor time used so far, user and system together, all threads.
+/// Cumulative user and system CPU time, summed over all threads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Used {
-    /// By the processes under load.
+pub struct CpuUsage {
+    /// CPU time of the servers under load.
     pub servers: Duration,
-    /// By the servers that wait for their turn: what it costs to have them alive.
+    /// CPU time of the idle servers that are waiting for their turn.
     pub others: Duration,
-    /// By this process, the load generator.
+    /// CPU time of this process, the load generator.
     pub client: Duration,
-    /// By the whole machine, with what its host took from it.
+    /// CPU time of the whole machine, including steal time.
     pub machine: Duration,
 }
 
-impl Used {
-    /// Of the processes of `loaded`, of those of all other systems, and of this one.
+impl CpuUsage {
+    /// Samples the CPU time of the processes of `loaded`, of all other systems, and of this process.
     ///
     /// # Errors
-    /// When a process is gone.
+    /// Fails if a process has exited.
     pub fn now(loaded: &TargetCluster, all: &[TargetCluster]) -> Result<Self> {
-        let mut used = Self { client: cpu_time("self")?, machine: machine_cpu_time()?, ..Self::default() };
+        let mut usage = Self { client: cpu_time("self")?, machine: machine_cpu_time()?, ..Self::default() };
         for servers in all {
-            let sum = if servers.system == loaded.system { &mut used.servers } else { &mut used.others };
+            let sum = if servers.system == loaded.system { &mut usage.servers } else { &mut usage.others };
             *sum += servers.cpu_time()?;
         }
-        Ok(used)
+        Ok(usage)
     }
 
-    /// By programs that have no part in this: the noise.
-    pub fn strangers(&self) -> Duration {
+    /// Returns the CPU time of unrelated processes, which is measurement noise.
+    pub fn unrelated(&self) -> Duration {
         self.machine.saturating_sub(self.servers + self.others + self.client)
     }
 }
 
-impl Sub for Used {
+impl Sub for CpuUsage {
     type Output = Self;
 
     fn sub(self, earlier: Self) -> Self {
@@ -60,10 +60,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_are_what_is_left() {
+    fn unrelated_cpu_time_is_the_remainder() {
         let second = Duration::from_secs;
-        let used = Used { servers: second(3), others: second(1), client: second(2), machine: second(10) };
-        assert_eq!(used.strangers(), second(4));
-        assert_eq!(Used { machine: second(1), ..used }.strangers(), Duration::ZERO);
+        let usage = CpuUsage { servers: second(3), others: second(1), client: second(2), machine: second(10) };
+        assert_eq!(usage.unrelated(), second(4));
+        assert_eq!(CpuUsage { machine: second(1), ..usage }.unrelated(), Duration::ZERO);
     }
 }

@@ -1,9 +1,6 @@
-//! etcd as seen from a socket: gRPC with one request in flight, over an HTTP/2 connection of its own.
+//! A minimal etcd client: gRPC with one request in flight on a dedicated HTTP/2 connection.
 //!
-//! gRPC is written out here, on `h2`: a POST whose body is one message behind five bytes (not
-//! compressed, length), answered by one message and a trailer `grpc-status`. Over tonic the same
-//! calls cost the client 24 µs of processor time instead of 13 at 64 connections, which the servers,
-//! on the same processors, would have lacked. The messages have only the fields that are used.
+//! gRPC is implemented directly on `h2`. A call is a POST whose body is one message after a five-byte prefix (compression flag and length). The response is one message and a `grpc-status` trailer. With tonic, the same calls cost the client 24 µs of CPU time instead of 13 µs at 64 connections, which would be taken from the servers on the same CPUs. The messages define only the fields that are used.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -12,16 +9,16 @@ use anyhow::{Context, Result, anyhow, bail};
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
-use hearth_cli::load::request::{KEY_PLACE, Template};
+use hearth_cli::load::request::{KEY_PLACEHOLDER, Template};
 use http::{HeaderMap, Request, StatusCode, Version};
 use prost::Message;
 use tokio::net::TcpStream;
 
 use crate::requests::{Operation, batch_keys};
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Size of the message prefix, which holds the compression flag and the length.
 const FRAME_BYTES: usize = 5;
-/// How much the server may send before it is told to go on. Large, so that telling it is rare.
+/// HTTP/2 flow-control window. It is large so that window updates are rare.
 const WINDOW_BYTES: u32 = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -38,14 +35,14 @@ struct PutResponse {
     header: Option<ResponseHeader>,
 }
 
-/// Without conditions.
+/// A transaction without conditions.
 #[derive(Clone, PartialEq, Message)]
 struct TxnRequest {
     #[prost(message, repeated, tag = "2")]
     success: Vec<RequestOp>,
 }
 
-/// A put, of all that an operation can be.
+/// A transaction operation. Only puts are supported.
 #[derive(Clone, PartialEq, Message)]
 struct RequestOp {
     #[prost(message, optional, tag = "2")]
@@ -84,32 +81,32 @@ struct ResponseHeader {
     revision: i64,
 }
 
-/// Why a call has no answer as it should be.
+/// The reason why a call failed.
 #[derive(Debug)]
 enum Failure {
-    /// The server said no, or answered something else; the connection is usable.
-    Refused(String),
-    /// The connection is of no use any more.
+    /// The server returned an error or an unexpected response. The connection is still usable.
+    Rejected(String),
+    /// The connection is no longer usable.
     Broken(String),
 }
 
 impl Failure {
     fn into_text(self) -> String {
         match self {
-            Self::Refused(text) | Self::Broken(text) => text,
+            Self::Rejected(text) | Self::Broken(text) => text,
         }
     }
 }
 
-/// A connection that asks one kind of request.
+/// A connection that sends one kind of request.
 #[derive(Debug)]
 pub struct Connection {
     address: SocketAddr,
-    /// `None` when it broke: the next request opens another.
+    /// `None` after the connection broke. The next request reconnects.
     channel: Option<Channel>,
     operation: Operation,
     template: Template,
-    /// Length of the value that a read must give, in bytes.
+    /// Expected length of the value returned by a read, in bytes.
     value_bytes: usize,
 }
 
@@ -117,18 +114,18 @@ impl Connection {
     /// Connects to a member.
     ///
     /// # Errors
-    /// When it cannot be reached, or has no such request.
+    /// Fails if the member is unreachable or etcd does not support the operation.
     pub async fn open(address: SocketAddr, operation: Operation, value: &[u8]) -> Result<Self> {
         let channel = Some(Channel::open(address, path(operation)?).await?);
         let template = template(operation, value);
         Ok(Self { address, channel, operation, template, value_bytes: value.len() })
     }
 
-    /// Sends the request for `key` and waits for the whole answer.
+    /// Sends the request for `key` and waits for the complete response.
     ///
     /// # Errors
-    /// Why there is no answer as it should be.
-    pub async fn ask(&mut self, key: u32) -> Result<(), String> {
+    /// Returns a description of the failure or unexpected response.
+    pub async fn send(&mut self, key: u32) -> Result<(), String> {
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
             None => {
@@ -137,42 +134,42 @@ impl Connection {
             }
         };
         let request = Bytes::copy_from_slice(self.template.for_key(key));
-        let answer = channel.call(request).await;
-        if !matches!(answer, Err(Failure::Broken(_))) {
+        let response = channel.call(request).await;
+        if !matches!(response, Err(Failure::Broken(_))) {
             self.channel = Some(channel);
         }
-        answer.and_then(|answer| self.check(answer)).map_err(Failure::into_text)
+        response.and_then(|response| self.check(response)).map_err(Failure::into_text)
     }
 
-    fn check(&self, answer: Bytes) -> Result<(), Failure> {
+    fn check(&self, response: Bytes) -> Result<(), Failure> {
         let as_expected = match self.operation {
             Operation::Put => {
-                let header = PutResponse::decode(answer).map_err(undecodable)?.header;
+                let header = PutResponse::decode(response).map_err(decode_failure)?.header;
                 header.is_some_and(|header| header.revision > 0)
             }
-            Operation::Batch => TxnResponse::decode(answer).map_err(undecodable)?.succeeded,
+            Operation::Batch => TxnResponse::decode(response).map_err(decode_failure)?.succeeded,
             _ => {
-                let found = RangeResponse::decode(answer).map_err(undecodable)?.kvs;
+                let found = RangeResponse::decode(response).map_err(decode_failure)?.kvs;
                 matches!(found.as_slice(), [only] if only.value.len() == self.value_bytes)
             }
         };
-        if as_expected { Ok(()) } else { Err(Failure::Refused("another answer than expected".to_owned())) }
+        if as_expected { Ok(()) } else { Err(Failure::Rejected("unexpected response".to_owned())) }
     }
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct LeaseGrantRequest {
-    /// In seconds.
+    /// TTL in seconds.
     #[prost(int64, tag = "1")]
     ttl: i64,
 }
 
-/// Also what answers a renewal.
+/// The response to both a lease grant and a renewal.
 #[derive(Clone, PartialEq, Message)]
 struct LeaseResponse {
     #[prost(int64, tag = "2")]
     id: i64,
-    /// In seconds; 0 of a lease that has ended.
+    /// TTL in seconds, or 0 if the lease has expired.
     #[prost(int64, tag = "3")]
     ttl: i64,
 }
@@ -183,76 +180,76 @@ struct LeaseKeepAliveRequest {
     id: i64,
 }
 
-/// A lease, and the call by which etcd's own client renews it: one message after the other, each with an answer.
+/// A lease and the bidirectional stream that renews it, as etcd's own client does. Each message gets one response.
 #[derive(Debug)]
 pub struct Lease {
     requests: SendStream<Bytes>,
-    answers: RecvStream,
+    responses: RecvStream,
     request: Bytes,
     received: BytesMut,
-    /// Without it the connection would end.
+    /// Keeps the connection open.
     _channel: Channel,
 }
 
 impl Lease {
-    /// Of an hour: it ends with the member.
+    /// Grants a lease with a TTL of one hour, which outlasts the benchmark, and opens its keepalive stream.
     ///
     /// # Errors
-    /// When the member cannot be reached, or gives none.
+    /// Fails if the member is unreachable or does not grant the lease.
     pub async fn open(address: SocketAddr) -> Result<Self> {
-        let refused = |failure: Failure| anyhow!("a lease: {}", failure.into_text());
+        let lease_error = |failure: Failure| anyhow!("cannot open a lease: {}", failure.into_text());
         let mut channel = Channel::open(address, "/etcdserverpb.Lease/LeaseGrant").await?;
         let granted =
-            channel.call(Bytes::from(framed(&LeaseGrantRequest { ttl: 3600 }))).await.map_err(refused)?;
-        let id = LeaseResponse::decode(granted).context("a lease")?.id;
-        let request = Bytes::from(framed(&LeaseKeepAliveRequest { id }));
+            channel.call(Bytes::from(encode_frame(&LeaseGrantRequest { ttl: 3600 }))).await.map_err(lease_error)?;
+        let id = LeaseResponse::decode(granted).context("decode the lease grant")?.id;
+        let request = Bytes::from(encode_frame(&LeaseKeepAliveRequest { id }));
         let mut channel = Channel::open(address, "/etcdserverpb.Lease/LeaseKeepAlive").await?;
         poll_fn(|context| channel.requests.poll_ready(context)).await?;
         let (head, mut requests) = channel.requests.send_request(channel.head.clone(), false)?;
         requests.send_data(request.clone(), false)?;
-        let answers = head.await?.into_body();
-        let mut lease = Self { requests, answers, request, received: BytesMut::new(), _channel: channel };
-        lease.answer().await.map_err(refused)?;
+        let responses = head.await?.into_body();
+        let mut lease = Self { requests, responses, request, received: BytesMut::new(), _channel: channel };
+        lease.read_response().await.map_err(lease_error)?;
         Ok(lease)
     }
 
-    /// Renews it, and waits for the answer.
+    /// Renews the lease and waits for the response.
     ///
     /// # Errors
-    /// Why there is none, or another one than expected.
+    /// Returns a description of the failure or unexpected response.
     pub async fn renew(&mut self) -> Result<(), String> {
         let sent = self.requests.send_data(self.request.clone(), false);
         sent.map_err(|error| error.to_string())?;
-        self.answer().await.map_err(Failure::into_text)
+        self.read_response().await.map_err(Failure::into_text)
     }
 
-    async fn answer(&mut self) -> Result<(), Failure> {
+    async fn read_response(&mut self) -> Result<(), Failure> {
         let broken = |error: h2::Error| Failure::Broken(error.to_string());
         loop {
             if let Some([_, length @ ..]) = self.received.first_chunk::<FRAME_BYTES>() {
                 let bytes = FRAME_BYTES + usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
                 if self.received.len() >= bytes {
-                    let message = unframed(self.received.split_to(bytes).freeze())?;
-                    let lives = LeaseResponse::decode(message).map_err(undecodable)?.ttl > 0;
-                    return if lives {
+                    let message = decode_frame(self.received.split_to(bytes).freeze())?;
+                    let is_alive = LeaseResponse::decode(message).map_err(decode_failure)?.ttl > 0;
+                    return if is_alive {
                         Ok(())
                     } else {
-                        Err(Failure::Refused("the lease has ended".to_owned()))
+                        Err(Failure::Rejected("the lease has expired".to_owned()))
                     };
                 }
             }
-            let Some(part) = self.answers.data().await else {
-                return Err(Failure::Broken("the member ended the call".to_owned()));
+            let Some(chunk) = self.responses.data().await else {
+                return Err(Failure::Broken("the member closed the stream".to_owned()));
             };
-            let part = part.map_err(broken)?;
-            self.answers.flow_control().release_capacity(part.len()).map_err(broken)?;
-            self.received.extend_from_slice(&part);
+            let chunk = chunk.map_err(broken)?;
+            self.responses.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            self.received.extend_from_slice(&chunk);
         }
     }
 }
 
-fn undecodable(error: prost::DecodeError) -> Failure {
-    Failure::Refused(error.to_string())
+fn decode_failure(error: prost::DecodeError) -> Failure {
+    Failure::Rejected(error.to_string())
 }
 
 fn path(operation: Operation) -> Result<&'static str> {
@@ -260,25 +257,25 @@ fn path(operation: Operation) -> Result<&'static str> {
         Operation::Put => Ok("/etcdserverpb.KV/Put"),
         Operation::Batch => Ok("/etcdserverpb.KV/Txn"),
         Operation::Get | Operation::GetLocal => Ok("/etcdserverpb.KV/Range"),
-        Operation::Empty => bail!("etcd has no empty request"),
-        Operation::KeepAlive => bail!("a lease is renewed by a call that goes on"),
+        Operation::Empty => bail!("etcd has no no-op request"),
+        Operation::KeepAlive => bail!("lease renewal requires a streaming call"),
     }
 }
 
 fn template(operation: Operation, value: &[u8]) -> Template {
-    let key = Bytes::from_static(KEY_PLACE.as_bytes());
+    let key = Bytes::from_static(KEY_PLACEHOLDER.as_bytes());
     let put = |key: String| PutRequest { key: key.into(), value: Bytes::copy_from_slice(value) };
     Template::new(match operation {
-        Operation::Batch => framed(&TxnRequest {
+        Operation::Batch => encode_frame(&TxnRequest {
             success: batch_keys().map(|key| RequestOp { put: Some(put(key)) }).collect(),
         }),
-        Operation::Put => framed(&PutRequest { key, value: Bytes::copy_from_slice(value) }),
-        _ => framed(&RangeRequest { key, serializable: operation == Operation::GetLocal }),
+        Operation::Put => encode_frame(&PutRequest { key, value: Bytes::copy_from_slice(value) }),
+        _ => encode_frame(&RangeRequest { key, serializable: operation == Operation::GetLocal }),
     })
 }
 
-/// A message as it goes into a body.
-fn framed(message: &impl Message) -> Vec<u8> {
+/// Encodes a message with its gRPC prefix.
+fn encode_frame(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(FRAME_BYTES + length);
     bytes.put_u8(0);
@@ -287,19 +284,19 @@ fn framed(message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-/// The one message in a body.
-fn unframed(mut body: Bytes) -> Result<Bytes, Failure> {
-    let refused = |what: &str| Failure::Refused(format!("{what} in an answer of {} bytes", body.len()));
+/// Extracts the message from a body that must contain exactly one.
+fn decode_frame(mut body: Bytes) -> Result<Bytes, Failure> {
+    let invalid = |problem: &str| Failure::Rejected(format!("{problem} in a response of {} bytes", body.len()));
     match body.first_chunk::<FRAME_BYTES>() {
         Some([0, length @ ..]) => {
             let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
             if body.len() - FRAME_BYTES != length {
-                return Err(refused("not one message"));
+                return Err(invalid("message length mismatch"));
             }
             Ok(body.split_off(FRAME_BYTES))
         }
-        Some(_) => Err(refused("compression")),
-        None => Err(refused("no message")),
+        Some(_) => Err(invalid("unsupported compression")),
+        None => Err(invalid("no message")),
     }
 }
 
@@ -317,53 +314,53 @@ impl Channel {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
         let (requests, connection) = builder.handshake(stream).await.context("HTTP/2 handshake")?;
-        // Ends when `requests` is dropped or the server is gone; a caller sees its error at its request.
+        // The task exits when `requests` is dropped or the server disconnects. Callers see any error on their next request.
         tokio::spawn(async move { drop(connection.await) });
         let head = Request::post(format!("http://{address}{path}"))
             .version(Version::HTTP_2)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())
-            .context("the head of a call")?;
+            .context("build the request headers")?;
         Ok(Self { requests, head })
     }
 
-    /// One call: a framed message, answered by a message.
+    /// Performs a unary call: sends a framed message and returns the response message.
     async fn call(&mut self, message: Bytes) -> Result<Bytes, Failure> {
         let broken = |error: h2::Error| Failure::Broken(error.to_string());
         poll_fn(|context| self.requests.poll_ready(context)).await.map_err(broken)?;
-        let (answer, mut body) = self.requests.send_request(self.head.clone(), false).map_err(broken)?;
+        let (response, mut body) = self.requests.send_request(self.head.clone(), false).map_err(broken)?;
         body.send_data(message, true).map_err(broken)?;
 
-        let (head, mut body) = answer.await.map_err(broken)?.into_parts();
-        // A refusal may come without a body: then the head has what else is in the trailers.
+        let (head, mut body) = response.await.map_err(broken)?.into_parts();
+        // An error response may have no body, in which case the trailer fields are in the headers.
         if head.status != StatusCode::OK || head.headers.contains_key("grpc-status") {
-            return Err(refusal(head.status, &head.headers));
+            return Err(status_failure(head.status, &head.headers));
         }
         let mut received = BytesMut::new();
-        let mut whole = Bytes::new();
-        while let Some(part) = body.data().await {
-            let part = part.map_err(broken)?;
-            body.flow_control().release_capacity(part.len()).map_err(broken)?;
-            if whole.is_empty() && received.is_empty() {
-                whole = part;
+        let mut first_chunk = Bytes::new();
+        while let Some(chunk) = body.data().await {
+            let chunk = chunk.map_err(broken)?;
+            body.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            if first_chunk.is_empty() && received.is_empty() {
+                first_chunk = chunk;
             } else {
-                received.extend_from_slice(&std::mem::take(&mut whole));
-                received.extend_from_slice(&part);
+                received.extend_from_slice(&std::mem::take(&mut first_chunk));
+                received.extend_from_slice(&chunk);
             }
         }
         let trailers = body.trailers().await.map_err(broken)?.unwrap_or_default();
         if trailers.get("grpc-status").is_none_or(|status| status != "0") {
-            return Err(refusal(head.status, &trailers));
+            return Err(status_failure(head.status, &trailers));
         }
-        unframed(if received.is_empty() { whole } else { received.freeze() })
+        decode_frame(if received.is_empty() { first_chunk } else { received.freeze() })
     }
 }
 
-fn refusal(status: StatusCode, headers: &HeaderMap) -> Failure {
+fn status_failure(status: StatusCode, headers: &HeaderMap) -> Failure {
     let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let (code, message) = (text("grpc-status"), text("grpc-message"));
-    Failure::Refused(format!(
+    Failure::Rejected(format!(
         "HTTP {status}, gRPC {}: {}",
         code.as_deref().unwrap_or("none"),
         message.as_deref().unwrap_or("no message")
@@ -375,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_as_protobuf_has_them() {
+    fn encodes_messages_as_protobuf() {
         let mut get = template(Operation::GetLocal, b"");
         assert_eq!(get.for_key(7), b"\0\0\0\0\x0d\x0a\x09k00000007\x38\x01");
         let mut put = template(Operation::Put, b"xy");
@@ -383,11 +380,11 @@ mod tests {
     }
 
     #[test]
-    fn bodies_hold_one_plain_message() {
-        assert_eq!(unframed(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(), "ab");
-        assert_eq!(unframed(Bytes::from_static(b"\0\0\0\0\0")).unwrap(), "");
-        for wrong in [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x02abc", b"\x01\0\0\0\x02ab"] {
-            assert!(unframed(Bytes::copy_from_slice(wrong)).is_err(), "{wrong:?}");
+    fn body_must_contain_one_uncompressed_message() {
+        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(), "ab");
+        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\0")).unwrap(), "");
+        for invalid in [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x02abc", b"\x01\0\0\0\x02ab"] {
+            assert!(decode_frame(Bytes::copy_from_slice(invalid)).is_err(), "{invalid:?}");
         }
     }
 }

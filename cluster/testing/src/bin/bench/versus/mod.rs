@@ -1,4 +1,4 @@
-//! `bench versus`: Hearth and etcd side by side, three processes each, on this machine's loopback and disk.
+//! `bench versus`: compares three-node clusters of Hearth and etcd on this machine's loopback interface and disk.
 //!
 //! ```text
 //! bench versus --only put,get --connections 64 --rounds 5
@@ -7,12 +7,7 @@
 //! bench versus --skip-etcd --before old/hearthd --rounds 15 --seconds 1
 //! ```
 //!
-//! The idea: both clusters run all the time, with their default durability (every write fsynced on a
-//! majority), each holding the same 100,000 keys with values of 256 bytes. A closed loop loads one of
-//! them at a time: N connections, each a TCP connection of its own with one request in flight,
-//! connection i to node i % 3, where node 0 is the leader of the moment. For every operation and
-//! number of connections the systems take turns, round by round, so that what else the machine does
-//! meets both. The table gives medians over the rounds.
+//! Both clusters run throughout the benchmark with their default durability (every write is fsynced on a majority), and each holds the same 100,000 keys with 256-byte values. A closed loop loads one cluster at a time over N TCP connections with one request in flight each. Connection i goes to node i % 3, where node 0 is the current leader. For every operation and connection count, the systems alternate in each round, so that background activity on the machine affects both equally. The table shows medians over the rounds.
 //!
 //! | operation | Hearth, HTTP/1.1 | etcd, gRPC over HTTP/2 |
 //! |---|---|---|
@@ -20,17 +15,15 @@
 //! | `get` | `GET /v1/kv/{key}` | `KV/Range` |
 //! | `get-local` | the same with `?consistency=local` | the same with `serializable` |
 //! | `batch` | `POST /v1/batch` with 32 puts, in CBOR | `KV/Txn` with 32 puts |
-//! | `empty` | `GET /livez` | nothing like it |
+//! | `empty` | `GET /livez` | no equivalent |
 //!
-//! The load comes from the processors that the servers run on, so it is made cheap: one thread, bytes
-//! prepared before the window, no HTTP or gRPC library above the connection. What it costs is in the
-//! table beside what the servers cost. Where a put's time goes is in `docs/benchmarks.md`.
+//! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread, pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost next to that of the servers. `docs/benchmarks.md` breaks down the latency of a put.
 //!
-//! Known shortcomings: client and servers share the processors, so a throughput here is not what a
-//! machine of its own would give; the client's one thread can be the limit (the table says when);
-//! etcd's history of revisions is never compacted, as it is by default; work that comes once in many
-//! thousands of writes, like a checkpoint, meets some windows of a slow cell and not others, so that
-//! their median leaves it out, while a fast cell has it in every window.
+//! Known limitations:
+//! - The client and the servers share the CPUs, so throughput differs from that on dedicated machines.
+//! - The single client thread can be the bottleneck. The report says when it is.
+//! - etcd's revision history is never compacted, which is its default.
+//! - Work that occurs once in many thousands of writes, such as a checkpoint, affects only some windows of a slow configuration and is excluded by the median, whereas it affects every window of a fast one.
 
 mod cpu;
 mod grpc;
@@ -46,7 +39,7 @@ use anyhow::{Context, Result, anyhow};
 use hearth_testing::binary;
 use hearth_testing::load::Load;
 
-use self::options::{Arguments, System, is_known_to};
+use self::options::{Arguments, System, is_supported_by};
 use self::report::Report;
 use self::round::Round;
 use self::target::TargetCluster;
@@ -106,7 +99,7 @@ async fn measure(arguments: &Arguments, targets: &[TargetCluster]) -> Result<Vec
     for &operation in &arguments.only {
         for &connections in &arguments.connections {
             for number in 1..=arguments.rounds {
-                for target in targets.iter().filter(|target| is_known_to(operation, target.system)) {
+                for target in targets.iter().filter(|target| is_supported_by(operation, target.system)) {
                     let round = Round::measure(arguments, operation, connections, number, target, targets);
                     let round = round.await.with_context(|| target.log_tails())?;
                     eprintln!("{round}");

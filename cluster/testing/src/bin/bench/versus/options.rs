@@ -1,4 +1,4 @@
-//! What is measured, as given on the command line.
+//! Command-line options.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -50,18 +50,18 @@ pub struct Arguments {
     pub servers: ServerArguments,
 }
 
-/// What is measured against what.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum System {
     /// This workspace's server.
     Hearth,
-    /// An earlier build of it.
+    /// An earlier build of Hearth.
     Before,
-    /// This workspace's server, whose nodes talk over TLS.
+    /// This workspace's server with peer TLS.
     PeerTls,
-    /// The same, asked over TLS.
+    /// This workspace's server with client TLS.
     Https,
-    /// The one to compare with.
+    /// etcd, the reference system.
     Etcd,
 }
 
@@ -77,8 +77,8 @@ impl fmt::Display for System {
     }
 }
 
-/// Whether a system has such a request.
-pub fn is_known_to(operation: Operation, system: System) -> bool {
+/// Returns whether `system` supports `operation`.
+pub fn is_supported_by(operation: Operation, system: System) -> bool {
     system != System::Etcd || operation != Operation::Empty
 }
 
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_and_lists() {
+    fn parses_defaults_and_lists() {
         let options = Cli::parse_from(["versus"]).arguments;
         assert_eq!(options.connections, [1, 64, 256]);
         assert_eq!(options.only.len(), 4);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn senseless_numbers_are_refused() {
+    fn rejects_invalid_values() {
         for arguments in [["--connections", "0"], ["--rounds", "0"], ["--seconds", "0"], ["--only", "scan"]] {
             let line = std::iter::once("versus").chain(arguments);
             assert!(Cli::try_parse_from(line).is_err(), "{arguments:?}");

@@ -1,4 +1,4 @@
-//! From rounds to a table: medians over the rounds, and what Hearth has of what the others have.
+//! Summarizes the rounds in a table of medians and of ratios between Hearth and the other systems.
 
 use std::fmt;
 use std::path::Path;
@@ -10,25 +10,25 @@ use hearth_testing::machine::Machine;
 use serde_json::{Value, json};
 
 use super::options::System;
-use super::round::{MEASURES, Round};
+use super::round::{METRICS, Round};
 use crate::output::median;
 use crate::requests::Operation;
 
-/// A cell with more errors than this share of its requests says nothing.
-const ERRORS_SHARE_MAX: f64 = 0.001;
-/// Above this share of its one processor, the client is the limit and not the servers.
-const CLIENT_SHARE_MAX: f64 = 0.9;
-/// Above this many processors, the servers without load or other programs disturbed the servers with.
-const DISTURBING_CORES: f64 = 0.1;
+/// Maximum fraction of failed requests for a result to be valid.
+const ERROR_RATIO_MAX: f64 = 0.001;
+/// Utilization of the client thread above which the client, not the servers, is the bottleneck.
+const CLIENT_UTILIZATION_MAX: f64 = 0.9;
+/// CPU usage, in cores, above which idle servers or unrelated processes are reported as interference.
+const NOISE_CORES_MAX: f64 = 0.1;
 
-/// All that was seen.
+/// The results of a benchmark run.
 #[derive(Debug)]
 pub struct Report {
-    /// Where.
+    /// Machine on which the benchmark ran.
     pub machine: Machine,
-    /// Whom: programs with their versions.
+    /// Names and versions of the servers under test.
     pub programs: Vec<String>,
-    /// In the order in which they ran.
+    /// Rounds in execution order.
     pub rounds: Vec<Round>,
 }
 
@@ -36,7 +36,7 @@ impl Report {
     /// Writes every round to `file`.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn write_json(&self, file: &Path) -> Result<()> {
         let rounds: Vec<Value> = self.rounds.iter().map(Round::to_json).collect();
         let all = json!({ "machine": self.machine.to_json(), "programs": self.programs, "rounds": rounds });
@@ -44,17 +44,17 @@ impl Report {
     }
 
     fn cell(&self, operation: Operation, connections: u32, system: System) -> Vec<&Round> {
-        let is_of = |round: &&Round| {
+        let is_match = |round: &&Round| {
             round.operation == operation && round.connections == connections && round.system == system
         };
-        self.rounds.iter().filter(is_of).collect()
+        self.rounds.iter().filter(is_match).collect()
     }
 
     fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_style(ASCII_MARKDOWN);
         let mut header = vec!["operation", "conn", "system", "op/s", "min..max"];
-        header.extend(MEASURES.iter().skip(1).map(|(name, ..)| *name));
+        header.extend(METRICS.iter().skip(1).map(|(name, ..)| *name));
         header.push("errors");
         table.set_header(header);
         let mut done = Vec::new();
@@ -84,53 +84,53 @@ impl Report {
         table
     }
 
-    /// What has to be known before a figure is believed.
-    fn remarks(&self) -> Vec<String> {
-        let mut remarks = Vec::new();
+    /// Returns warnings about conditions that may have distorted the results.
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
         for round in &self.rounds {
             let Round { operation, connections, system, number, .. } = round;
-            let mut remark = |text: String| {
-                remarks.push(format!("{operation} {connections} {system}, round {number}: {text}"));
+            let mut warn = |text: String| {
+                warnings.push(format!("{operation} {connections} {system}, round {number}: {text}"));
             };
             if let Some(error) = &round.first_error {
-                remark(format!("{} errors, the first: {error}", round.errors));
+                warn(format!("{} errors, first: {error}", round.errors));
             }
-            if round.client_share > CLIENT_SHARE_MAX {
-                remark(format!("the client was the limit: {:.0}% of its thread", round.client_share * 100.0));
+            if round.client_utilization > CLIENT_UTILIZATION_MAX {
+                warn(format!("the client was the bottleneck: its thread was {:.0}% busy", round.client_utilization * 100.0));
             }
-            if round.others_cores > DISTURBING_CORES {
-                remark(format!("servers without load used {:.2} processors", round.others_cores));
+            if round.others_cores > NOISE_CORES_MAX {
+                warn(format!("idle servers used {:.2} cores", round.others_cores));
             }
-            if round.strangers_cores > DISTURBING_CORES {
-                remark(format!("other programs used {:.2} processors", round.strangers_cores));
+            if round.unrelated_cores > NOISE_CORES_MAX {
+                warn(format!("unrelated processes used {:.2} cores", round.unrelated_cores));
             }
             if round.leader_changed {
-                remark("the leader changed".to_owned());
+                warn("the leader changed".to_owned());
             }
         }
-        remarks
+        warnings
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "{}\n\n{}", self.programs.join(", "), self.table())?;
-        for remark in self.remarks() {
-            writeln!(out, "- {remark}")?;
+        for warning in self.warnings() {
+            writeln!(out, "- {warning}")?;
         }
         Ok(())
     }
 }
 
 fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
-    let throughputs = || rounds.iter().map(|round| round.measures[0]);
-    let (least, most) = (throughputs().fold(f64::INFINITY, f64::min), throughputs().fold(0.0_f64, f64::max));
+    let throughputs = || rounds.iter().map(|round| round.metrics[0]);
+    let (min, max) = (throughputs().fold(f64::INFINITY, f64::min), throughputs().fold(0.0_f64, f64::max));
     let mut row = vec![first.operation.to_string(), first.connections.to_string(), first.system.to_string()];
-    let mut medians = MEASURES.iter().zip(medians(rounds)).map(|((.., decimals), value)| {
+    let mut medians = METRICS.iter().zip(medians(rounds)).map(|((.., decimals), value)| {
         if *decimals == 0 { format!("{value:.0}") } else { format!("{value:.decimals$}") }
     });
     row.extend(medians.next());
-    row.push(format!("{least:.0}..{most:.0}"));
+    row.push(format!("{min:.0}..{max:.0}"));
     row.extend(medians);
     row.push(errors(rounds));
     row
@@ -147,8 +147,8 @@ fn ratio_row(cell: (Operation, u32), to: System, hearth: &[&Round], other: &[&Ro
     row
 }
 
-fn medians(rounds: &[&Round]) -> [f64; MEASURES.len()] {
-    std::array::from_fn(|measure| median(rounds.iter().map(|round| round.measures[measure]).collect()))
+fn medians(rounds: &[&Round]) -> [f64; METRICS.len()] {
+    std::array::from_fn(|measure| median(rounds.iter().map(|round| round.metrics[measure]).collect()))
 }
 
 fn ratio(ours: f64, theirs: f64) -> String {
@@ -156,11 +156,11 @@ fn ratio(ours: f64, theirs: f64) -> String {
     if ratio.is_finite() { format!("{ratio:.2}") } else { "-".to_owned() }
 }
 
-/// The sum of all rounds; a cell with too many is marked.
+/// Formats the total number of errors in all rounds, marking the result as invalid if there are too many.
 fn errors(rounds: &[&Round]) -> String {
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     let operations: u64 = rounds.iter().map(|round| round.operations).sum();
-    let is_valid = operations > 0 && errors as f64 <= (operations + errors) as f64 * ERRORS_SHARE_MAX;
+    let is_valid = operations > 0 && errors as f64 <= (operations + errors) as f64 * ERROR_RATIO_MAX;
     if is_valid { errors.to_string() } else { format!("{errors} INVALID") }
 }
 
@@ -177,10 +177,10 @@ mod tests {
             operations: 10_000,
             errors,
             first_error: (errors > 0).then(|| "refused".to_owned()),
-            measures: [throughput, 1.0, 2.0, 4.0, 80.0, 10.0],
+            metrics: [throughput, 1.0, 2.0, 4.0, 80.0, 10.0],
             others_cores: 0.0,
-            strangers_cores: 0.0,
-            client_share: 0.5,
+            unrelated_cores: 0.0,
+            client_utilization: 0.5,
             leader_changed: false,
         }
     }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_have_medians_range_and_ratio() {
+    fn rows_show_medians_range_and_ratio() {
         let rounds = [(1, 300.0), (2, 100.0), (3, 200.0)].map(|(number, rate)| {
             [round(System::Hearth, number, rate, 0), round(System::Etcd, number, rate / 2.0, 0)]
         });

@@ -1,4 +1,4 @@
-//! One window of one system, in figures.
+//! Measurement of one system during one window.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use hearth_testing::load::Load;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::cpu::Used;
+use super::cpu::CpuUsage;
 use super::options::{Arguments, System};
 use super::target::TargetCluster;
 use crate::requests::Operation;
@@ -18,37 +18,37 @@ const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One window of one system.
+/// The results for one system during one window.
 #[derive(Clone, Debug)]
 pub struct Round {
-    /// What was asked for.
+    /// Operation that was measured.
     pub operation: Operation,
-    /// How many asked.
+    /// Number of connections.
     pub connections: u32,
-    /// Who was asked.
+    /// System under test.
     pub system: System,
-    /// From 1.
+    /// Round number, starting at 1.
     pub number: u32,
-    /// Requests answered as they should be.
+    /// Number of successful requests.
     pub operations: u64,
-    /// Requests that were not.
+    /// Number of failed requests.
     pub errors: u64,
-    /// The first of those.
+    /// Description of the first error.
     pub first_error: Option<String>,
-    /// The measures, in the order of [`MEASURES`].
-    pub measures: [f64; MEASURES.len()],
-    /// Processors used by the servers that had no load.
+    /// Measured values, in the order of [`METRICS`].
+    pub metrics: [f64; METRICS.len()],
+    /// Cores used by the idle servers.
     pub others_cores: f64,
-    /// Processors used by programs that have no part in this.
-    pub strangers_cores: f64,
-    /// Share of its one processor that the client used.
-    pub client_share: f64,
-    /// Whether the leader was another one at the end.
+    /// Cores used by unrelated processes.
+    pub unrelated_cores: f64,
+    /// Utilization of the client's single thread.
+    pub client_utilization: f64,
+    /// Whether the leader changed during the round.
     pub leader_changed: bool,
 }
 
-/// What each round measures: its name in the table, in JSON, and its decimals.
-pub const MEASURES: [(&str, &str, usize); 6] = [
+/// The metrics of a round: table heading, JSON field name and number of decimals.
+pub const METRICS: [(&str, &str, usize); 6] = [
     ("op/s", "throughput_per_second", 0),
     ("p50 ms", "p50_ms", 3),
     ("p99 ms", "p99_ms", 3),
@@ -71,34 +71,34 @@ impl Round {
         let leader = target.leader().await?;
         let mut load = Load::start(target.connect(operation, connections).await?, arguments.keys);
         load.run_for(Duration::from_secs(arguments.warmup)).await;
-        let before = Used::now(target, all)?;
+        let before = CpuUsage::now(target, all)?;
         sleep(Duration::from_secs(arguments.seconds)).await;
-        let used = Used::now(target, all)? - before;
+        let usage = CpuUsage::now(target, all)? - before;
         let window = load.finish().await?;
         Ok(Self {
             operation,
             connections,
             system: target.system,
             number,
-            operations: window.results.answers(),
+            operations: window.results.successes(),
             errors: window.results.failures(),
             first_error: window.results.errors.keys().next().cloned(),
-            measures: [
+            metrics: [
                 window.rate(),
                 window.quantile_ms(0.5),
                 window.quantile_ms(0.99),
                 window.quantile_ms(0.999),
-                window.per_success_us(used.servers),
-                window.per_success_us(used.client),
+                window.per_success_us(usage.servers),
+                window.per_success_us(usage.client),
             ],
-            others_cores: used.others.div_duration_f64(window.elapsed),
-            strangers_cores: used.strangers().div_duration_f64(window.elapsed),
-            client_share: used.client.div_duration_f64(window.elapsed),
+            others_cores: usage.others.div_duration_f64(window.elapsed),
+            unrelated_cores: usage.unrelated().div_duration_f64(window.elapsed),
+            client_utilization: usage.client.div_duration_f64(window.elapsed),
             leader_changed: target.leader().await? != leader,
         })
     }
 
-    /// The same for programs.
+    /// Converts the round to JSON.
     pub fn to_json(&self) -> Value {
         let mut object = json!({
             "operation": self.operation.to_string(),
@@ -108,12 +108,12 @@ impl Round {
             "operations": self.operations,
             "errors": self.errors,
             "first_error": self.first_error,
-            "client_share": self.client_share,
+            "client_share": self.client_utilization,
             "others_cores": self.others_cores,
-            "strangers_cores": self.strangers_cores,
+            "strangers_cores": self.unrelated_cores,
             "leader_changed": self.leader_changed,
         });
-        for ((_, name, _), value) in MEASURES.iter().zip(self.measures) {
+        for ((_, name, _), value) in METRICS.iter().zip(self.metrics) {
             object[name] = json!(value);
         }
         object
@@ -124,7 +124,7 @@ impl fmt::Display for Round {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operation, connections, system, number, errors, .. } = self;
         write!(out, "{operation:<9} {connections:>4} conn, round {number}, {system:<6}")?;
-        for ((name, _, decimals), value) in MEASURES.iter().zip(self.measures) {
+        for ((name, _, decimals), value) in METRICS.iter().zip(self.metrics) {
             write!(out, "  {value:.decimals$} {name}")?;
         }
         if *errors > 0 { write!(out, "  {errors} errors") } else { Ok(()) }

@@ -6,10 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use hearth_cli::load::request::Prepared;
+use hearth_cli::load::request::PreparedRequester;
 use hearth_cli::load::{Requester, http1};
 use hearth_testing::address::own_loopback;
-use hearth_testing::cluster::READY_BOUND;
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, credentials, wait};
@@ -80,7 +80,7 @@ impl TargetCluster {
         Ok(target)
     }
 
-    /// Total CPU time of the servers since they started.
+    /// Returns the total CPU time of the servers since they started.
     pub fn cpu_time(&self) -> Result<Duration> {
         match &self.backend {
             Backend::Hearth(cluster, _) => setup::cpu_time(cluster),
@@ -92,7 +92,7 @@ impl TargetCluster {
 
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> Result<usize> {
-        wait::until(READY_BOUND, "a leader", async || {
+        wait::until(READY_TIMEOUT, "a leader", async || {
             for i in 0..NODES {
                 let is_leader = match &self.backend {
                     Backend::Hearth(cluster, tls) => {
@@ -131,7 +131,7 @@ impl TargetCluster {
         Ok(clients)
     }
 
-    /// The end of each server's log, for error messages.
+    /// Returns the end of each server's log, for error messages.
     pub fn log_tails(&self) -> String {
         let logs: Vec<_> = match &self.backend {
             Backend::Hearth(cluster, _) => cluster.nodes().iter().map(|node| &node.log).collect(),
@@ -144,7 +144,7 @@ impl TargetCluster {
 
 /// A connection that sends one kind of request.
 pub enum TargetClient {
-    Hearth(Prepared),
+    Hearth(PreparedRequester),
     Etcd(grpc::Connection),
     EtcdLease(grpc::Lease),
 }
@@ -153,7 +153,7 @@ impl Requester for TargetClient {
     async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
         match self {
             Self::Hearth(connection) => connection.ask(operation, key).await,
-            Self::Etcd(connection) => connection.ask(key).await,
+            Self::Etcd(connection) => connection.send(key).await,
             Self::EtcdLease(lease) => lease.renew().await,
         }
     }
@@ -161,9 +161,9 @@ impl Requester for TargetClient {
 
 /// Unlike [`Cluster::wait_ready`], this also works over TLS.
 async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result<()> {
-    let ready = wait::until(READY_BOUND, "all nodes ready", async || {
+    let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
         for i in 0..NODES {
-            if let Some(status) = cluster.ended(i) {
+            if let Some(status) = cluster.exit_status(i) {
                 return Ok(Err(anyhow!("{} exited with {status}", cluster.node(i).name)));
             }
             if !probe(cluster.node(i).http, tls, "/readyz").await.map_err(|error| format!("{error:#}"))? {
@@ -177,7 +177,7 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
 
 async fn probe(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
     let mut connection = open(address, tls).await?;
-    Ok(tokio::time::timeout(READY_BOUND, connection.ask(&http1::get(path))).await??.status == 200)
+    Ok(tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path))).await??.status == 200)
 }
 
 async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::Connection> {
@@ -187,7 +187,7 @@ async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::
     })
 }
 
-/// The first line that `--version` prints.
+/// Returns the first line that `--version` prints.
 fn version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("run {}", program.display()))?;

@@ -13,7 +13,7 @@ use hearth_testing::fault_injection::{Fault, Injection, Target};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::load::Load;
 use hearth_testing::power_loss::Disk;
-use hearth_testing::power_loss::rules::Names;
+use hearth_testing::power_loss::rules::DirectorySemantics;
 use hearth_testing::seed;
 use hearth_testing::workload::{KeyWrite, ensure_no_violations};
 use rand::RngExt;
@@ -28,7 +28,7 @@ const WRITERS: usize = 6;
 /// Applies `injections` to a new etcd cluster, always under load, and stops at the first failure.
 pub async fn run_trial(
     cluster: usize,
-    names: Names,
+    names: DirectorySemantics,
     flags: &[String],
     injections: &[Injection],
     report: &mut Report,
@@ -43,7 +43,7 @@ pub async fn run_trial(
     let etcd = EtcdCluster::start(Path::new("etcd"), directory.path(), &flags).await;
     let etcd = etcd.context("cannot start etcd. Check that it is installed and on PATH")?;
     let mut trial =
-        EtcdTrial { etcd, disks, writes: Vec::new(), random: seed::random(1000 + cluster as u64) };
+        EtcdTrial { etcd, disks, writes: Vec::new(), rng: seed::random(1000 + cluster as u64) };
     for (round, injection) in injections.iter().enumerate() {
         let start = Instant::now();
         let survived = trial.inject(round, *injection).await.inspect_err(|error| println!("{error:#}")).ok();
@@ -59,9 +59,9 @@ struct EtcdTrial {
     // Dropped before the disks that it writes to.
     etcd: EtcdCluster,
     disks: Vec<Disk>,
-    /// Writes of all rounds, in base64.
+    /// Writes of all rounds, with base64-encoded keys and values.
     writes: Vec<KeyWrite>,
-    random: StdRng,
+    rng: StdRng,
 }
 
 impl EtcdTrial {
@@ -75,13 +75,13 @@ impl EtcdTrial {
             writes: Vec::new(),
         });
         let mut load = Load::start_without_timeout(writers.collect());
-        tokio::time::sleep(Duration::from_millis(self.random.random_range(500..3000))).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(500..3000))).await;
 
         let victims = match injection.target {
             Target::All => (0..members.len()).collect(),
-            Target::One => vec![self.random.random_range(0..members.len())],
+            Target::One => vec![self.rng.random_range(0..members.len())],
         };
-        victims.iter().for_each(|i| self.disks[*i].cut());
+        victims.iter().for_each(|i| self.disks[*i].cut_power());
         victims
             .iter()
             .flat_map(|i| &members[*i].process)
@@ -89,12 +89,12 @@ impl EtcdTrial {
         for i in victims {
             self.disks[i].release();
             members[i].process = None;
-            self.disks[i].restore(loss, &mut self.random)?;
+            self.disks[i].restore(loss, &mut self.rng)?;
         }
         self.writes.extend(load.stop().await?.into_iter().flat_map(|writer| writer.writes));
         self.etcd.restart_all().await?;
         self.check().await?;
-        Ok(load.take().results.answers().try_into()?)
+        Ok(load.take().results.successes().try_into()?)
     }
 
     async fn check(&self) -> Result<()> {

@@ -1,8 +1,6 @@
-//! Power losses of three real nodes, round after round: does every node start by itself, and is everything there
-//! that was acknowledged? Ends with 1 when not.
+//! `chaos power-loss`: repeatedly cuts the power of three real nodes, and checks that every node restarts unaided and that no acknowledged write is lost. Exits with 1 otherwise.
 //!
-//! Each cluster lives through one round of each moment, and then another begins. Over 60 rounds every moment meets
-//! every fault, once on one node and once on all.
+//! Each cluster runs one round per phase and is then replaced. Over 60 rounds, every phase is combined with every fault, once on one node and once on all nodes.
 
 mod etcd;
 mod report;
@@ -12,9 +10,9 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use hearth_testing::fault_injection::{
-    BUSY_CHECKPOINTS, Fault, INJECTIONS_MAX, Injection, Moment, Target, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Moment, Target, Trial,
 };
-use hearth_testing::power_loss::rules::{Loss, Names};
+use hearth_testing::power_loss::rules::{Loss, DirectorySemantics};
 use hearth_testing::{Options, seed};
 
 use self::report::Report;
@@ -36,7 +34,7 @@ pub struct Arguments {
     fault: Vec<FaultName>,
     /// Durability rules for directory entries [default: alternate between both].
     #[arg(long, value_enum)]
-    names: Option<Names>,
+    names: Option<DirectorySemantics>,
     /// Nodes that each fault affects [default: alternate between both].
     #[arg(long, value_enum)]
     nodes: Option<Target>,
@@ -51,7 +49,7 @@ pub struct Arguments {
     flags: Vec<String>,
 }
 
-/// The faults by one word each.
+/// Command-line names of the faults.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum FaultName {
     /// Lose all unsynced data and directory entries.
@@ -81,24 +79,24 @@ impl From<FaultName> for Fault {
 pub async fn run(mut arguments: Arguments) -> Result<()> {
     if arguments.fault.is_empty() {
         arguments.fault = FaultName::value_variants().to_vec();
-        // etcd is only tried on what differs from a plain kill.
+        // etcd is tested only with power loss, not with a plain kill.
         arguments.fault.retain(|fault| !(arguments.etcd && matches!(fault, FaultName::Kill)));
     }
     if arguments.moment.is_empty() {
         arguments.moment = Moment::value_variants().to_vec();
     }
     if arguments.flags.is_empty() && !arguments.etcd {
-        arguments.flags = BUSY_CHECKPOINTS.map(String::from).to_vec();
+        arguments.flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
     }
-    ensure!(arguments.moment.len() <= INJECTIONS_MAX, "at most {INJECTIONS_MAX} moments");
+    ensure!(arguments.moment.len() <= INJECTIONS_MAX, "--moment accepts at most {INJECTIONS_MAX} phases");
     let plan = Plan::new(&arguments);
     let mut report = Report::default();
     for cluster in arguments.skip_clusters.. {
-        let left = arguments.rounds.saturating_sub(report.rounds);
-        if left == 0 || (report.failures > 0 && !arguments.keep_going) {
+        let remaining = arguments.rounds.saturating_sub(report.rounds);
+        if remaining == 0 || (report.failures > 0 && !arguments.keep_going) {
             break;
         }
-        let injections: Vec<Injection> = plan.injections(cluster).take(left).collect();
+        let injections: Vec<Injection> = plan.injections(cluster).take(remaining).collect();
         if arguments.etcd {
             etcd::run_trial(cluster, plan.names(cluster), &arguments.flags, &injections, &mut report).await?;
         } else {
@@ -111,12 +109,12 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Which cluster has which faults.
+/// The assignment of faults to clusters.
 struct Plan {
     moments: Vec<Moment>,
-    /// Every fault on one node and on all.
+    /// Every combination of fault and target.
     faults: Vec<(Fault, Target)>,
-    names: Vec<Names>,
+    names: Vec<DirectorySemantics>,
 }
 
 impl Plan {
@@ -126,7 +124,7 @@ impl Plan {
         Self {
             moments: arguments.moment.clone(),
             faults: faults.flat_map(|fault| targets.iter().map(move |target| (fault, *target))).collect(),
-            names: arguments.names.map_or(vec![Names::Ext4, Names::Strict], |names| vec![names]),
+            names: arguments.names.map_or(vec![DirectorySemantics::Ext4, DirectorySemantics::Strict], |names| vec![names]),
         }
     }
 
@@ -137,16 +135,16 @@ impl Plan {
         })
     }
 
-    fn names(&self, cluster: usize) -> Names {
-        // Not in step with the faults.
+    fn names(&self, cluster: usize) -> DirectorySemantics {
+        // Offset the cycle so that each fault is combined with each set of rules.
         self.names[(cluster + cluster / self.faults.len()) % self.names.len()]
     }
 }
 
-/// Takes a cluster through `injections`, up to the first that it does not survive.
+/// Applies `injections` to a new cluster and stops at the first failure.
 async fn run_trial(
     cluster: usize,
-    names: Names,
+    names: DirectorySemantics,
     flags: &[String],
     injections: &[Injection],
     report: &mut Report,
@@ -154,14 +152,14 @@ async fn run_trial(
     let options = Options { flags: flags.to_vec(), power_loss: Some(names), ..Options::default() };
     let mut trial = Trial::new(options, seed::random(1000 + cluster as u64))?;
     for injection in injections {
-        let begun = Instant::now();
+        let started = Instant::now();
         let survived = trial.inject(*injection).await;
         if let Err(error) = &survived {
-            let kept = trial.keep().context("keep what is left of a failure")?;
-            println!("{error:#}\nlogs, and what the last power loss left: {}", kept.display());
+            let kept = trial.keep().context("preserve the data of the failed cluster")?;
+            println!("{error:#}\nlogs and disk contents after the last power loss: {}", kept.display());
         }
         let failed = survived.is_err();
-        report.add(cluster, names, *injection, begun, survived.ok());
+        report.add(cluster, names, *injection, started, survived.ok());
         if failed {
             break;
         }

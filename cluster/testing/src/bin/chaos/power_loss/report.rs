@@ -1,31 +1,31 @@
-//! What came of each round, and the table of all.
+//! Per-round results and the summary table.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use comfy_table::Table;
 use hearth_testing::fault_injection::{Injection, Moment};
-use hearth_testing::power_loss::rules::Names;
+use hearth_testing::power_loss::rules::DirectorySemantics;
 
-/// What came out so far.
+/// The accumulated results of all rounds.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Rounds so far.
+    /// Number of completed rounds.
     pub rounds: usize,
-    /// Those that a cluster did not survive.
+    /// Number of failed rounds.
     pub failures: usize,
-    /// Rounds and failures by moment, and by fault and nodes.
+    /// Numbers of rounds and failures by phase, and by fault and target.
     cells: BTreeMap<Moment, BTreeMap<String, (usize, usize)>>,
 }
 
 impl Report {
-    /// Notes a round, and how many writes it had acknowledged if all of them survived it.
+    /// Records and prints a round. `survived` is the number of acknowledged writes if all were preserved, and `None` if the round failed.
     pub fn add(
         &mut self,
         cluster: usize,
-        names: Names,
+        names: DirectorySemantics,
         injection: Injection,
-        begun: Instant,
+        started: Instant,
         survived: Option<usize>,
     ) {
         self.rounds += 1;
@@ -34,12 +34,12 @@ impl Report {
         let cell = self.cells.entry(injection.moment).or_default().entry(column).or_default();
         *cell = (cell.0 + 1, cell.1 + usize::from(survived.is_none()));
         let result =
-            survived.map_or("FAILED".to_owned(), |count| format!("{count} acknowledged writes are there"));
-        let took = begun.elapsed().as_secs_f64();
-        println!("{} cluster {cluster} ({names}): {injection}: {result} ({took:.1} s)", self.rounds);
+            survived.map_or("FAILED".to_owned(), |count| format!("{count} acknowledged writes preserved"));
+        let seconds = started.elapsed().as_secs_f64();
+        println!("{} cluster {cluster} ({names}): {injection}: {result} ({seconds:.1} s)", self.rounds);
     }
 
-    /// Survived rounds of all rounds, by moment and fault.
+    /// Returns a table of passed and total rounds, by phase and fault.
     pub fn table(&self) -> Table {
         let mut columns: Vec<&String> = self.cells.values().flat_map(BTreeMap::keys).collect();
         columns.sort_unstable();
