@@ -40,24 +40,38 @@ impl Client {
         age: u8,
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<AgeWritten, Error> {
-        let call = Call::write(Method::PUT, "/age", idempotency_key).json(&AgeBody { name, age })?;
+        let call =
+            Call::write(Method::PUT, "/age", idempotency_key).json(&AgeBody { name, age })?;
         let response = self.call(self.with_fences(call)?).await?;
-        Ok(AgeWritten { replayed: response.is_replay(), ..response.json()? })
+        Ok(AgeWritten {
+            replayed: response.is_replay(),
+            ..response.json()?
+        })
     }
 
-    /// Returns the ages of `name` as `(name, age)` pairs in insertion order. The list is empty for an unknown name.
-    pub async fn age_get(&self, name: &str, consistency: Consistency) -> Result<Vec<(String, u8)>, Error> {
-        let path = consistency.add_to_query(Query::new(resource_path("/age", "name", name)?)).finish();
+    /// Returns the ages of `name` as `(name, age)` pairs in insertion order. The list is empty for
+    /// an unknown name.
+    pub async fn age_get(
+        &self,
+        name: &str,
+        consistency: Consistency,
+    ) -> Result<Vec<(String, u8)>, Error> {
+        let path = consistency
+            .add_to_query(Query::new(resource_path("/age", "name", name)?))
+            .finish();
         self.call(Call::get(RequestKind::Read, path)).await?.json()
     }
 
-    /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the request safe to retry.
+    /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the
+    /// request safe to retry.
     pub async fn age_delete(
         &self,
         name: &str,
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<(), Error> {
         let path = resource_path("/age", "name", name)?;
-        self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?).await.map(drop)
+        self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?)
+            .await
+            .map(drop)
     }
 }

@@ -1,12 +1,13 @@
 //! Tracks the failed attempts of a request, and determines the final error.
 
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Outcome, Problem, EndpointFailure};
+use crate::error::{EndpointFailure, Error, Outcome, Problem};
 use crate::idempotency::IdempotencyKey;
 
 /// The failed attempts of one request.
 ///
-/// Invariant: once an attempt may have been applied, the final error never reports the request as not applied, regardless of the result of later attempts.
+/// Invariant: once an attempt may have been applied, the final error never reports the request as
+/// not applied, regardless of the result of later attempts.
 #[derive(Default)]
 pub(crate) struct Attempts {
     /// The endpoints that did not respond, each with its latest failure.
@@ -26,7 +27,12 @@ impl Attempts {
     }
 
     /// Records that the request was sent but its response was lost. A write may have been applied.
-    pub(crate) fn record_lost_response(&mut self, endpoint: &Endpoint, reason: String, is_write: bool) {
+    pub(crate) fn record_lost_response(
+        &mut self,
+        endpoint: &Endpoint,
+        reason: String,
+        is_write: bool,
+    ) {
         self.is_retry_worthwhile = true;
         if is_write {
             self.record_unknown_outcome(endpoint, &reason);
@@ -35,13 +41,21 @@ impl Attempts {
     }
 
     fn record_unresponsive(&mut self, endpoint: &Endpoint, reason: String) {
-        match self.unresponsive.iter_mut().find(|tried| tried.endpoint == *endpoint) {
+        match self
+            .unresponsive
+            .iter_mut()
+            .find(|tried| tried.endpoint == *endpoint)
+        {
             Some(tried) => tried.reason = reason,
-            None => self.unresponsive.push(EndpointFailure { endpoint: endpoint.clone(), reason }),
+            None => self.unresponsive.push(EndpointFailure {
+                endpoint: endpoint.clone(),
+                reason,
+            }),
         }
     }
 
-    /// Records a rejection that another endpoint might not repeat. For a write, the reported outcome may be unknown.
+    /// Records a rejection that another endpoint might not repeat. For a write, the reported
+    /// outcome may be unknown.
     pub(crate) fn record_rejection(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
         self.is_retry_worthwhile |= problem.retry_after.is_some();
         if problem.outcome == Outcome::Unknown {
@@ -52,7 +66,10 @@ impl Attempts {
     }
 
     fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {
-        self.unknown.get_or_insert_with(|| EndpointFailure { endpoint: endpoint.clone(), reason: reason.to_owned() });
+        self.unknown.get_or_insert_with(|| EndpointFailure {
+            endpoint: endpoint.clone(),
+            reason: reason.to_owned(),
+        });
     }
 
     /// Returns whether a write may have been applied.
@@ -60,13 +77,18 @@ impl Attempts {
         self.unknown.is_some()
     }
 
-    /// Returns whether an endpoint received the request and might handle it on a retry. Returns false if there were only connection failures and rejections without `Retry-After`.
+    /// Returns whether an endpoint received the request and might handle it on a retry. Returns
+    /// false if there were only connection failures and rejections without `Retry-After`.
     pub(crate) fn is_retry_worthwhile(&self) -> bool {
         self.is_retry_worthwhile
     }
 
     /// Returns the error for a request that ends with the rejection `problem`.
-    pub(crate) fn into_rejection_error(self, problem: Box<Problem>, key: Option<&IdempotencyKey>) -> Error {
+    pub(crate) fn into_rejection_error(
+        self,
+        problem: Box<Problem>,
+        key: Option<&IdempotencyKey>,
+    ) -> Error {
         match self.unknown {
             Some(unknown) if !problem.is_definitive() => {
                 Error::outcome_unknown(unknown, Some(&problem), self.unresponsive.last(), key)
@@ -83,13 +105,16 @@ impl Attempts {
             }
             // A rejection is more informative than a connection failure.
             (None, Some(problem)) => Error::Api(problem),
-            (None, None) => Error::Unreachable { tried: self.unresponsive },
+            (None, None) => Error::Unreachable {
+                tried: self.unresponsive,
+            },
         }
     }
 }
 
 impl Error {
-    /// Builds the error for a write whose attempt `unknown` has an unknown outcome. The message also includes a node's rejection or, if there is none, the last connection failure.
+    /// Builds the error for a write whose attempt `unknown` has an unknown outcome. The message
+    /// also includes a node's rejection or, if there is none, the last connection failure.
     fn outcome_unknown(
         unknown: EndpointFailure,
         rejection: Option<&Problem>,
@@ -100,11 +125,17 @@ impl Error {
             (Some(problem), _) if problem.outcome == Outcome::NotApplied => {
                 format!("; a node responded: {problem}")
             }
-            (None, Some(last)) if last.endpoint != unknown.endpoint => format!("; last attempt: {last}"),
+            (None, Some(last)) if last.endpoint != unknown.endpoint => {
+                format!("; last attempt: {last}")
+            }
             _ => String::new(),
         };
         let EndpointFailure { endpoint, reason } = unknown;
-        Self::OutcomeUnknown { endpoint, reason: reason + &suffix, idempotency_key: key.cloned() }
+        Self::OutcomeUnknown {
+            endpoint,
+            reason: reason + &suffix,
+            idempotency_key: key.cloned(),
+        }
     }
 }
 
@@ -147,19 +178,29 @@ mod tests {
             (507, "storage_full", false),
         ] {
             let mut attempts = Attempts::default();
-            attempts.record_lost_response(&"a:1".parse().unwrap(), "the connection closed before an answer".into(), true);
+            attempts.record_lost_response(
+                &"a:1".parse().unwrap(),
+                "the connection closed before an answer".into(),
+                true,
+            );
             let key = "k".parse().unwrap();
             match attempts.into_rejection_error(problem(status, code), Some(&key)) {
                 Error::Api(found) => assert!(settles && found.code == code, "{code}"),
-                Error::OutcomeUnknown { reason, idempotency_key, .. } => {
+                Error::OutcomeUnknown {
+                    reason,
+                    idempotency_key,
+                    ..
+                } => {
                     assert!(!settles, "{code}");
                     assert_eq!(idempotency_key, Some(key));
-                    let expected = "the connection closed before an answer; a node responded: Title (status ";
+                    let expected =
+                        "the connection closed before an answer; a node responded: Title (status ";
                     assert!(reason.starts_with(expected), "{reason}");
                 }
                 other => panic!("{other:?}"),
             }
-            let first_attempt = Attempts::default().into_rejection_error(problem(status, code), None);
+            let first_attempt =
+                Attempts::default().into_rejection_error(problem(status, code), None);
             assert!(first_attempt.has_code(code), "{first_attempt:?}");
         }
     }
@@ -175,7 +216,7 @@ mod tests {
         let error = attempts.into_error(None);
         assert_eq!(error.outcome(), Outcome::Unknown);
         let expected = "the outcome is unknown: the request was sent to a:1, then no answer came in time; a \
-                        node responded: Title (status 503, no_leader)";
+            node responded: Title (status 503, no_leader)";
         assert_eq!(error.to_string(), expected);
     }
 
@@ -188,6 +229,9 @@ mod tests {
         attempts.record_not_sent(&a, "connection refused".into());
         assert!(!attempts.is_retry_worthwhile());
         let error = attempts.into_error(None).to_string();
-        assert_eq!(error, "no endpoint is reachable: a:1 (connection refused), b:1 (connection refused)");
+        assert_eq!(
+            error,
+            "no endpoint is reachable: a:1 (connection refused), b:1 (connection refused)"
+        );
     }
 }

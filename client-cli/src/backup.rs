@@ -1,6 +1,8 @@
 //! Downloads backups (`GET /v1/backup`) and verifies their integrity.
 //!
-//! A backup starts with two lines of text, the format version and a JSON [`Header`]. Its last line is a checksum of everything before it. This framing is the same in every format version, so [`BackupVerifier`] can verify a file without parsing its body. Only `hearthd` reads the body.
+//! A backup starts with two lines of text, the format version and a JSON [`Header`]. Its last line
+//! is a checksum of everything before it. This framing is the same in every format version, so
+//! [`BackupVerifier`] can verify a file without parsing its body. Only `hearthd` reads the body.
 
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::attempts::Attempts;
-use crate::client::{Call, Client, AttemptError};
+use crate::client::{AttemptError, Call, Client};
 use crate::connection::StreamingBody;
 use crate::error::Error;
 use crate::kv::Consistency;
@@ -21,10 +23,12 @@ const MAGIC: &str = "hearth-backup ";
 const FORMAT: u32 = 1;
 /// Upper bound on the combined size of the first two lines.
 const HEADER_BYTES_MAX: usize = 8192;
-/// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits and a newline.
+/// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
+/// and a newline.
 const CHECKSUM_PREFIX: &str = "\nxxh3 ";
 const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 33;
-/// A download fails if no data arrives for this long. The node throttles backups with frequent but short pauses.
+/// A download fails if no data arrives for this long. The node throttles backups with frequent but
+/// short pauses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The metadata at the start of a backup.
@@ -70,7 +74,10 @@ pub enum InvalidBackup {
     #[error("is damaged: its checksum does not match")]
     Damaged,
     /// The backup is intact, but was written in a newer format.
-    #[error("has backup format {found}, but this version supports up to {FORMAT}: use a newer version of Hearth")]
+    #[error(
+        "has backup format {found}, but this version supports up to {FORMAT}: use a newer version \
+         of Hearth"
+    )]
     UnsupportedFormat {
         /// The format version of the backup.
         found: u32,
@@ -93,7 +100,11 @@ impl BackupVerifier {
     /// Processes the next chunk.
     pub fn update(&mut self, chunk: &[u8]) {
         self.bytes += chunk.len() as u64;
-        self.head.extend(chunk.iter().take(HEADER_BYTES_MAX.saturating_sub(self.head.len())));
+        self.head.extend(
+            chunk
+                .iter()
+                .take(HEADER_BYTES_MAX.saturating_sub(self.head.len())),
+        );
         self.tail.extend_from_slice(chunk);
         let before = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
         self.hasher.update(&self.tail[..before]);
@@ -117,12 +128,20 @@ impl BackupVerifier {
     pub fn finish(self) -> Result<Header, InvalidBackup> {
         if !self.tail.starts_with(CHECKSUM_PREFIX.as_bytes()) {
             let has_magic = self.head.starts_with(MAGIC.as_bytes());
-            return Err(if has_magic { InvalidBackup::Truncated { bytes: self.bytes } } else { InvalidBackup::NotABackup });
+            return Err(if has_magic {
+                InvalidBackup::Truncated { bytes: self.bytes }
+            } else {
+                InvalidBackup::NotABackup
+            });
         }
-        if self.tail != format!("{CHECKSUM_PREFIX}{:032x}\n", self.hasher.digest128()).into_bytes() {
+        if self.tail != format!("{CHECKSUM_PREFIX}{:032x}\n", self.hasher.digest128()).into_bytes()
+        {
             return Err(InvalidBackup::Damaged);
         }
-        match self.header_lines().and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok()) {
+        match self
+            .header_lines()
+            .and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok())
+        {
             Some(found) if found > FORMAT => Err(InvalidBackup::UnsupportedFormat { found }),
             _ => self.header().ok_or(InvalidBackup::NotABackup),
         }
@@ -130,7 +149,10 @@ impl BackupVerifier {
 
     /// Returns the first two lines.
     fn header_lines(&self) -> Option<(&str, &str)> {
-        let mut lines = self.head.split(|byte| *byte == b'\n').map(std::str::from_utf8);
+        let mut lines = self
+            .head
+            .split(|byte| *byte == b'\n')
+            .map(std::str::from_utf8);
         let both = (lines.next()?.ok()?, lines.next()?.ok()?);
         // The second line is complete only if a newline follows it.
         lines.next().map(|_| both)
@@ -141,7 +163,8 @@ impl BackupVerifier {
 pub struct Download(StreamingBody);
 
 impl Download {
-    /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect a premature end.
+    /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect
+    /// a premature end.
     ///
     /// # Errors
     /// Returns a description of the failure if the connection breaks or times out.
@@ -151,18 +174,26 @@ impl Download {
 }
 
 impl Client {
-    /// Starts downloading a backup from one of the endpoints. The request timeout applies only until the download starts.
+    /// Starts downloading a backup from one of the endpoints. The request timeout applies only
+    /// until the download starts.
     ///
     /// # Errors
     /// No endpoint provides a backup.
     pub async fn backup(&self, consistency: Consistency) -> Result<Download, Error> {
-        let call = Call::get(RequestKind::Read, consistency.add_to_query(Query::new("/v1/backup")).finish());
+        let call = Call::get(
+            RequestKind::Read,
+            consistency.add_to_query(Query::new("/v1/backup")).finish(),
+        );
         let deadline = tokio::time::Instant::now() + self.options().request_timeout;
         let mut attempts = Attempts::default();
         let mut endpoints: Vec<_> = self.endpoints().collect();
         endpoints.rotate_left(self.preferred());
         for (attempted, endpoint) in endpoints.iter().enumerate() {
-            let until = call.kind.deadline_for_attempt(tokio::time::Instant::now(), deadline, endpoints.len() - attempted);
+            let until = call.kind.deadline_for_attempt(
+                tokio::time::Instant::now(),
+                deadline,
+                endpoints.len() - attempted,
+            );
             let failed = match self.open(endpoint, &call, until).await {
                 Ok((_, body)) => return Ok(Download(body)),
                 Err(failed) => failed,
@@ -170,10 +201,14 @@ impl Client {
             let next = failed.next(call.kind);
             match failed {
                 AttemptError::NotANode(error) => return Err(error),
-                AttemptError::Rejected(problem) if next == RetryDecision::Stop => return Err(Error::Api(problem)),
+                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+                    return Err(Error::Api(problem));
+                }
                 AttemptError::Rejected(problem) => attempts.record_rejection(endpoint, problem),
                 AttemptError::NotSent(reason) => attempts.record_not_sent(endpoint, reason),
-                AttemptError::Lost(reason) => attempts.record_lost_response(endpoint, reason, false),
+                AttemptError::Lost(reason) => {
+                    attempts.record_lost_response(endpoint, reason, false)
+                }
             }
         }
         Err(attempts.into_error(None))
@@ -182,8 +217,9 @@ impl Client {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::{BackupVerifier, Header, InvalidBackup};
     use xxhash_rust::xxh3::xxh3_128;
+
+    use super::{BackupVerifier, Header, InvalidBackup};
 
     /// Returns a small backup with the given format version.
     pub(crate) fn sample(format: u32) -> Vec<u8> {
@@ -195,7 +231,9 @@ pub(crate) mod tests {
 
     fn check(bytes: &[u8], chunk_bytes: usize) -> Result<Header, InvalidBackup> {
         let mut check = BackupVerifier::default();
-        bytes.chunks(chunk_bytes).for_each(|part| check.update(part));
+        bytes
+            .chunks(chunk_bytes)
+            .for_each(|part| check.update(part));
         assert_eq!(check.bytes(), bytes.len() as u64);
         check.finish()
     }
@@ -204,7 +242,10 @@ pub(crate) mod tests {
     fn accepts_intact_backup_with_any_chunk_size() {
         for chunk_bytes in [1, 7, 40, 1000] {
             let header = check(&sample(1), chunk_bytes).unwrap();
-            assert_eq!((header.node.as_str(), header.revision, header.keys), ("n2", 9, 2));
+            assert_eq!(
+                (header.node.as_str(), header.revision, header.keys),
+                ("n2", 9, 2)
+            );
         }
     }
 
@@ -229,7 +270,12 @@ pub(crate) mod tests {
         for (bytes, expected) in [
             (&b""[..], InvalidBackup::NotABackup),
             (b"PK\x03\x04", InvalidBackup::NotABackup),
-            (&good[..good.len() - 3], InvalidBackup::Truncated { bytes: good.len() as u64 - 3 }),
+            (
+                &good[..good.len() - 3],
+                InvalidBackup::Truncated {
+                    bytes: good.len() as u64 - 3,
+                },
+            ),
             (&flipped, InvalidBackup::Damaged),
             (&sample(2), InvalidBackup::UnsupportedFormat { found: 2 }),
         ] {

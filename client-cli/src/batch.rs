@@ -1,11 +1,12 @@
 //! Batches of independent operations in one request: `POST /v1/batch`.
 //!
-//! A request costs much more than the write that it carries, so use batches for bulk writes. A batch is not atomic. For all-or-nothing semantics, use [`txn`](crate::txn).
+//! A request costs much more than the write that it carries, so use batches for bulk writes. A
+//! batch is not atomic. For all-or-nothing semantics, use [`txn`](crate::txn).
 //!
 //! ```no_run
-//! # async fn example(client: hearth_cli::client::Client) -> Result<(), hearth_cli::error::Error> {
-//! use hearth_cli::batch::Operation;
-//! use hearth_cli::idempotency::IdempotencyKey;
+//! # async fn example(client: crate::client::Client) -> Result<(), crate::error::Error> {
+//! use crate::batch::Operation;
+//! use crate::idempotency::IdempotencyKey;
 //!
 //! let operations = [Operation::put("a", "1"), Operation::add("visits", 1), Operation::get("b")];
 //! for result in client.batch(&operations, Some(&IdempotencyKey::random())).await? {
@@ -152,17 +153,27 @@ impl Operation {
 
     /// Deletes a key.
     pub fn delete(key: impl Into<String>) -> Self {
-        Self(OperationBody::Delete { key: key.into(), only_if: WireCondition::default() })
+        Self(OperationBody::Delete {
+            key: key.into(),
+            only_if: WireCondition::default(),
+        })
     }
 
     /// Adds `by` to the integer value of a key.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
-        Self(OperationBody::Add { key: key.into(), by, only_if: WireCondition::default() })
+        Self(OperationBody::Add {
+            key: key.into(),
+            by,
+            only_if: WireCondition::default(),
+        })
     }
 
     /// Appends an age to a list.
     pub fn age(name: impl Into<String>, age: u8) -> Self {
-        Self(OperationBody::Age { name: name.into(), age })
+        Self(OperationBody::Age {
+            name: name.into(),
+            age,
+        })
     }
 
     /// Reads a key.
@@ -170,16 +181,27 @@ impl Operation {
         Self(OperationBody::Get { key: key.into() })
     }
 
-    /// Applies the operation only if the key satisfies `condition`. Has no effect on age appends and reads.
+    /// Applies the operation only if the key satisfies `condition`. Has no effect on age appends
+    /// and reads.
     #[must_use]
     pub fn only_if(mut self, condition: Condition) -> Self {
-        if let OperationBody::Put { only_if, .. } | OperationBody::Delete { only_if, .. } | OperationBody::Add { only_if, .. } =
-            &mut self.0
+        if let OperationBody::Put { only_if, .. }
+        | OperationBody::Delete { only_if, .. }
+        | OperationBody::Add { only_if, .. } = &mut self.0
         {
             *only_if = match condition {
-                Condition::Absent => WireCondition { exists: Some(false), revision: None },
-                Condition::Exists => WireCondition { exists: Some(true), revision: None },
-                Condition::Revision(revision) => WireCondition { exists: None, revision: Some(revision) },
+                Condition::Absent => WireCondition {
+                    exists: Some(false),
+                    revision: None,
+                },
+                Condition::Exists => WireCondition {
+                    exists: Some(true),
+                    revision: None,
+                },
+                Condition::Revision(revision) => WireCondition {
+                    exists: None,
+                    revision: Some(revision),
+                },
             };
         }
         self
@@ -194,8 +216,8 @@ impl Operation {
         self
     }
 
-    /// Attaches the key of a put to a session, so that it is deleted when the session ends. The server rejects a put
-    /// that also has a TTL. Has no effect on other operations.
+    /// Attaches the key of a put to a session, so that it is deleted when the session ends. The
+    /// server rejects a put that also has a TTL. Has no effect on other operations.
     #[must_use]
     pub fn session(mut self, id: u64) -> Self {
         if let OperationBody::Put { session, .. } = &mut self.0 {
@@ -217,7 +239,13 @@ impl Operation {
 impl BatchOpResult {
     /// Combines this result with the result of a retry.
     fn merge_retry(self, retried: Self) -> Self {
-        let is_unknown = matches!(&self, Self::Failed { outcome: Outcome::Unknown, .. });
+        let is_unknown = matches!(
+            &self,
+            Self::Failed {
+                outcome: Outcome::Unknown,
+                ..
+            }
+        );
         match (self.is_inconclusive(), is_unknown) {
             (false, _) => self,
             (true, true) => retried.with_unknown_outcome(),
@@ -225,12 +253,23 @@ impl BatchOpResult {
         }
     }
 
-    /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was lost, because that attempt may have been applied.
+    /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
+    /// lost, because that attempt may have been applied.
     fn with_unknown_outcome(self) -> Self {
         match self {
-            Self::Failed { status, code, detail, retryable: true, .. } => {
-                Self::Failed { status, code, detail, retryable: true, outcome: Outcome::Unknown }
-            }
+            Self::Failed {
+                status,
+                code,
+                detail,
+                retryable: true,
+                ..
+            } => Self::Failed {
+                status,
+                code,
+                detail,
+                retryable: true,
+                outcome: Outcome::Unknown,
+            },
             other => other,
         }
     }
@@ -242,9 +281,11 @@ impl BatchOpResult {
 }
 
 impl Client {
-    /// Executes up to [`OPERATIONS_MAX`] operations and returns their results in order. Operations on the same key are applied in order.
+    /// Executes up to [`OPERATIONS_MAX`] operations and returns their results in order. Operations
+    /// on the same key are applied in order.
     ///
-    /// With an idempotency key, the request is retried until no operation can still succeed or the timeout elapses. Each operation is applied at most once.
+    /// With an idempotency key, the request is retried until no operation can still succeed or the
+    /// timeout elapses. Each operation is applied at most once.
     ///
     /// # Errors
     /// The whole request is rejected, or its outcome is unknown.
@@ -260,23 +301,42 @@ impl Client {
         let mut is_lost = false;
         for failures in 1.. {
             let call = self.with_fences(request(operations, idempotency_key, false)?)?;
-            let mut call =
-                Call { kind: if idempotency_key.is_some() { RequestKind::Batch } else { RequestKind::Write }, ..call };
+            let mut call = Call {
+                kind: if idempotency_key.is_some() {
+                    RequestKind::Batch
+                } else {
+                    RequestKind::Write
+                },
+                ..call
+            };
             if failures > 1 {
                 // Round up to whole seconds.
-                call.headers.insert(IDEMPOTENCY_KEY_AGE, HeaderValue::from(started.elapsed().as_secs() + 1));
+                call.headers.insert(
+                    IDEMPOTENCY_KEY_AGE,
+                    HeaderValue::from(started.elapsed().as_secs() + 1),
+                );
             }
-            let attempt =
-                self.call_until(call, deadline).await.and_then(|response| parse_results(&response, operations.len()));
+            let attempt = self
+                .call_until(call, deadline)
+                .await
+                .and_then(|response| parse_results(&response, operations.len()));
             let pause = retry::backoff_delay(failures, rand::random());
             let is_last = idempotency_key.is_none() || Instant::now() + pause >= deadline;
             match attempt {
                 Ok(results) => {
-                    let results = results.into_iter().map(|result| if is_lost { result.with_unknown_outcome() } else { result });
-                    let results: Vec<BatchOpResult> = match known {
-                        Some(known) => {
-                            known.into_iter().zip(results).map(|(before, retried)| before.merge_retry(retried)).collect()
+                    let results = results.into_iter().map(|result| {
+                        if is_lost {
+                            result.with_unknown_outcome()
+                        } else {
+                            result
                         }
+                    });
+                    let results: Vec<BatchOpResult> = match known {
+                        Some(known) => known
+                            .into_iter()
+                            .zip(results)
+                            .map(|(before, retried)| before.merge_retry(retried))
+                            .collect(),
                         None => results.collect(),
                     };
                     if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
@@ -316,50 +376,72 @@ pub(crate) fn request(
     is_json: bool,
 ) -> Result<Call, Error> {
     let call = Call::write(Method::POST, "/v1/batch", idempotency_key);
-    if is_json { call.json(&Request { operations }) } else { call.cbor(to_cbor(operations)?) }
+    if is_json {
+        call.json(&Request { operations })
+    } else {
+        call.cbor(to_cbor(operations)?)
+    }
 }
 
 fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
     let BatchResponse { results } = response.json()?;
     match results.len() == operations {
         true => Ok(results),
-        false => Err(response.unexpected(format!("{} results for {operations} operations", results.len()))),
+        false => Err(response.unexpected(format!(
+            "{} results for {operations} operations",
+            results.len()
+        ))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::responder::{Reply, MockServer};
+    use crate::mock_server::{MockServer, Reply};
 
     #[test]
     fn serializes_operations_as_json() {
         let operations = [
-            Operation::put("a", "x").ttl(Duration::from_secs(1)).only_if(Condition::Absent),
+            Operation::put("a", "x")
+                .ttl(Duration::from_secs(1))
+                .only_if(Condition::Absent),
             Operation::delete("a").only_if(Condition::Revision(7)),
             Operation::add("n", -1),
             Operation::age("Ada", 36),
             Operation::get("a"),
         ];
         assert_eq!(
-            serde_json::to_string(&Request { operations: &operations }).unwrap(),
+            serde_json::to_string(&Request {
+                operations: &operations
+            })
+            .unwrap(),
             r#"{"operations":[{"op":"put","key":"a","value":"eA==","ttl":"1000ms","exists":false},{"op":"delete","key":"a","revision":7},{"op":"add","key":"n","by":-1},{"op":"age","name":"Ada","age":36},{"op":"get","key":"a"}]}"#
         );
     }
 
     #[tokio::test]
     async fn sends_and_receives_cbor() {
-        let json = serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
+        let json =
+            serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
         let headers = vec!["content-type: application/cbor".to_owned()];
         let server = MockServer::start(vec![Reply::Response("200 OK", headers, cbor)]).await;
         let client = server.client();
         let operations = [Operation::put("a", vec![0, 255])];
-        let written = [BatchOpResult::Written { revision: 5, result: None, replayed: false }];
+        let written = [BatchOpResult::Written {
+            revision: 5,
+            result: None,
+            replayed: false,
+        }];
         assert_eq!(client.batch(&operations, None).await.unwrap(), written);
         let requests = server.requests();
         let binary = requests[0].body.windows(2).any(|pair| pair == [0, 255]);
-        assert!(binary && requests[0].headers.contains(&"content-type: application/cbor".to_owned()));
+        assert!(
+            binary
+                && requests[0]
+                    .headers
+                    .contains(&"content-type: application/cbor".to_owned())
+        );
     }
 
     #[test]
@@ -371,8 +453,15 @@ mod tests {
             retryable,
             outcome,
         };
-        let written = BatchOpResult::Written { revision: 5, result: None, replayed: false };
-        let (retryable_failure, unknown) = (failed(true, Outcome::NotApplied), failed(true, Outcome::Unknown));
+        let written = BatchOpResult::Written {
+            revision: 5,
+            result: None,
+            replayed: false,
+        };
+        let (retryable_failure, unknown) = (
+            failed(true, Outcome::NotApplied),
+            failed(true, Outcome::Unknown),
+        );
         let rejected = failed(false, Outcome::NotApplied);
         for (before, now, expected) in [
             (&written, &retryable_failure, &written),
@@ -382,7 +471,11 @@ mod tests {
             (&unknown, &retryable_failure, &unknown),
             (&unknown, &rejected, &rejected),
         ] {
-            assert_eq!(before.clone().merge_retry(now.clone()), *expected, "{before:?}, then {now:?}");
+            assert_eq!(
+                before.clone().merge_retry(now.clone()),
+                *expected,
+                "{before:?}, then {now:?}"
+            );
         }
     }
 
@@ -395,9 +488,29 @@ mod tests {
             {"status":503,"code":"no_leader","detail":"d","retryable":true,"outcome":"not_applied"}
         ]}"#;
         let BatchResponse { results } = serde_json::from_str(response).unwrap();
-        assert_eq!(results[0], BatchOpResult::Written { revision: 5, result: None, replayed: false });
-        assert_eq!(results[1], BatchOpResult::Written { revision: 6, result: Some(-1), replayed: true });
+        assert_eq!(
+            results[0],
+            BatchOpResult::Written {
+                revision: 5,
+                result: None,
+                replayed: false
+            }
+        );
+        assert_eq!(
+            results[1],
+            BatchOpResult::Written {
+                revision: 6,
+                result: Some(-1),
+                replayed: true
+            }
+        );
         assert!(matches!(&results[2], BatchOpResult::Read { value, .. } if value == "x"));
-        assert_eq!(results.iter().map(BatchOpResult::is_inconclusive).collect::<Vec<_>>(), [false, false, false, true]);
+        assert_eq!(
+            results
+                .iter()
+                .map(BatchOpResult::is_inconclusive)
+                .collect::<Vec<_>>(),
+            [false, false, false, true]
+        );
     }
 }

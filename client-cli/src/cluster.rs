@@ -22,11 +22,13 @@ pub struct ClusterStatus {
     pub term: u64,
     /// The store's revision.
     pub revision: u64,
-    /// The cluster's feature level, which every member supports. Raised only by `hearth cluster upgrade --commit`.
+    /// The cluster's feature level, which every member supports. Raised only by
+    /// `hearth cluster upgrade --commit`.
     pub level: u16,
     /// Whether a change to the voter set is in progress.
     pub changing: bool,
-    /// The reason the responding node was removed from the cluster, or `None` if it is still a member.
+    /// The reason the responding node was removed from the cluster, or `None` if it is still a
+    /// member.
     pub removed: Option<String>,
     /// Every member, voters and learners.
     pub members: Vec<Member>,
@@ -118,12 +120,16 @@ pub enum State {
 impl ClusterStatus {
     /// Returns the number of voters.
     pub fn voters(&self) -> usize {
-        self.members.iter().filter(|member| member.role == Role::Voter).count()
+        self.members
+            .iter()
+            .filter(|member| member.role == Role::Voter)
+            .count()
     }
 
     /// Returns the number of voters that the responding node can reach, including itself.
     pub fn voters_reachable(&self) -> usize {
-        let reachable = |member: &&Member| member.role == Role::Voter && member.state != State::Unreachable;
+        let reachable =
+            |member: &&Member| member.role == Role::Voter && member.state != State::Unreachable;
         self.members.iter().filter(reachable).count()
     }
 
@@ -136,6 +142,8 @@ impl ClusterStatus {
 impl Client {
     /// Returns the cluster status as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterStatus, Error> {
-        self.call(Call::get(RequestKind::Read, "/v1/cluster")).await?.json()
+        self.call(Call::get(RequestKind::Read, "/v1/cluster"))
+            .await?
+            .json()
     }
 }

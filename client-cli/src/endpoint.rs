@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// The HTTP address of one node: a host name or IP address, a port, and whether to use TLS.
 ///
-/// Parsed from `host:port`, `http://host:port` or `https://host:port`, with IPv6 addresses in brackets. Displayed and serialized as `host:port` or `https://host:port`. Host names are resolved on every connect, so a node can change its IP address.
+/// Parsed from `host:port`, `http://host:port` or `https://host:port`, with IPv6 addresses in
+/// brackets. Displayed and serialized as `host:port` or `https://host:port`. Host names are
+/// resolved on every connect, so a node can change its IP address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
@@ -45,7 +47,8 @@ pub enum EndpointError {
 
 /// Returns whether `host` is `localhost` or a loopback address.
 pub(crate) fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 impl Endpoint {
@@ -67,14 +70,22 @@ impl Endpoint {
     /// Returns `host:port` without a scheme, with brackets around an IPv6 address.
     pub fn authority(&self) -> String {
         let Self { host, port, .. } = self;
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
     }
 }
 
 /// Creates a plaintext endpoint.
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
-        Self { is_tls: false, host: address.ip().to_string(), port: address.port() }
+        Self {
+            is_tls: false,
+            host: address.ip().to_string(),
+            port: address.port(),
+        }
     }
 }
 
@@ -113,7 +124,10 @@ impl FromStr for Endpoint {
         let (host, port) = match address.strip_prefix('[') {
             Some(rest) => {
                 let (host, after) = rest.split_once(']').ok_or(EndpointError::BracketsMissing)?;
-                (host, after.strip_prefix(':').ok_or(EndpointError::PortMissing)?)
+                (
+                    host,
+                    after.strip_prefix(':').ok_or(EndpointError::PortMissing)?,
+                )
             }
             None if address.is_empty() => return Err(EndpointError::HostMissing),
             None => {
@@ -127,11 +141,18 @@ impl FromStr for Endpoint {
         if host.is_empty() {
             return Err(EndpointError::HostMissing);
         }
-        if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte)) {
+        if !host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte))
+        {
             return Err(EndpointError::HostInvalid);
         }
         match port.parse::<u16>() {
-            Ok(port) if port > 0 => Ok(Self { is_tls, host: host.to_owned(), port }),
+            Ok(port) if port > 0 => Ok(Self {
+                is_tls,
+                host: host.to_owned(),
+                port,
+            }),
             _ => Err(EndpointError::PortInvalid),
         }
     }
@@ -139,7 +160,12 @@ impl FromStr for Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", if self.is_tls { "https://" } else { "" }, self.authority())
+        write!(
+            f,
+            "{}{}",
+            if self.is_tls { "https://" } else { "" },
+            self.authority()
+        )
     }
 }
 
@@ -152,11 +178,26 @@ mod tests {
         for (text, host, port, displayed) in [
             ("127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
             ("http://127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
-            ("HTTP://node-1.example:80/", "node-1.example", 80, "node-1.example:80"),
+            (
+                "HTTP://node-1.example:80/",
+                "node-1.example",
+                80,
+                "node-1.example:80",
+            ),
             (" localhost:1 ", "localhost", 1, "localhost:1"),
             ("[::1]:8080", "::1", 8080, "[::1]:8080"),
-            ("http://[fe80::1%eth0]:65535", "fe80::1%eth0", 65535, "[fe80::1%eth0]:65535"),
-            ("https://localhost:8443", "localhost", 8443, "https://localhost:8443"),
+            (
+                "http://[fe80::1%eth0]:65535",
+                "fe80::1%eth0",
+                65535,
+                "[fe80::1%eth0]:65535",
+            ),
+            (
+                "https://localhost:8443",
+                "localhost",
+                8443,
+                "https://localhost:8443",
+            ),
             ("HTTPS://[::1]:8443/", "::1", 8443, "https://[::1]:8443"),
         ] {
             let endpoint: Endpoint = text.parse().unwrap();

@@ -39,7 +39,8 @@ pub enum Error {
         /// The write's idempotency key, if any. Retrying with the same key is safe.
         idempotency_key: Option<IdempotencyKey>,
     },
-    /// No reachable node still has the history needed to resume a watch. Events were missed, and the watch must be restarted.
+    /// No reachable node still has the history needed to resume a watch. Events were missed, and
+    /// the watch must be restarted.
     #[error("events were missed: {}", .problem.detail)]
     Compacted {
         /// The oldest revision after which a watch can resume, if a node reported it.
@@ -119,11 +120,14 @@ struct Document {
 }
 
 impl Error {
-    /// Returns whether the write that failed with this error may have been applied. An invalid response counts as unknown.
+    /// Returns whether the write that failed with this error may have been applied. An invalid
+    /// response counts as unknown.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Api(problem) => problem.outcome,
-            Self::Unreachable { .. } | Self::Usage(_) | Self::Compacted { .. } => Outcome::NotApplied,
+            Self::Unreachable { .. } | Self::Usage(_) | Self::Compacted { .. } => {
+                Outcome::NotApplied
+            }
             Self::OutcomeUnknown { .. } | Self::Protocol { .. } => Outcome::Unknown,
         }
     }
@@ -135,11 +139,20 @@ impl Error {
 }
 
 impl Problem {
-    /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
+    /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing
+    /// fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
     pub(crate) fn parse(status: u16, headers: &HeaderMap, body: &[u8]) -> Option<Self> {
-        let header =
-            |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let media_type = header(CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
+        let header = |name: HeaderName| {
+            headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        let media_type = header(CONTENT_TYPE)
+            .split(';')
+            .next()
+            .unwrap_or_default()
+            .trim();
         if !media_type.eq_ignore_ascii_case("application/problem+json") {
             return None;
         }
@@ -164,14 +177,22 @@ impl Problem {
         })
     }
 
-    /// Returns whether this rejection also determines the outcome of all earlier attempts with the same idempotency key. That is the case if it depends only on the request, or if it is the response cached under the key. Rejections that depend on the node's state or on the principal do not.
+    /// Returns whether this rejection also determines the outcome of all earlier attempts with the
+    /// same idempotency key. That is the case if it depends only on the request, or if it is the
+    /// response cached under the key. Rejections that depend on the node's state or on the
+    /// principal do not.
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
             404 => ["key_not_found", "session_not_found"].contains(&self.code.as_str()),
             // Other conflicts depend on the current cluster membership.
-            409 => ["not_an_integer", "integer_overflow", "session_full", LOCK_TAKEN]
-                .contains(&self.code.as_str()),
+            409 => [
+                "not_an_integer",
+                "integer_overflow",
+                "session_full",
+                LOCK_TAKEN,
+            ]
+            .contains(&self.code.as_str()),
             _ => false,
         }
     }
@@ -220,7 +241,10 @@ mod tests {
     const PROBLEM: &str = "application/problem+json";
 
     fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
-        pairs.iter().map(|(name, text)| (name.clone(), HeaderValue::from_str(text).unwrap())).collect()
+        pairs
+            .iter()
+            .map(|(name, text)| (name.clone(), HeaderValue::from_str(text).unwrap()))
+            .collect()
     }
 
     #[test]
@@ -258,11 +282,23 @@ mod tests {
         );
 
         for (status, outcome) in [(404, Outcome::NotApplied), (502, Outcome::Unknown)] {
-            let fields = headers(&[(CONTENT_TYPE, PROBLEM), (RETRY_AFTER, "Tue, 24 Nov 2026 12:00:00 GMT")]);
+            let fields = headers(&[
+                (CONTENT_TYPE, PROBLEM),
+                (RETRY_AFTER, "Tue, 24 Nov 2026 12:00:00 GMT"),
+            ]);
             let problem = Problem::parse(status, &fields, b"{}").unwrap();
-            assert_eq!((problem.retry_after, problem.current_revision), (None, None));
-            assert_eq!((problem.status, problem.retryable, problem.outcome), (status, false, outcome));
-            assert_eq!(problem.to_string(), format!("status {status} (status {status})"));
+            assert_eq!(
+                (problem.retry_after, problem.current_revision),
+                (None, None)
+            );
+            assert_eq!(
+                (problem.status, problem.retryable, problem.outcome),
+                (status, false, outcome)
+            );
+            assert_eq!(
+                problem.to_string(),
+                format!("status {status} (status {status})")
+            );
         }
     }
 
@@ -277,7 +313,11 @@ mod tests {
             ("", ""),
         ] {
             let fields = headers(&[(CONTENT_TYPE, content_type)]);
-            assert_eq!(Problem::parse(500, &fields, body.as_bytes()), None, "{body}");
+            assert_eq!(
+                Problem::parse(500, &fields, body.as_bytes()),
+                None,
+                "{body}"
+            );
         }
     }
 }

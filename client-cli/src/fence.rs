@@ -1,8 +1,10 @@
-//! Fences, which make a write conditional on holding a lock. See [`Client::fenced`](crate::client::Client::fenced).
+//! Fences, which make a write conditional on holding a lock. See
+//! [`Client::fenced`](crate::client::Client::fenced).
 
 use std::str::FromStr;
 
-/// A percent-encoded lock name and a fencing token, as returned by [`HeldLock::fence`](crate::locks::HeldLock::fence).
+/// A percent-encoded lock name and a fencing token, as returned by
+/// [`HeldLock::fence`](crate::locks::HeldLock::fence).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence(String);
 
@@ -25,6 +27,10 @@ impl FromStr for Fence {
         let (name, token) = text.rsplit_once('/').ok_or(InvalidFence)?;
         let valid_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
         let valid_token = !token.starts_with('+') && token.parse::<u64>().is_ok();
-        if valid_name && valid_token { Ok(Self(text.to_owned())) } else { Err(InvalidFence) }
+        if valid_name && valid_token {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(InvalidFence)
+        }
     }
 }

@@ -31,25 +31,42 @@ pub struct Check {
 }
 
 impl Client {
-    /// Probes whether the node at `endpoint` is ready for traffic. Returns [`Error::Unreachable`] if it does not respond.
+    /// Probes whether the node at `endpoint` is ready for traffic. Returns [`Error::Unreachable`]
+    /// if it does not respond.
     pub async fn ready(&self, endpoint: &Endpoint) -> Result<Health, Error> {
         self.probe(endpoint, "/readyz?verbose").await
     }
 
-    /// Probes whether the process at `endpoint` is alive. Returns [`Error::Unreachable`] if it does not respond.
+    /// Probes whether the process at `endpoint` is alive. Returns [`Error::Unreachable`] if it does
+    /// not respond.
     pub async fn live(&self, endpoint: &Endpoint) -> Result<Health, Error> {
         self.probe(endpoint, "/livez?verbose").await
     }
 
     async fn probe(&self, endpoint: &Endpoint, path: &str) -> Result<Health, Error> {
         let started = Instant::now();
-        let response = self.send_to(endpoint, &Call::get(RequestKind::Read, path)).await?;
+        let response = self
+            .send_to(endpoint, &Call::get(RequestKind::Read, path))
+            .await?;
         let latency = started.elapsed();
-        let cluster_id =
-            response.headers.get("hearth-cluster-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
+        let cluster_id = response
+            .headers
+            .get("hearth-cluster-id")
+            .and_then(|id| id.to_str().ok())
+            .map(str::to_owned);
         match response.status.as_u16() {
-            200 => Ok(Health { healthy: true, checks: parse_checks(&response.body), cluster_id, latency }),
-            503 => Ok(Health { healthy: false, checks: failing_checks(&response), cluster_id, latency }),
+            200 => Ok(Health {
+                healthy: true,
+                checks: parse_checks(&response.body),
+                cluster_id,
+                latency,
+            }),
+            503 => Ok(Health {
+                healthy: false,
+                checks: failing_checks(&response),
+                cluster_id,
+                latency,
+            }),
             status => match Problem::parse(status, &response.headers, &response.body) {
                 Some(problem) => Err(Error::Api(Box::new(problem))),
                 None => Err(response.unexpected(format!("status {status}"))),
@@ -61,28 +78,39 @@ impl Client {
 impl Health {
     /// Returns the name and reason of each failing check.
     pub fn failing(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.checks.iter().filter_map(|check| Some((check.name.as_str(), check.failure.as_deref()?)))
+        self.checks
+            .iter()
+            .filter_map(|check| Some((check.name.as_str(), check.failure.as_deref()?)))
     }
 }
 
 /// Parses lines of the form `[+]name ok` and `[-]name failed: reason`. Other lines are skipped.
 fn parse_checks(body: &[u8]) -> Vec<Check> {
     let text = String::from_utf8_lossy(body);
-    text.lines().filter_map(|line| parse_check(line.trim())).collect()
+    text.lines()
+        .filter_map(|line| parse_check(line.trim()))
+        .collect()
 }
 
 fn parse_check(line: &str) -> Option<Check> {
     if let Some(rest) = line.strip_prefix("[+]") {
         let name = rest.strip_suffix(" ok").unwrap_or(rest).trim().to_owned();
-        return Some(Check { name, failure: None });
+        return Some(Check {
+            name,
+            failure: None,
+        });
     }
     let rest = line.strip_prefix("[-]")?;
     let (name, reason) = rest.split_once(' ').unwrap_or((rest, "failed"));
     let reason = reason.strip_prefix("failed:").unwrap_or(reason).trim();
-    Some(Check { name: name.trim_end_matches(':').to_owned(), failure: Some(reason.to_owned()) })
+    Some(Check {
+        name: name.trim_end_matches(':').to_owned(),
+        failure: Some(reason.to_owned()),
+    })
 }
 
-/// Parses the checks of a not-ready response. The result always contains at least one failing check.
+/// Parses the checks of a not-ready response. The result always contains at least one failing
+/// check.
 fn failing_checks(response: &HttpResponse) -> Vec<Check> {
     let mut results = parse_checks(&response.body);
     if results.iter().all(|check| check.failure.is_none()) {
@@ -91,7 +119,10 @@ fn failing_checks(response: &HttpResponse) -> Vec<Check> {
             Some(problem) => problem.title,
             None => "status 503".to_owned(),
         };
-        results.push(Check { name: "ready".to_owned(), failure: Some(reason) });
+        results.push(Check {
+            name: "ready".to_owned(),
+            failure: Some(reason),
+        });
     }
     results
 }
@@ -102,13 +133,22 @@ mod tests {
 
     #[test]
     fn parses_check_lines() {
-        let body =
-            "[+]storage ok\n[-]leader failed: no leader for 1.2 s\n[-]disk: full\n[-]bare\nnot ready\n";
-        let failed = |name: &str, reason: &str| Check { name: name.into(), failure: Some(reason.into()) };
+        let body = "[+]storage ok\n\
+            [-]leader failed: no leader for 1.2 s\n\
+            [-]disk: full\n\
+            [-]bare\n\
+            not ready\n";
+        let failed = |name: &str, reason: &str| Check {
+            name: name.into(),
+            failure: Some(reason.into()),
+        };
         assert_eq!(
             parse_checks(body.as_bytes()),
             [
-                Check { name: "storage".into(), failure: None },
+                Check {
+                    name: "storage".into(),
+                    failure: None
+                },
                 failed("leader", "no leader for 1.2 s"),
                 failed("disk", "full"),
                 failed("bare", "failed"),

@@ -3,9 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Identifies one write. However often the write is sent with this key, the cluster applies it once and returns the same response.
+/// Identifies one write. However often the write is sent with this key, the cluster applies it once
+/// and returns the same response.
 ///
-/// The cluster caches that response for `idempotency.window`, ten minutes by default. A different request with the same key is rejected with 422 `idempotency_key_reused`.
+/// The cluster caches that response for `idempotency.window`, ten minutes by default. A different
+/// request with the same key is rejected with 422 `idempotency_key_reused`.
 ///
 /// Invariant: 1..=128 visible ASCII characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -35,8 +37,13 @@ impl FromStr for IdempotencyKey {
     type Err = IdempotencyKeyError;
 
     fn from_str(text: &str) -> Result<Self, IdempotencyKeyError> {
-        let is_valid = (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-        if is_valid { Ok(Self(text.to_owned())) } else { Err(IdempotencyKeyError) }
+        let is_valid = (1..=BYTES_MAX).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(IdempotencyKeyError)
+        }
     }
 }
 

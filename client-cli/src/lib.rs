@@ -1,20 +1,29 @@
 //! The typed HTTP client for Hearth, and the `hearth` command-line tool.
 //!
-//! A [`client::Client`] holds several endpoints of one cluster. Any node can serve any request. The client guarantees the following:
+//! A [`client::Client`] holds several endpoints of one cluster. Any node can serve any request. The
+//! client guarantees the following:
 //!
-//! - It fails over to the next endpoint when one is down, and starts with the endpoint that last worked.
-//! - A write is retried only if the first attempt cannot have been applied (no connection was established, the request was never sent, or the server responded with `outcome: not_applied` and `retryable: true`), or if it has an [`idempotency::IdempotencyKey`], which makes it apply only once. Otherwise the client returns [`error::Error::OutcomeUnknown`] and the caller decides.
+//! - It fails over to the next endpoint when one is down, and starts with the endpoint that last
+//!   worked.
+//! - A write is retried only if the first attempt cannot have been applied (no connection was
+//!   established, the request was never sent, or the server responded with `outcome: not_applied`
+//!   and `retryable: true`), or if it has an [`idempotency::IdempotencyKey`], which makes it apply
+//!   only once. Otherwise the client returns [`error::Error::OutcomeUnknown`] and the caller
+//!   decides.
 //! - Once a write may have been applied, a later rejection never reports it as not applied.
-//! - Retries on the same endpoint back off, and wait at least as long as the server's `Retry-After`. Every call, including all its attempts, ends within the request timeout. Response sizes are limited.
-//! - With `https://` endpoints, the node is authenticated before anything is sent: see [`tls`]. The token is sent with every request and never appears in errors or logs.
+//! - Retries on the same endpoint back off, and wait at least as long as the server's
+//!   `Retry-After`. Every call, including all its attempts, ends within the request timeout.
+//!   Response sizes are limited.
+//! - With `https://` endpoints, the node is authenticated before anything is sent: see [`tls`]. The
+//!   token is sent with every request and never appears in errors or logs.
 //! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run
-//! # async fn example() -> Result<(), hearth_cli::error::Error> {
-//! use hearth_cli::client::Client;
-//! use hearth_cli::idempotency::IdempotencyKey;
-//! use hearth_cli::kv::{Condition, Consistency, Put};
-//! use hearth_cli::options::Options;
+//! # async fn example() -> Result<(), crate::error::Error> {
+//! use crate::client::Client;
+//! use crate::idempotency::IdempotencyKey;
+//! use crate::kv::{Condition, Consistency, Put};
+//! use crate::options::Options;
 //!
 //! let endpoints = ["127.0.0.1:8080", "127.0.0.1:8081"].iter().flat_map(|text| text.parse()).collect();
 //! let client = Client::new(endpoints, Options::default())?;
@@ -30,9 +39,14 @@
 //! # }
 //! ```
 //!
-//! Each API resource has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`], [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`], [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in `retry.rs`, separate from the code that sends requests. The CLI commands are in [`commands`]. [`load`] is a load generator that bypasses the client, and [`check`] verifies consistency.
+//! Each API resource has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`],
+//! [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`],
+//! [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in `retry.rs`, separate
+//! from the code that sends requests. The CLI commands are in [`commands`]. [`load`] is a load
+//! generator that bypasses the client, and [`check`] verifies consistency.
 //!
-//! Known limitations: only HTTP/1.1 is supported, a date in `Retry-After` is ignored, and a renewed client certificate requires a new client.
+//! Known limitations: only HTTP/1.1 is supported, a date in `Retry-After` is ignored, and a renewed
+//! client certificate requires a new client.
 
 pub mod age;
 mod attempts;
@@ -56,12 +70,12 @@ pub mod load;
 pub mod locks;
 pub mod logs;
 pub mod membership;
-mod opening;
 pub mod options;
 mod path;
-mod plain;
+mod plaintext;
 mod retry;
 pub mod sessions;
+mod stream_opener;
 mod sys;
 pub mod tls;
 pub mod tokens;
@@ -71,4 +85,4 @@ pub mod watch;
 mod wire;
 
 #[cfg(test)]
-mod responder;
+mod mock_server;

@@ -23,7 +23,8 @@ pub struct List {
     pub prefix: String,
     /// The key after which to start, in listing order.
     pub after: Option<String>,
-    /// Maximum number of keys per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's default. A page is also limited to 4 MiB.
+    /// Maximum number of keys per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's
+    /// default. A page is also limited to 4 MiB.
     pub page_keys: Option<u16>,
     /// Whether to include values.
     pub values: bool,
@@ -65,7 +66,8 @@ pub struct Item {
 
 /// Iterates over all pages of a listing.
 ///
-/// A key that exists throughout the listing is returned exactly once. Each page reflects the store at the time it is fetched, may come from any node, and is never older than the previous pages.
+/// A key that exists throughout the listing is returned exactly once. Each page reflects the store
+/// at the time it is fetched, may come from any node, and is never older than the previous pages.
 pub struct Paginator {
     client: Client,
     /// The options for the next page.
@@ -104,12 +106,21 @@ impl Client {
 
     /// Returns a paginator that fetches pages on demand.
     pub fn kv_paginate(&self, list: List) -> Paginator {
-        Paginator { client: self.clone(), list, min_revision: 0, items: Vec::new().into_iter(), is_done: false }
+        Paginator {
+            client: self.clone(),
+            list,
+            min_revision: 0,
+            items: Vec::new().into_iter(),
+            is_done: false,
+        }
     }
 
     /// Fetches a page that reflects at least `min_revision`.
     async fn kv_page(&self, list: &List, min_revision: u64) -> Result<Page, Error> {
-        let page: PageBody = self.call(Call::get(RequestKind::Read, list.path(min_revision))).await?.json()?;
+        let page: PageBody = self
+            .call(Call::get(RequestKind::Read, list.path(min_revision)))
+            .await?
+            .json()?;
         Ok(Page {
             revision: page.revision,
             items: page.items.into_iter().map(Item::from).collect(),
@@ -120,7 +131,9 @@ impl Client {
 
 impl List {
     fn path(&self, min_revision: u64) -> String {
-        let mut query = self.consistency.add_to_query(Query::new("/v1/kv").with("prefix", &self.prefix));
+        let mut query = self
+            .consistency
+            .add_to_query(Query::new("/v1/kv").with("prefix", &self.prefix));
         if let Some(after) = &self.after {
             query = query.with("after", after);
         }
@@ -153,7 +166,8 @@ impl Paginator {
         }
     }
 
-    /// Returns the next page, or `None` at the end. Skips any items that [`Paginator::next`] has not yet returned.
+    /// Returns the next page, or `None` at the end. Skips any items that [`Paginator::next`] has
+    /// not yet returned.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
         self.items = Vec::new().into_iter();
         if self.is_done {
@@ -189,7 +203,7 @@ mod tests {
 
     use super::{Item, List, PAGE_KEYS_MAX};
     use crate::kv::Consistency;
-    use crate::responder::{MockServer, json};
+    use crate::mock_server::{MockServer, json};
 
     #[test]
     fn encodes_options_in_query() {
@@ -206,7 +220,10 @@ mod tests {
             list.path(7),
             "/v1/kv?prefix=a%2F&max_staleness=1500ms&after=a%2Fb%20c&limit=1000&values=true&reverse=true&at=7"
         );
-        let local = List { consistency: Consistency::Local, ..List::default() };
+        let local = List {
+            consistency: Consistency::Local,
+            ..List::default()
+        };
         assert_eq!(local.path(0), "/v1/kv?prefix=&consistency=local");
     }
 
@@ -219,7 +236,11 @@ mod tests {
         };
         let last = r#"{"key":"c","revision":4,"created_revision":4,"size":2,"content_type":"x/y","expires_in_ms":1500,"value":"AP8="}"#;
         let server = MockServer::start(vec![
-            json(&format!(r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#, item("a"), item("b"))),
+            json(&format!(
+                r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#,
+                item("a"),
+                item("b")
+            )),
             json(r#"{"revision":10,"items":[],"next":"bb"}"#),
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
@@ -245,7 +266,11 @@ mod tests {
         assert_eq!(paginator.next().await.unwrap(), None);
         assert_eq!(
             server.lines(),
-            ["GET /v1/kv?prefix=", "GET /v1/kv?prefix=&after=b&at=9", "GET /v1/kv?prefix=&after=bb&at=10"]
+            [
+                "GET /v1/kv?prefix=",
+                "GET /v1/kv?prefix=&after=b&at=9",
+                "GET /v1/kv?prefix=&after=bb&at=10"
+            ]
         );
     }
 }

@@ -1,6 +1,8 @@
 //! Locks and elections: `/v1/locks/{name}`, `/v1/elections/{name}`.
 //!
-//! A lock is held by a session. Each holder receives a fencing token that is greater than the previous holder's. A paused process cannot know that it has lost its lock, so writes that depend on the lock must go through [`Client::fenced`]. The store rejects them once the lock is lost.
+//! A lock is held by a session. Each holder receives a fencing token that is greater than the
+//! previous holder's. A paused process cannot know that it has lost its lock, so writes that depend
+//! on the lock must go through [`Client::fenced`]. The store rejects them once the lock is lost.
 
 use std::time::Duration;
 
@@ -16,13 +18,15 @@ use crate::retry::RequestKind;
 use crate::sessions::Session;
 use crate::wire::format_ms;
 
-/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive node delays it by no more than this.
+/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive
+/// node delays it by no more than this.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(10);
 
 /// Parameters for acquiring a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRequest {
-    /// Maximum number of concurrent holders: 1 for a lock, more for a semaphore. All contenders must use the same value.
+    /// Maximum number of concurrent holders: 1 for a lock, more for a semaphore. All contenders
+    /// must use the same value.
     pub permits: u32,
     /// For an election, the value to publish while holding the lock. At most 4,096 bytes.
     pub value: Option<String>,
@@ -31,7 +35,10 @@ pub struct LockRequest {
 impl Default for LockRequest {
     /// Returns a request for an exclusive lock.
     fn default() -> Self {
-        Self { permits: 1, value: None }
+        Self {
+            permits: 1,
+            value: None,
+        }
     }
 }
 
@@ -45,9 +52,14 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    /// Returns the value for the `If-Fence` header. A write with this header is rejected once this token no longer holds the lock.
+    /// Returns the value for the `If-Fence` header. A write with this header is rejected once this
+    /// token no longer holds the lock.
     pub fn fence(&self) -> String {
-        format!("{}/{}", utf8_percent_encode(&self.name, NON_ALPHANUMERIC), self.token)
+        format!(
+            "{}/{}",
+            utf8_percent_encode(&self.name, NON_ALPHANUMERIC),
+            self.token
+        )
     }
 }
 
@@ -85,18 +97,28 @@ struct Page {
 impl Client {
     /// Returns the holders and waiters of a lock.
     pub async fn lock(&self, name: &str) -> Result<Lock, Error> {
-        self.call(Call::get(RequestKind::Read, resource_path("/v1/locks", "lock", name)?)).await?.json()
+        self.call(Call::get(
+            RequestKind::Read,
+            resource_path("/v1/locks", "lock", name)?,
+        ))
+        .await?
+        .json()
     }
 
     /// Returns all held locks whose names start with `prefix`.
     pub async fn locks(&self, prefix: &str) -> Result<Vec<Lock>, Error> {
         let (mut all, mut after) = (Vec::new(), None::<String>);
         loop {
-            let mut path = Query::new("/v1/locks").with("prefix", prefix).with("limit", "1000");
+            let mut path = Query::new("/v1/locks")
+                .with("prefix", prefix)
+                .with("limit", "1000");
             if let Some(after) = &after {
                 path = path.with("after", after);
             }
-            let page: Page = self.call(Call::get(RequestKind::Read, path.finish())).await?.json()?;
+            let page: Page = self
+                .call(Call::get(RequestKind::Read, path.finish()))
+                .await?
+                .json()?;
             all.extend(page.items);
             after = page.next;
             if after.is_none() {
@@ -107,7 +129,9 @@ impl Client {
 
     /// Makes one attempt to acquire a lock for a session, waiting at most `wait`.
     ///
-    /// Returns `None` if other sessions hold the lock. If `wait` is nonzero, the session then keeps its queue entry, and a later call succeeds once the entry has reached the front of the queue.
+    /// Returns `None` if other sessions hold the lock. If `wait` is nonzero, the session then keeps
+    /// its queue entry, and a later call succeeds once the entry has reached the front of the
+    /// queue.
     pub async fn acquire_lock(
         &self,
         name: &str,
@@ -121,15 +145,23 @@ impl Client {
                 request.permits
             )));
         }
-        let base = if request.value.is_some() { "/v1/elections" } else { "/v1/locks" };
-        let mut path = Query::new(resource_path(base, "lock", name)?).with("session", &session.to_string());
+        let base = if request.value.is_some() {
+            "/v1/elections"
+        } else {
+            "/v1/locks"
+        };
+        let mut path =
+            Query::new(resource_path(base, "lock", name)?).with("session", &session.to_string());
         if request.permits != 1 {
             path = path.with("permits", &request.permits.to_string());
         }
         if !wait.is_zero() {
             path = path.with("wait", &format_ms(wait)).with("keep", "true");
         }
-        let mut call = Call { method: Method::PUT, ..Call::get(RequestKind::AcquireLock, path.finish()) };
+        let mut call = Call {
+            method: Method::PUT,
+            ..Call::get(RequestKind::AcquireLock, path.finish())
+        };
         call.body = request.value.clone().unwrap_or_default().into();
         let deadline = Instant::now() + wait + self.options().request_timeout;
         match self.call_until(call, deadline).await {
@@ -139,10 +171,12 @@ impl Client {
         }
     }
 
-    /// Releases a lock or cancels the session's queue entry. Returns `false` if the session had neither.
+    /// Releases a lock or cancels the session's queue entry. Returns `false` if the session had
+    /// neither.
     pub async fn release_lock(&self, name: &str, session: u64) -> Result<bool, Error> {
-        let path =
-            Query::new(resource_path("/v1/locks", "lock", name)?).with("session", &session.to_string()).finish();
+        let path = Query::new(resource_path("/v1/locks", "lock", name)?)
+            .with("session", &session.to_string())
+            .finish();
         match self.write_once(Method::DELETE, path).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("lock_lost") => Ok(false),
@@ -154,7 +188,8 @@ impl Client {
 impl Session {
     /// Waits for a lock in FIFO order. Returns `None` if it was not acquired by `deadline`.
     ///
-    /// Dropping the future leaves the session in the queue. Call [`Client::release_lock`] to remove it.
+    /// Dropping the future leaves the session in the queue. Call [`Client::release_lock`] to remove
+    /// it.
     pub async fn lock(
         &self,
         name: &str,
@@ -162,11 +197,19 @@ impl Session {
         deadline: Option<Instant>,
     ) -> Result<Option<HeldLock>, Error> {
         loop {
-            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let wait = remaining.map_or(WAIT_PER_REQUEST, |remaining| remaining.min(WAIT_PER_REQUEST));
-            match self.client().acquire_lock(name, self.id(), request, wait).await {
+            let remaining =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let wait = remaining.map_or(WAIT_PER_REQUEST, |remaining| {
+                remaining.min(WAIT_PER_REQUEST)
+            });
+            match self
+                .client()
+                .acquire_lock(name, self.id(), request, wait)
+                .await
+            {
                 Ok(None) => {}
-                // Another request cancelled the queue entry. If the session has expired or was closed, the next attempt reports that.
+                // Another request cancelled the queue entry. If the session has expired or was
+                // closed, the next attempt reports that.
                 Err(error) if error.has_code("lock_lost") && !wait.is_zero() => continue,
                 result => return result,
             }
@@ -181,22 +224,47 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mock_server::{MockServer, json, problem};
     use crate::options::Options;
-    use crate::responder::{MockServer, json, problem};
     use crate::sessions::NewSession;
 
     #[tokio::test]
     async fn lock_wait_survives_cancelled_queue_entry_and_interruption() {
         let cancelled = problem("412 Precondition Failed", "lock_lost", false, "not_applied");
-        let interrupted = problem("503 Service Unavailable", "wait_interrupted", true, "unknown");
+        let interrupted = problem(
+            "503 Service Unavailable",
+            "wait_interrupted",
+            true,
+            "unknown",
+        );
         let first = MockServer::start(vec![json(r#"{"session":2}"#), cancelled, interrupted]).await;
         let second = MockServer::start(vec![json(r#"{"name":"job","token":5}"#)]).await;
-        let client = Client::new(vec![first.endpoint.clone(), second.endpoint.clone()], Options::default());
+        let client = Client::new(
+            vec![first.endpoint.clone(), second.endpoint.clone()],
+            Options::default(),
+        );
         let client = client.unwrap().fenced("outer/1".parse().unwrap());
-        let new = NewSession { ttl: Duration::from_secs(3600), name: String::new() };
+        let new = NewSession {
+            ttl: Duration::from_secs(3600),
+            name: String::new(),
+        };
         let session = client.keep_session(&new).await.unwrap();
-        assert_eq!(session.lock("job", &LockRequest::default(), None).await.unwrap().unwrap().token, 5);
-        let mut headers = first.requests().into_iter().flat_map(|request| request.headers);
-        assert!(!headers.any(|header| header.starts_with("if-fence")), "only store writes are fenced");
+        assert_eq!(
+            session
+                .lock("job", &LockRequest::default(), None)
+                .await
+                .unwrap()
+                .unwrap()
+                .token,
+            5
+        );
+        let mut headers = first
+            .requests()
+            .into_iter()
+            .flat_map(|request| request.headers);
+        assert!(
+            !headers.any(|header| header.starts_with("if-fence")),
+            "only store writes are fenced"
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! Log lines of all members, merged by timestamp: `GET /v1/logs`.
 //!
-//! If its stream breaks, [`Logs`] resumes at another endpoint. It requests the lines since shortly before the last one received and skips duplicates. Lines can still be lost, because each node buffers a limited number and the lines of a node that is down are unavailable.
+//! If its stream breaks, [`Logs`] resumes at another endpoint. It requests the lines since shortly
+//! before the last one received and skips duplicates. Lines can still be lost, because each node
+//! buffers a limited number and the lines of a node that is down are unavailable.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,9 +16,10 @@ use crate::client::{Call, Client};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::opening::{self, StreamOpener};
 use crate::path::Query;
 use crate::retry::RequestKind;
+use crate::stream_opener;
+use crate::stream_opener::StreamOpener;
 
 /// Maximum time without data on a stream: three heartbeat intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -24,7 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// Time before the last line from which a stream resumes, to allow for clock skew between nodes.
 const OVERLAP: Duration = Duration::from_secs(10);
-/// Number of recent lines tracked for deduplication. Equal to the maximum number that a node returns at once.
+/// Number of recent lines tracked for deduplication. Equal to the maximum number that a node
+/// returns at once.
 const DEDUP_WINDOW_LINES: usize = 10_000;
 
 /// Filters and reconnect timeout for a log stream. Names and formats match the HTTP API.
@@ -40,7 +44,8 @@ pub struct LogsOptions {
     pub since: Option<String>,
     /// Restricts the output to this request ID.
     pub request_id: Option<String>,
-    /// Maximum number of past lines, keeping the most recent. Does not limit new lines when following.
+    /// Maximum number of past lines, keeping the most recent. Does not limit new lines when
+    /// following.
     pub limit: Option<u64>,
     /// Maximum time to spend reconnecting after the stream breaks.
     pub reconnect_timeout: Duration,
@@ -107,16 +112,25 @@ impl Client {
     /// Creates a log stream. No request is sent until the first call to [`Logs::next`].
     pub fn logs(&self, options: LogsOptions) -> Logs {
         let opener = StreamOpener::new(self);
-        Logs { client: self.clone(), options, stream: None, opener, delivered: DeliveredLines::default() }
+        Logs {
+            client: self.clone(),
+            options,
+            stream: None,
+            opener,
+            delivered: DeliveredLines::default(),
+        }
     }
 }
 
 impl Logs {
     /// Waits for the next event. This method is cancel safe.
     ///
-    /// Fails with [`Error::Unreachable`] or [`Error::Api`] if a stream cannot be opened in time, and with [`Error::Protocol`] if the stream is malformed.
+    /// Fails with [`Error::Unreachable`] or [`Error::Api`] if a stream cannot be opened in time,
+    /// and with [`Error::Protocol`] if the stream is malformed.
     pub async fn next(&mut self) -> Result<LogEvent, Error> {
-        let Some(stream) = &mut self.stream else { return self.open().await };
+        let Some(stream) = &mut self.stream else {
+            return self.open().await;
+        };
         let end_reason = loop {
             match stream.read_line().await {
                 Ok(Some(line)) if line.is_empty() => {}
@@ -126,7 +140,10 @@ impl Logs {
                     }
                     let Ok(Value::Object(fields)) = serde_json::from_str(&json) else {
                         let reason = format!("invalid log line: {json:?}");
-                        return Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason });
+                        return Err(Error::Protocol {
+                            endpoint: stream.endpoint.clone(),
+                            reason,
+                        });
                     };
                     stream.has_delivered = true;
                     self.delivered.add(&json, &fields);
@@ -138,28 +155,56 @@ impl Logs {
             }
         };
         let endpoint = stream.endpoint.clone();
-        let quality = opening::StreamQuality::classify(stream.opened, stream.has_delivered);
-        self.opener.resume(stream.index, quality, self.options.reconnect_timeout);
+        let quality = stream_opener::StreamQuality::classify(stream.opened, stream.has_delivered);
+        self.opener
+            .resume(stream.index, quality, self.options.reconnect_timeout);
         self.stream = None;
-        Ok(LogEvent::Disconnected { endpoint, reason: end_reason })
+        Ok(LogEvent::Disconnected {
+            endpoint,
+            reason: end_reason,
+        })
     }
 
     /// Tries the endpoints in turn until one opens the stream.
     async fn open(&mut self) -> Result<LogEvent, Error> {
         let call = Call::get(RequestKind::Read, self.path());
-        let (index, endpoint, _, body) =
-            self.opener.open(&self.client, &call, self.options.reconnect_timeout).await?;
-        let (buffer, opened, resumed) = (BytesMut::new(), Instant::now(), self.delivered.time_range.is_some());
-        self.stream =
-            Some(Stream { index, endpoint: endpoint.clone(), body, buffer, opened, has_delivered: false, resumed });
+        let (index, endpoint, _, body) = self
+            .opener
+            .open(&self.client, &call, self.options.reconnect_timeout)
+            .await?;
+        let (buffer, opened, resumed) = (
+            BytesMut::new(),
+            Instant::now(),
+            self.delivered.time_range.is_some(),
+        );
+        self.stream = Some(Stream {
+            index,
+            endpoint: endpoint.clone(),
+            body,
+            buffer,
+            opened,
+            has_delivered: false,
+            resumed,
+        });
         Ok(LogEvent::Opened(endpoint))
     }
 
     fn path(&self) -> String {
-        let LogsOptions { follow, node, level, since, request_id, limit, .. } = &self.options;
+        let LogsOptions {
+            follow,
+            node,
+            level,
+            since,
+            request_id,
+            limit,
+            ..
+        } = &self.options;
         let resumed = self.delivered.resume_since();
-        let limit =
-            if resumed.is_some() { Some(DEDUP_WINDOW_LINES.to_string()) } else { limit.map(|n| n.to_string()) };
+        let limit = if resumed.is_some() {
+            Some(DEDUP_WINDOW_LINES.to_string())
+        } else {
+            limit.map(|n| n.to_string())
+        };
         let parameters = [
             ("follow", follow.then(|| "true".to_owned())),
             ("node", node.clone()),
@@ -168,13 +213,20 @@ impl Logs {
             ("request_id", request_id.clone()),
             ("limit", limit),
         ];
-        let present = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        present.fold(Query::new("/v1/logs"), |query, (name, value)| query.with(name, &value)).finish()
+        let present = parameters
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+        present
+            .fold(Query::new("/v1/logs"), |query, (name, value)| {
+                query.with(name, &value)
+            })
+            .finish()
     }
 }
 
 impl Stream {
-    /// Reads the next line without its newline, or returns `None` at the end of the stream. The error is a short description of the failure.
+    /// Reads the next line without its newline, or returns `None` at the end of the stream. The
+    /// error is a short description of the failure.
     async fn read_line(&mut self) -> Result<Option<String>, String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -183,7 +235,9 @@ impl Stream {
                 return Ok(Some(String::from_utf8_lossy(&line).into_owned()));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                return Err(format!("log line exceeds the limit of {LINE_BYTES_MAX} bytes"));
+                return Err(format!(
+                    "log line exceeds the limit of {LINE_BYTES_MAX} bytes"
+                ));
             }
             match self.body.next(IDLE_TIMEOUT).await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
@@ -209,7 +263,13 @@ impl DeliveredLines {
             self.hashes.pop_front();
         }
         self.hashes.push_back(Self::hash(line));
-        let Some(time) = fields.get("timestamp").and_then(Value::as_str).map(str::to_owned) else { return };
+        let Some(time) = fields
+            .get("timestamp")
+            .and_then(Value::as_str)
+            .map(str::to_owned)
+        else {
+            return;
+        };
         self.time_range = Some(match self.time_range.take() {
             Some((first, last)) => (first.min(time.clone()), last.max(time)),
             None => (time.clone(), time),
@@ -228,11 +288,13 @@ impl DeliveredLines {
 
 #[cfg(test)]
 mod tests {
-    use super::{Error, LogsOptions, LogEvent};
-    use crate::responder::{StreamEnd, Reply, MockServer};
+    use super::{Error, LogEvent, LogsOptions};
+    use crate::mock_server::{MockServer, Reply, StreamEnd};
 
     fn line(second: u32, message: &str) -> String {
-        format!("{{\"timestamp\":\"2026-01-31T12:00:{second:02}.000000Z\",\"message\":\"{message}\"}}\n")
+        format!(
+            "{{\"timestamp\":\"2026-01-31T12:00:{second:02}.000000Z\",\"message\":\"{message}\"}}\n"
+        )
     }
 
     fn stream(lines: &[String], ending: StreamEnd) -> Reply {
@@ -241,7 +303,9 @@ mod tests {
 
     #[tokio::test]
     async fn resumes_broken_stream_without_loss_or_duplicates() {
-        let lines: Vec<String> = [20, 31, 32, 33, 34, 35].map(|second| line(second, "m")).to_vec();
+        let lines: Vec<String> = [20, 31, 32, 33, 34, 35]
+            .map(|second| line(second, "m"))
+            .to_vec();
         // The second stream breaks in the middle of a line.
         let truncated = [lines[3].clone(), lines[4][..20].to_owned()];
         let server = MockServer::start(vec![
@@ -272,15 +336,18 @@ mod tests {
             server.lines(),
             [
                 "GET /v1/logs?follow=true&request_id=a%20b&limit=3",
-                "GET /v1/logs?follow=true&since=2026-01-31T12%3A00%3A22.000000Z&request_id=a%20b&limit=10000",
-                "GET /v1/logs?follow=true&since=2026-01-31T12%3A00%3A23.000000Z&request_id=a%20b&limit=10000",
+                "GET \
+                 /v1/logs?follow=true&since=2026-01-31T12%3A00%3A22.000000Z&request_id=a%20b&limit=10000",
+                "GET \
+                 /v1/logs?follow=true&since=2026-01-31T12%3A00%3A23.000000Z&request_id=a%20b&limit=10000",
             ]
         );
     }
 
     #[tokio::test]
     async fn malformed_line_is_protocol_error() {
-        let server = MockServer::start(vec![stream(&["<html>\n".to_owned()], StreamEnd::Close)]).await;
+        let server =
+            MockServer::start(vec![stream(&["<html>\n".to_owned()], StreamEnd::Close)]).await;
         let mut logs = server.client().logs(LogsOptions::default());
         assert!(matches!(logs.next().await.unwrap(), LogEvent::Opened(_)));
         assert!(matches!(logs.next().await, Err(Error::Protocol { .. })));

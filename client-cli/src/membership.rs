@@ -29,7 +29,8 @@ pub enum MembershipChange {
         /// Addresses to change.
         address: NewAddress,
     },
-    /// Transfers leadership to the given voter or, if `None`, to the voter with the most up-to-date log.
+    /// Transfers leadership to the given voter or, if `None`, to the voter with the most up-to-date
+    /// log.
     Transfer(Option<String>),
     /// Raises the cluster's feature level to the highest that all members support.
     Upgrade,
@@ -94,7 +95,8 @@ pub struct Membership {
     pub leader: Option<String>,
     /// Number of voters that must acknowledge a write.
     pub quorum: usize,
-    /// Number of voters that can fail, in addition to those already unreachable, without blocking writes.
+    /// Number of voters that can fail, in addition to those already unreachable, without blocking
+    /// writes.
     pub failures_left: usize,
     /// All members, both voters and learners.
     pub members: Vec<Member>,
@@ -116,14 +118,20 @@ pub struct Member {
 impl Membership {
     /// Returns the number of voters.
     pub fn voters(&self) -> usize {
-        self.members.iter().filter(|member| member.role == Role::Voter).count()
+        self.members
+            .iter()
+            .filter(|member| member.role == Role::Voter)
+            .count()
     }
 }
 
 impl Client {
-    /// Applies a membership change or performs a dry run. `accepted_risk` acknowledges a risk named in an earlier rejection ([`crate::error::Problem::risk`]).
+    /// Applies a membership change or performs a dry run. `accepted_risk` acknowledges a risk named
+    /// in an earlier rejection ([`crate::error::Problem::risk`]).
     ///
-    /// A rejection by the leader is final, even if the change could succeed later. The request is retried only while there is no leader. After [`Error::OutcomeUnknown`], check the membership before retrying.
+    /// A rejection by the leader is final, even if the change could succeed later. The request is
+    /// retried only while there is no leader. After [`Error::OutcomeUnknown`], check the membership
+    /// before retrying.
     pub async fn change_members(
         &self,
         change: &MembershipChange,
@@ -143,9 +151,16 @@ impl Client {
             MembershipChange::Add(member) => call.json(member)?,
             MembershipChange::UpdateAddress { address, .. } => call.json(address)?,
             MembershipChange::Transfer(to) => call.json(&TransferTarget { to: to.as_deref() })?,
-            MembershipChange::Promote(_) | MembershipChange::Demote(_) | MembershipChange::Remove(_) | MembershipChange::Upgrade => call,
+            MembershipChange::Promote(_)
+            | MembershipChange::Demote(_)
+            | MembershipChange::Remove(_)
+            | MembershipChange::Upgrade => call,
         };
-        let kind = if mode == ChangeMode::DryRun { RequestKind::DryRun } else { RequestKind::MembershipChange };
+        let kind = if mode == ChangeMode::DryRun {
+            RequestKind::DryRun
+        } else {
+            RequestKind::MembershipChange
+        };
         self.call(Call { kind, ..call }).await?.json()
     }
 }

@@ -17,13 +17,17 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// Total timeout for a call, across all endpoints and attempts. Defaults to 10 s.
     pub request_timeout: Duration,
-    /// Maximum time to keep retrying while every endpoint is unreachable or rejects the request without a retry time. Capped by the request timeout. Defaults to 0, which tries each endpoint once.
+    /// Maximum time to keep retrying while every endpoint is unreachable or rejects the request
+    /// without a retry time. Capped by the request timeout. Defaults to 0, which tries each
+    /// endpoint once.
     pub unreachable_timeout: Duration,
     /// Bearer token sent with every request. Defaults to none.
     pub token: Option<Token>,
-    /// Trace context sent in the `traceparent` header of every request (see <https://www.w3.org/TR/trace-context/>). Defaults to none.
+    /// Trace context sent in the `traceparent` header of every request (see
+    /// <https://www.w3.org/TR/trace-context/>). Defaults to none.
     pub traceparent: Option<HeaderValue>,
-    /// Trusted CAs and client certificate for `https://` endpoints. Defaults to the system CAs and no client certificate.
+    /// Trusted CAs and client certificate for `https://` endpoints. Defaults to the system CAs and
+    /// no client certificate.
     pub tls: Tls,
     /// Maximum number of idle connections kept open per endpoint. Defaults to 64.
     pub idle_connections_max: usize,
@@ -37,12 +41,15 @@ pub struct Options {
 pub struct Token(String);
 
 impl Token {
-    /// Creates a token from any text, trimming surrounding whitespace. [`Client::new`](crate::client::Client::new) rejects a token that is not a valid header value.
+    /// Creates a token from any text, trimming surrounding whitespace.
+    /// [`Client::new`](crate::client::Client::new) rejects a token that is not a valid header
+    /// value.
     pub fn new(text: &str) -> Self {
         Self(text.trim().to_owned())
     }
 
-    /// Returns the `Authorization` header value, marked as sensitive. Fails with [`Error::Usage`] if the token is not a valid header value.
+    /// Returns the `Authorization` header value, marked as sensitive. Fails with [`Error::Usage`]
+    /// if the token is not a valid header value.
     pub(crate) fn authorization(&self) -> Result<HeaderValue, Error> {
         // The error must not include the token.
         let mut value = HeaderValue::from_str(&format!("Bearer {}", self.0))
@@ -65,7 +72,8 @@ impl Token {
 impl FromStr for Token {
     type Err = std::convert::Infallible;
 
-    /// Equivalent to [`Token::new`]. Never fails, because an argument parser would print the secret in its error message.
+    /// Equivalent to [`Token::new`]. Never fails, because an argument parser would print the secret
+    /// in its error message.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self::new(text))
     }

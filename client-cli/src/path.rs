@@ -5,16 +5,23 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use crate::error::Error;
 
 /// All characters except the unreserved characters of RFC 3986.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Appends `name` to `base` as a single path segment.
 ///
-/// Slashes are encoded as `%2F` so that leading and repeated slashes are preserved. The components `.` and `..` are also encoded so that no intermediary resolves them.
+/// Slashes are encoded as `%2F` so that leading and repeated slashes are preserved. The components
+/// `.` and `..` are also encoded so that no intermediary resolves them.
 ///
 /// Fails with [`Error::Usage`] if `name` is empty, because the path would match a different route.
 pub(crate) fn resource_path(base: &str, resource_kind: &str, name: &str) -> Result<String, Error> {
     if name.is_empty() {
-        return Err(Error::Usage(format!("the {resource_kind} must not be empty")));
+        return Err(Error::Usage(format!(
+            "the {resource_kind} must not be empty"
+        )));
     }
     let parts: Vec<String> = name.split('/').map(encode_component).collect();
     Ok(format!("{base}/{}", parts.join("%2F")))
@@ -75,7 +82,9 @@ mod tests {
             let encoded = resource_path("/v1/kv", "key", key).unwrap();
             assert_eq!(encoded, path, "{key:?}");
             let segment = encoded.strip_prefix("/v1/kv/").unwrap();
-            let decoded = percent_encoding::percent_decode_str(segment).decode_utf8().unwrap();
+            let decoded = percent_encoding::percent_decode_str(segment)
+                .decode_utf8()
+                .unwrap();
             assert_eq!(decoded, key);
         }
     }
@@ -83,12 +92,19 @@ mod tests {
     #[test]
     fn parameters_are_encoded() {
         assert_eq!(Query::new("/p").finish(), "/p");
-        let query = Query::new(resource_path("/v1/kv", "key", "a?b").unwrap()).with("prefix", "a/b +&=é");
-        assert_eq!(query.with("n", "1").finish(), "/v1/kv/a%3Fb?prefix=a%2Fb%20%2B%26%3D%C3%A9&n=1");
+        let query =
+            Query::new(resource_path("/v1/kv", "key", "a?b").unwrap()).with("prefix", "a/b +&=é");
+        assert_eq!(
+            query.with("n", "1").finish(),
+            "/v1/kv/a%3Fb?prefix=a%2Fb%20%2B%26%3D%C3%A9&n=1"
+        );
     }
 
     #[test]
     fn rejects_empty_key() {
-        assert_eq!(resource_path("/v1/kv", "key", "").unwrap_err().to_string(), "the key must not be empty");
+        assert_eq!(
+            resource_path("/v1/kv", "key", "").unwrap_err().to_string(),
+            "the key must not be empty"
+        );
     }
 }

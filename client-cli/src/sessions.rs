@@ -1,6 +1,11 @@
-//! Sessions: `/v1/sessions`. A session stays alive as long as it is renewed. When it expires or is closed, its keys are deleted and its locks are released.
+//! Sessions: `/v1/sessions`. A session stays alive as long as it is renewed. When it expires or is
+//! closed, its keys are deleted and its locks are released.
 //!
-//! [`Client::keep_session`] renews a session in the background. The guaranteed lifetime is measured from the time a renewal was *sent*: the cluster keeps the session alive for a full TTL from that point, even across leader changes. The client uses the local monotonic clock, which stops while the machine is suspended. Writes that must be safe in that case too need the lock's fencing token (see [`locks`](crate::locks)).
+//! [`Client::keep_session`] renews a session in the background. The guaranteed lifetime is measured
+//! from the time a renewal was *sent*: the cluster keeps the session alive for a full TTL from that
+//! point, even across leader changes. The client uses the local monotonic clock, which stops while
+//! the machine is suspended. Writes that must be safe in that case too need the lock's fencing
+//! token (see [`locks`](crate::locks)).
 
 use std::time::Duration;
 
@@ -63,15 +68,26 @@ struct Page {
 impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.
     pub async fn open_session(&self, new: &NewSession) -> Result<u64, Error> {
-        let path = Query::new(SESSIONS).with("ttl", &format_ms(new.ttl)).with("name", &new.name).finish();
-        Ok(self.write_once(Method::POST, path).await?.json::<OpenSessionResponse>()?.session)
+        let path = Query::new(SESSIONS)
+            .with("ttl", &format_ms(new.ttl))
+            .with("name", &new.name)
+            .finish();
+        Ok(self
+            .write_once(Method::POST, path)
+            .await?
+            .json::<OpenSessionResponse>()?
+            .session)
     }
 
-    /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false` if the session no longer exists. Gives up at `deadline`.
+    /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false`
+    /// if the session no longer exists. Gives up at `deadline`.
     pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
         let path = format!("{SESSIONS}/{id}/keepalive");
         // A renewal is as safe to retry as a read.
-        let call = Call { method: Method::POST, ..Call::get(RequestKind::Read, path) };
+        let call = Call {
+            method: Method::POST,
+            ..Call::get(RequestKind::Read, path)
+        };
         match self.call_until(call, deadline).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("session_not_found") => Ok(false),
@@ -79,7 +95,8 @@ impl Client {
         }
     }
 
-    /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session no longer exists.
+    /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session
+    /// no longer exists.
     pub async fn close_session(&self, id: u64) -> Result<bool, Error> {
         let path = resource_path(SESSIONS, "session", &id.to_string())?;
         match self.write_once(Method::DELETE, path).await {
@@ -93,8 +110,14 @@ impl Client {
     pub async fn sessions(&self) -> Result<Vec<SessionInfo>, Error> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
-            let path = Query::new(SESSIONS).with("after", &after.to_string()).with("limit", "1000").finish();
-            let page: Page = self.call(Call::get(RequestKind::Read, path)).await?.json()?;
+            let path = Query::new(SESSIONS)
+                .with("after", &after.to_string())
+                .with("limit", "1000")
+                .finish();
+            let page: Page = self
+                .call(Call::get(RequestKind::Read, path))
+                .await?
+                .json()?;
             all.extend(page.items);
             match page.next {
                 Some(next) => after = next,
@@ -117,7 +140,9 @@ impl Client {
         Ok(Session::start(self, id, sent, new.ttl, grace_period))
     }
 
-    /// Renews an existing session immediately and keeps renewing it in the background. Returns `None` if it no longer exists. The session is considered lost `grace_period` before its earliest possible expiry.
+    /// Renews an existing session immediately and keeps renewing it in the background. Returns
+    /// `None` if it no longer exists. The session is considered lost `grace_period` before its
+    /// earliest possible expiry.
     pub(crate) async fn resume_session(
         &self,
         id: u64,
@@ -127,7 +152,10 @@ impl Client {
         let mut sent = Instant::now();
         for _ in 0..INITIAL_RENEWALS_MAX {
             sent = Instant::now();
-            if !self.renew_session(id, sent + self.options().request_timeout).await? {
+            if !self
+                .renew_session(id, sent + self.options().request_timeout)
+                .await?
+            {
                 return Ok(None);
             }
             if sent.elapsed() < renewal_interval(ttl, grace_period) {
@@ -138,12 +166,14 @@ impl Client {
     }
 }
 
-/// Returns the default grace period: the time before its earliest expiry at which an unrenewed session is considered lost.
+/// Returns the default grace period: the time before its earliest expiry at which an unrenewed
+/// session is considered lost.
 pub(crate) fn default_grace_period(ttl: Duration) -> Duration {
     ttl / 4
 }
 
-/// Returns a third of the TTL for the default grace period, and proportionally less for a longer one.
+/// Returns a third of the TTL for the default grace period, and proportionally less for a longer
+/// one.
 fn renewal_interval(ttl: Duration, grace_period: Duration) -> Duration {
     (ttl - grace_period) * 4 / 9
 }
@@ -153,8 +183,12 @@ fn renewal_interval(ttl: Duration, grace_period: Duration) -> Duration {
 enum SessionState {
     /// The session is alive until at least this time.
     Alive(Instant),
-    /// The session no longer exists, or may expire before it can be renewed. No other session can acquire its locks before `valid_until`.
-    Lost { reason: String, valid_until: Instant },
+    /// The session no longer exists, or may expire before it can be renewed. No other session can
+    /// acquire its locks before `valid_until`.
+    Lost {
+        reason: String,
+        valid_until: Instant,
+    },
 }
 
 impl SessionState {
@@ -164,7 +198,8 @@ impl SessionState {
     }
 }
 
-/// A session that is renewed in the background. If the handle is dropped, the session expires after its TTL. Call [`Session::close`] to close it immediately.
+/// A session that is renewed in the background. If the handle is dropped, the session expires after
+/// its TTL. Call [`Session::close`] to close it immediately.
 pub struct Session {
     client: Client,
     id: u64,
@@ -173,10 +208,21 @@ pub struct Session {
 }
 
 impl Session {
-    fn start(client: &Client, id: u64, renewed: Instant, ttl: Duration, grace_period: Duration) -> Self {
+    fn start(
+        client: &Client,
+        id: u64,
+        renewed: Instant,
+        ttl: Duration,
+        grace_period: Duration,
+    ) -> Self {
         let (sender, state) = watch::channel(SessionState::Alive(renewed + ttl));
         let task = tokio::spawn(renew(client.clone(), id, ttl, grace_period, sender));
-        Self { client: client.clone(), id, state, task }
+        Self {
+            client: client.clone(),
+            id,
+            state,
+            task,
+        }
     }
 
     /// Returns the earliest time at which the cluster may expire the session.
@@ -186,7 +232,13 @@ impl Session {
 
     /// Waits until the expiry differs from `known`, and returns it.
     pub(crate) async fn expiry_changed(&self, known: Instant) -> Instant {
-        if self.state.clone().wait_for(|state| state.expiry() != known).await.is_err() {
+        if self
+            .state
+            .clone()
+            .wait_for(|state| state.expiry() != known)
+            .await
+            .is_err()
+        {
             // The session is lost, so its expiry is final.
             return std::future::pending().await;
         }
@@ -203,15 +255,27 @@ impl Session {
         &self.client
     }
 
-    /// Waits until the session is lost, either because it no longer exists or because no renewal has succeeded for three quarters of its TTL.
+    /// Waits until the session is lost, either because it no longer exists or because no renewal
+    /// has succeeded for three quarters of its TTL.
     ///
-    /// Returns the reason and the time until which no other session can acquire its locks. Any work that depends on the session must stop by then.
+    /// Returns the reason and the time until which no other session can acquire its locks. Any work
+    /// that depends on the session must stop by then.
     pub async fn lost(&self) -> (String, Instant) {
         let mut state = self.state.clone();
-        match state.wait_for(|state| matches!(state, SessionState::Lost { .. })).await.as_deref() {
-            Ok(SessionState::Lost { reason, valid_until }) => (reason.clone(), *valid_until),
+        match state
+            .wait_for(|state| matches!(state, SessionState::Lost { .. }))
+            .await
+            .as_deref()
+        {
+            Ok(SessionState::Lost {
+                reason,
+                valid_until,
+            }) => (reason.clone(), *valid_until),
             // The renewal task normally reports the loss before it exits.
-            _ => ("the session is no longer being renewed".to_owned(), Instant::now()),
+            _ => (
+                "the session is no longer being renewed".to_owned(),
+                Instant::now(),
+            ),
         }
     }
 
@@ -228,9 +292,22 @@ impl Drop for Session {
     }
 }
 
-async fn renew(client: Client, id: u64, ttl: Duration, grace_period: Duration, state: watch::Sender<SessionState>) {
-    let SessionState::Alive(mut valid_until) = *state.borrow() else { return };
-    let mark_lost = |reason: String, valid_until| state.send_replace(SessionState::Lost { reason, valid_until });
+async fn renew(
+    client: Client,
+    id: u64,
+    ttl: Duration,
+    grace_period: Duration,
+    state: watch::Sender<SessionState>,
+) {
+    let SessionState::Alive(mut valid_until) = *state.borrow() else {
+        return;
+    };
+    let mark_lost = |reason: String, valid_until| {
+        state.send_replace(SessionState::Lost {
+            reason,
+            valid_until,
+        })
+    };
     let interval = renewal_interval(ttl, grace_period);
     let mut next_renewal = valid_until - ttl + interval;
     let mut last_error = None;
@@ -239,9 +316,14 @@ async fn renew(client: Client, id: u64, ttl: Duration, grace_period: Duration, s
         sleep_until(next_renewal.min(deadline)).await;
         let sent = Instant::now();
         if sent >= deadline {
-            let reason =
-                last_error.map_or("this process was suspended".to_owned(), |error: Error| error.to_string());
-            mark_lost(format!("the session was not renewed in time: {reason}"), valid_until);
+            let reason = last_error
+                .map_or("this process was suspended".to_owned(), |error: Error| {
+                    error.to_string()
+                });
+            mark_lost(
+                format!("the session was not renewed in time: {reason}"),
+                valid_until,
+            );
             return;
         }
         match client.renew_session(id, deadline).await {
@@ -250,7 +332,10 @@ async fn renew(client: Client, id: u64, ttl: Duration, grace_period: Duration, s
                 state.send_replace(SessionState::Alive(valid_until));
             }
             Ok(false) => {
-                mark_lost("the session expired or was closed".to_owned(), Instant::now());
+                mark_lost(
+                    "the session expired or was closed".to_owned(),
+                    Instant::now(),
+                );
                 return;
             }
             Err(error) => {

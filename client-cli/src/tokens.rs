@@ -1,4 +1,5 @@
-//! API tokens: `/v1/tokens`. Creating, listing and revoking tokens requires the role [`Role::Admin`].
+//! API tokens: `/v1/tokens`. Creating, listing and revoking tokens requires the role
+//! [`Role::Admin`].
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::error::Error;
 use crate::options::Token;
 use crate::path::resource_path;
 use crate::retry::RequestKind;
-use crate::wire::{ms, format_ms};
+use crate::wire::{format_ms, ms};
 
 const TOKENS: &str = "/v1/tokens";
 
@@ -144,21 +145,42 @@ impl fmt::Display for TokenSource {
 impl Client {
     /// Creates a token. Fails with `name_taken` if the name is already in use.
     ///
-    /// The request is not retried, because the secret is lost along with the response. After [`Error::OutcomeUnknown`], revoke the token by name.
+    /// The request is not retried, because the secret is lost along with the response. After
+    /// [`Error::OutcomeUnknown`], revoke the token by name.
     pub async fn create_token(&self, new: &NewToken) -> Result<CreatedToken, Error> {
-        let NewToken { name, role, prefixes, ttl } = new;
-        let body = CreateTokenBody { name, role: *role, prefixes, ttl: ttl.map(format_ms) };
-        self.call(Call::write(Method::POST, TOKENS, None).json(&body)?).await?.json()
+        let NewToken {
+            name,
+            role,
+            prefixes,
+            ttl,
+        } = new;
+        let body = CreateTokenBody {
+            name,
+            role: *role,
+            prefixes,
+            ttl: ttl.map(format_ms),
+        };
+        self.call(Call::write(Method::POST, TOKENS, None).json(&body)?)
+            .await?
+            .json()
     }
 
     /// Returns all tokens stored in the cluster, plus those configured on the responding node.
     pub async fn tokens(&self) -> Result<TokenList, Error> {
-        self.call(Call::get(RequestKind::Read, TOKENS)).await?.json()
+        self.call(Call::get(RequestKind::Read, TOKENS))
+            .await?
+            .json()
     }
 
-    /// Revokes a token by name or ID. Fails with `token_not_found` if it does not exist, or with `token_configured` if it is defined in a node's configuration.
+    /// Revokes a token by name or ID. Fails with `token_not_found` if it does not exist, or with
+    /// `token_configured` if it is defined in a node's configuration.
     pub async fn revoke_token(&self, token: &str) -> Result<(), Error> {
-        self.call(Call::write(Method::DELETE, resource_path(TOKENS, "token", token)?, None)).await?;
+        self.call(Call::write(
+            Method::DELETE,
+            resource_path(TOKENS, "token", token)?,
+            None,
+        ))
+        .await?;
         Ok(())
     }
 }

@@ -12,7 +12,8 @@ use crate::retry::RequestKind;
 pub struct Verification {
     /// Whether all members that could be compared have the same data.
     pub equal: bool,
-    /// Whether every member was compared. Servers that lack this field report an incomplete comparison as not equal.
+    /// Whether every member was compared. Servers that lack this field report an incomplete
+    /// comparison as not equal.
     pub complete: bool,
     /// Log index at which the members were compared.
     pub revision: u64,
@@ -57,7 +58,9 @@ pub enum Finding {
 impl Verification {
     /// Returns whether any member has, or may have, incorrect data.
     pub fn has_mismatch(&self) -> bool {
-        let is_mismatch = |member: &MemberVerification| !matches!(member.finding, Finding::Equal | Finding::NotCompared);
+        let is_mismatch = |member: &MemberVerification| {
+            !matches!(member.finding, Finding::Equal | Finding::NotCompared)
+        };
         self.members.iter().any(is_mismatch)
     }
 }
@@ -65,7 +68,10 @@ impl Verification {
 impl Client {
     /// Compares the data of all members. This takes as long as the members need to hash their data.
     pub async fn verify(&self) -> Result<Verification, Error> {
-        let call = Call { method: Method::POST, ..Call::get(RequestKind::Compute, "/v1/cluster/verify") };
+        let call = Call {
+            method: Method::POST,
+            ..Call::get(RequestKind::Compute, "/v1/cluster/verify")
+        };
         self.call(call).await?.json()
     }
 }

@@ -1,4 +1,5 @@
-//! Wire encodings for JSON and CBOR: bytes as base64 or as a byte string, and durations as milliseconds.
+//! Wire encodings for JSON and CBOR: bytes as base64 or as a byte string, and durations as
+//! milliseconds.
 
 use std::fmt;
 use std::time::Duration;
@@ -34,7 +35,9 @@ impl<'de> Deserialize<'de> for Base64 {
             }
 
             fn visit_str<E: Error>(self, text: &str) -> Result<Base64, E> {
-                let bytes = BASE64.decode(text).map_err(|error| E::custom(format!("not base64: {error}")))?;
+                let bytes = BASE64
+                    .decode(text)
+                    .map_err(|error| E::custom(format!("not base64: {error}")))?;
                 Ok(Base64(bytes.into()))
             }
 
@@ -47,7 +50,8 @@ impl<'de> Deserialize<'de> for Base64 {
             }
         }
 
-        // Serde buffers untagged enums before deserializing them, which loses the information about the original format.
+        // Serde buffers untagged enums before deserializing them, which loses the information about
+        // the original format.
         deserializer.deserialize_any(Base64Visitor)
     }
 }
@@ -56,11 +60,16 @@ impl<'de> Deserialize<'de> for Base64 {
 pub(crate) mod base64 {
     use super::{Base64, Bytes, Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &Bytes,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         Base64(bytes.clone()).serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Bytes, D::Error> {
         Base64::deserialize(deserializer).map(|bytes| bytes.0)
     }
 }
@@ -91,21 +100,26 @@ pub(crate) fn format_ms(duration: Duration) -> String {
 
 /// Parses a duration such as `1500ms` from a header value.
 pub(crate) fn parse_ms(text: &str) -> Option<Duration> {
-    text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
+    text.strip_suffix("ms")?
+        .parse()
+        .ok()
+        .map(Duration::from_millis)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::{Base64, parse_ms, format_ms};
+    use super::{Base64, format_ms, parse_ms};
 
     #[test]
     fn bytes_are_base64() {
         let bytes = Base64(vec![0, 255].into());
         assert_eq!(serde_json::to_string(&bytes).unwrap(), r#""AP8=""#);
         assert_eq!(serde_json::from_str::<Base64>(r#""AP8=""#).unwrap(), bytes);
-        let error = serde_json::from_str::<Base64>(r#""*""#).unwrap_err().to_string();
+        let error = serde_json::from_str::<Base64>(r#""*""#)
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("not base64: "), "{error}");
     }
 
@@ -113,6 +127,9 @@ mod tests {
     fn durations_are_milliseconds() {
         assert_eq!(format_ms(Duration::from_micros(1500)), "2ms");
         assert_eq!(parse_ms("1500ms"), Some(Duration::from_millis(1500)));
-        assert_eq!((parse_ms("1500"), parse_ms("xms"), parse_ms("")), (None, None, None));
+        assert_eq!(
+            (parse_ms("1500"), parse_ms("xms"), parse_ms("")),
+            (None, None, None)
+        );
     }
 }

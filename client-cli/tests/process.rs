@@ -10,7 +10,17 @@ use std::process::{Command, Output, Stdio};
 fn hearth(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hearth"));
     command.args(args);
-    for name in ["ENDPOINTS", "CONTEXT", "CA", "CERT", "KEY", "TOKEN", "TOKEN_FILE", "TIMEOUT", "OUTPUT"] {
+    for name in [
+        "ENDPOINTS",
+        "CONTEXT",
+        "CA",
+        "CERT",
+        "KEY",
+        "TOKEN",
+        "TOKEN_FILE",
+        "TIMEOUT",
+        "OUTPUT",
+    ] {
         command.env_remove(format!("HEARTH_{name}"));
     }
     command.env_remove("HEARTH_FENCE");
@@ -20,13 +30,25 @@ fn hearth(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let Output { status, stdout, stderr } = hearth(args).output().unwrap();
-    (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = hearth(args).output().unwrap();
+    (
+        status.code(),
+        String::from_utf8(stdout).unwrap(),
+        String::from_utf8(stderr).unwrap(),
+    )
 }
 
-/// Serves one response on a new port after receiving a request that ends with `end`. Returns the endpoint.
+/// Serves one response on a new port after receiving a request that ends with `end`. Returns the
+/// endpoint.
 fn serve_once(end: &'static [u8], body: Vec<u8>) -> String {
-    let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n", body.len());
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
     serve_bytes(end, [head.into_bytes(), body].concat())
 }
 
@@ -57,17 +79,28 @@ fn exit_codes_distinguish_failure_from_usage_error() {
     let closed = "127.0.0.1:1";
     let (code, stdout, stderr) = run(&["--endpoints", closed, "status"]);
     assert_eq!((code, stdout.as_str()), (Some(1), ""));
-    let expected = format!("hearth: no endpoint is reachable: {closed} (connection refused)\n  hint: ");
+    let expected =
+        format!("hearth: no endpoint is reachable: {closed} (connection refused)\n  hint: ");
     assert!(stderr.starts_with(&expected), "{stderr}");
 
     let (code, _, stderr) = run(&["kv", "put", "k", "v", "--tll", "3s"]);
-    let expected = "hearth: unexpected argument '--tll' found\n  hint: a similar argument exists: '--ttl'\n";
+    let expected =
+        "hearth: unexpected argument '--tll' found\n  hint: a similar argument exists: '--ttl'\n";
     assert_eq!((code, stderr.as_str()), (Some(2), expected));
     let (code, stdout, stderr) = run(&["kv", "delete", "--prefix", ""]);
     let expected = "hearth: the prefix must not be empty\n  hint: see --help\n";
-    assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(2), "", expected));
+    assert_eq!(
+        (code, stdout.as_str(), stderr.as_str()),
+        (Some(2), "", expected)
+    );
     let (code, _, stderr) = run(&["kv", "get", ""]);
-    assert_eq!((code, stderr.as_str()), (Some(2), "hearth: the key must not be empty\n  hint: see --help\n"));
+    assert_eq!(
+        (code, stderr.as_str()),
+        (
+            Some(2),
+            "hearth: the key must not be empty\n  hint: see --help\n"
+        )
+    );
     let (code, _, stderr) = run(&["--token", "s3cret\nx", "cpu"]);
     assert_eq!(code, Some(2));
     assert!(!stderr.contains("s3cret"), "{stderr}");
@@ -75,9 +108,15 @@ fn exit_codes_distinguish_failure_from_usage_error() {
 
 #[test]
 fn flags_that_would_be_ignored_are_rejected() {
-    for args in [&["kv", "export", "-o", "table"][..], &["--token", "t", "lock", "--token-file", "f"]] {
+    for args in [
+        &["kv", "export", "-o", "table"][..],
+        &["--token", "t", "lock", "--token-file", "f"],
+    ] {
         let (code, _, stderr) = run(args);
-        assert!(code == Some(2) && stderr.contains("cannot be used with"), "{args:?}: {stderr}");
+        assert!(
+            code == Some(2) && stderr.contains("cannot be used with"),
+            "{args:?}: {stderr}"
+        );
     }
 }
 
@@ -89,15 +128,32 @@ fn missing_key_and_lost_response_have_distinct_exit_codes() {
     let endpoint = serve_bytes(b"\r\n\r\n", missing.into_bytes());
     let (code, stdout, stderr) = run(&["--endpoints", &endpoint, "kv", "get", "k", "-o", "json"]);
     assert_eq!((code, stdout.as_str()), (Some(3), ""));
-    assert_eq!(stderr, "{\"code\":\"key_not_found\",\"message\":\"key \\\"k\\\" not found\"}\n");
+    assert_eq!(
+        stderr,
+        "{\"code\":\"key_not_found\",\"message\":\"key \\\"k\\\" not found\"}\n"
+    );
 
     // The listener closes together with the connection, so a retry cannot connect.
     let endpoint = serve_bytes(b"\r\n\r\nv", Vec::new());
-    let args =
-        ["--endpoints", &endpoint, "--timeout", "1s", "kv", "put", "k", "v", "--idempotency-key", "p-1"];
+    let args = [
+        "--endpoints",
+        &endpoint,
+        "--timeout",
+        "1s",
+        "kv",
+        "put",
+        "k",
+        "v",
+        "--idempotency-key",
+        "p-1",
+    ];
     let (code, stdout, stderr) = run(&[&args[..], &["-o", "json"]].concat());
     assert_eq!((code, stdout.as_str()), (Some(4), ""), "{stderr}");
-    for part in ["\"code\":\"outcome_unknown\"", "\"outcome\":\"unknown\"", "\"idempotency_key\":\"p-1\""] {
+    for part in [
+        "\"code\":\"outcome_unknown\"",
+        "\"outcome\":\"unknown\"",
+        "\"idempotency_key\":\"p-1\"",
+    ] {
         assert!(stderr.contains(part), "{stderr}");
     }
 }
@@ -112,20 +168,34 @@ fn reads_environment_variables_and_names_them_in_errors() {
         .env("HEARTH_TOKEN", "")
         .output()
         .unwrap();
-    assert!(output.status.success() && output.stdout.starts_with(b"{\"key\":\"k\""), "{output:?}");
+    assert!(
+        output.status.success() && output.stdout.starts_with(b"{\"key\":\"k\""),
+        "{output:?}"
+    );
 
-    let output = hearth(&["status"]).env("HEARTH_TIMEOUT", "soon").output().unwrap();
-    let expected =
-        "hearth: invalid value 'soon' for HEARTH_TIMEOUT: expected a duration such as 500ms, 10s or 1h30m\n";
+    let output = hearth(&["status"])
+        .env("HEARTH_TIMEOUT", "soon")
+        .output()
+        .unwrap();
+    let expected = "hearth: invalid value 'soon' for HEARTH_TIMEOUT: expected a duration such as 500ms, 10s \
+        or 1h30m\n";
     assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8(output.stderr).unwrap().starts_with(expected));
+    assert!(
+        String::from_utf8(output.stderr)
+            .unwrap()
+            .starts_with(expected)
+    );
 
     let (code, _, stderr) = run(&["kv", "get", "-o", "json"]);
     assert_eq!(code, Some(2));
-    assert!(stderr.starts_with("{\"code\":\"usage\",") && stderr.lines().count() == 1, "{stderr}");
+    assert!(
+        stderr.starts_with("{\"code\":\"usage\",") && stderr.lines().count() == 1,
+        "{stderr}"
+    );
 }
 
-/// Serves responses on a new port. Returns the endpoint and a channel that yields the bearer token of each request.
+/// Serves responses on a new port. Returns the endpoint and a channel that yields the bearer token
+/// of each request.
 fn serve_recording_tokens() -> (String, std::sync::mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
@@ -142,7 +212,10 @@ fn serve_recording_tokens() -> (String, std::sync::mpsc::Receiver<String>) {
                 line.clear();
             }
             sender.send(authorization).unwrap();
-            stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").unwrap();
+            stream
+                .get_mut()
+                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1")
+                .unwrap();
         }
     });
     (endpoint, tokens)
@@ -155,35 +228,73 @@ fn flags_override_environment_which_overrides_context() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     for name in ["typed", "variable", "context"] {
         std::fs::write(path(name), name).unwrap();
-        std::fs::set_permissions(path(name), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        std::fs::set_permissions(
+            path(name),
+            std::os::unix::fs::PermissionsExt::from_mode(0o600),
+        )
+        .unwrap();
     }
     let (typed, variable, context) = (path("typed"), path("variable"), path("context"));
     let run_with = |args: &[&str], variables: &[(&str, &str)]| {
         let mut command = hearth(args);
-        command.env("XDG_CONFIG_HOME", dir.path()).envs(variables.iter().copied());
+        command
+            .env("XDG_CONFIG_HOME", dir.path())
+            .envs(variables.iter().copied());
         let output = command.output().unwrap();
         assert!(output.status.success(), "{args:?}: {output:?}");
-        (tokens.try_recv().unwrap_or_default(), String::from_utf8(output.stderr).unwrap())
+        (
+            tokens.try_recv().unwrap_or_default(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
     };
-    run_with(&["context", "add", "a", "--endpoints", &endpoint, "--token-file", &context], &[]);
+    run_with(
+        &[
+            "context",
+            "add",
+            "a",
+            "--endpoints",
+            &endpoint,
+            "--token-file",
+            &context,
+        ],
+        &[],
+    );
     let from_file = [("HEARTH_TOKEN_FILE", variable.as_str())];
     for (args, variables, expected) in [
         (&["cpu"][..], &[][..], "context"),
         (&["cpu"], &from_file, "variable"),
-        (&["cpu"], &[("HEARTH_TOKEN", "secret"), from_file[0]], "secret"),
-        (&["cpu", "--token-file", &typed], &[("HEARTH_TOKEN", "secret")], "typed"),
+        (
+            &["cpu"],
+            &[("HEARTH_TOKEN", "secret"), from_file[0]],
+            "secret",
+        ),
+        (
+            &["cpu", "--token-file", &typed],
+            &[("HEARTH_TOKEN", "secret")],
+            "typed",
+        ),
         (&["cpu", "--token-file", &typed], &from_file, "typed"),
         // An explicit context overrides all connection settings from the environment.
         (
             &["cpu", "--context", "a"],
-            &[("HEARTH_TOKEN", "secret"), ("HEARTH_ENDPOINTS", "127.0.0.1:1")],
+            &[
+                ("HEARTH_TOKEN", "secret"),
+                ("HEARTH_ENDPOINTS", "127.0.0.1:1"),
+            ],
             "context",
         ),
     ] {
-        assert_eq!(run_with(args, variables), (expected.to_owned(), String::new()), "{args:?} {variables:?}");
+        assert_eq!(
+            run_with(args, variables),
+            (expected.to_owned(), String::new()),
+            "{args:?} {variables:?}"
+        );
     }
     let (token, notes) = run_with(&["cpu", "--token", "argument"], &from_file);
-    assert!(token == "argument" && notes.contains("HEARTH_TOKEN") && !notes.contains("argument"), "{notes}");
+    assert!(
+        token == "argument" && notes.contains("HEARTH_TOKEN") && !notes.contains("argument"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -197,10 +308,17 @@ fn stdout_write_failure_prints_error_and_fails() {
         &["--endpoints", &endpoint, "kv", "get", "k"],
     ] {
         let full = std::fs::File::create("/dev/full").unwrap();
-        let output = hearth(args).stdout(full).stderr(Stdio::piped()).output().unwrap();
+        let output = hearth(args)
+            .stdout(full)
+            .stderr(Stdio::piped())
+            .output()
+            .unwrap();
         let expected = "hearth: cannot write the output: No space left on device (os error 28)\n";
         assert_eq!(
-            (output.status.code(), String::from_utf8(output.stderr).unwrap()),
+            (
+                output.status.code(),
+                String::from_utf8(output.stderr).unwrap()
+            ),
             (Some(1), expected.into()),
             "{args:?}"
         );
@@ -211,28 +329,42 @@ fn stdout_write_failure_prints_error_and_fails() {
 fn completions_and_man_pages_cover_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let (code, script, _) = run(&["completions", shell]);
-        assert!(code == Some(0) && script.contains("idempotency-key"), "{shell}");
+        assert!(
+            code == Some(0) && script.contains("idempotency-key"),
+            "{shell}"
+        );
     }
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man1");
-    assert_eq!(run(&["man", pages.to_str().unwrap()]), (Some(0), String::new(), String::new()));
+    assert_eq!(
+        run(&["man", pages.to_str().unwrap()]),
+        (Some(0), String::new(), String::new())
+    );
     let page = std::fs::read_to_string(pages.join("hearth-kv-put.1")).unwrap();
     assert!(page.contains("idempotency"), "{page}");
 }
 
 #[test]
 fn help_never_shows_token() {
-    let output = hearth(&["--help"]).env("HEARTH_TOKEN", "s3cret").output().unwrap();
+    let output = hearth(&["--help"])
+        .env("HEARTH_TOKEN", "s3cret")
+        .output()
+        .unwrap();
     assert!(output.status.success());
     let help = String::from_utf8(output.stdout).unwrap();
-    assert!(help.contains("HEARTH_TOKEN") && !help.contains("s3cret"), "{help}");
+    assert!(
+        help.contains("HEARTH_TOKEN") && !help.contains("s3cret"),
+        "{help}"
+    );
 }
 
 #[test]
 fn values_pass_through_byte_for_byte() {
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     let endpoint = serve_once(b"\r\n\r\n", bytes.clone());
-    let output = hearth(&["--endpoints", &endpoint, "kv", "get", "k"]).output().unwrap();
+    let output = hearth(&["--endpoints", &endpoint, "kv", "get", "k"])
+        .output()
+        .unwrap();
     assert_eq!((output.status.code(), output.stderr), (Some(0), Vec::new()));
     assert!(output.stdout == bytes);
 }
@@ -248,18 +380,32 @@ fn closed_pipe_is_not_an_error() {
         .unwrap();
     drop(child.stdout.take());
     let output = child.wait_with_output().unwrap();
-    assert_eq!((output.status.code(), String::from_utf8(output.stderr).unwrap()), (Some(0), String::new()));
+    assert_eq!(
+        (
+            output.status.code(),
+            String::from_utf8(output.stderr).unwrap()
+        ),
+        (Some(0), String::new())
+    );
 }
 
 #[test]
 fn reads_value_from_stdin() {
-    let endpoint = serve_once(b"\r\n\r\nfrom stdin", br#"{"key":"k","revision":3,"created":true}"#.to_vec());
+    let endpoint = serve_once(
+        b"\r\n\r\nfrom stdin",
+        br#"{"key":"k","revision":3,"created":true}"#.to_vec(),
+    );
     let mut child = hearth(&["--endpoints", &endpoint, "kv", "put", "k", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    child.stdin.take().unwrap().write_all(b"from stdin").unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(b"from stdin")
+        .unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     assert_eq!(output.stdout, b"created, revision 3\n");
@@ -290,10 +436,24 @@ fn watch_prints_events_immediately_and_exits_cleanly_on_ctrl_c() {
         .unwrap();
     let mut line = String::new();
     // The event arrives while the stream is still open, so the output is not buffered.
-    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-    assert_eq!(line, "{\"event\":\"delete\",\"id\":\"7\",\"key\":\"k\",\"revision\":7}\n");
-    rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT)
+    BufReader::new(child.stdout.as_mut().unwrap())
+        .read_line(&mut line)
         .unwrap();
+    assert_eq!(
+        line,
+        "{\"event\":\"delete\",\"id\":\"7\",\"key\":\"k\",\"revision\":7}\n"
+    );
+    rustix::process::kill_process(
+        rustix::process::Pid::from_child(&child),
+        rustix::process::Signal::INT,
+    )
+    .unwrap();
     let output = child.wait_with_output().unwrap();
-    assert_eq!((output.status.code(), String::from_utf8(output.stderr).unwrap()), (Some(0), String::new()));
+    assert_eq!(
+        (
+            output.status.code(),
+            String::from_utf8(output.stderr).unwrap()
+        ),
+        (Some(0), String::new())
+    );
 }

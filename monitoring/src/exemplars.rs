@@ -1,6 +1,9 @@
-//! Exemplars, which link histogram buckets to traces, and the OpenMetrics encoding that carries them.
+//! Exemplars, which link histogram buckets to traces, and the OpenMetrics encoding that carries
+//! them.
 //!
-//! The `prometheus` crate supports neither, so this module stores the latest exemplar of each bucket and [`encode`] writes OpenMetrics: <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>.
+//! The `prometheus` crate supports neither, so this module stores the latest exemplar of each
+//! bucket and [`encode`] writes OpenMetrics:
+//! <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
@@ -14,7 +17,8 @@ use crate::traces::TraceContext;
 /// The content type of the output of [`encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The latest traced observation for each bucket of one histogram. Holds at most one exemplar per bucket series.
+/// The latest traced observation for each bucket of one histogram. Holds at most one exemplar per
+/// bucket series.
 #[derive(Debug)]
 pub struct Exemplars {
     family: &'static str,
@@ -33,17 +37,30 @@ struct Exemplar {
 }
 
 impl Exemplars {
-    /// Creates an exemplar store for the histogram `family`, whose series are distinguished by `labels`.
+    /// Creates an exemplar store for the histogram `family`, whose series are distinguished by
+    /// `labels`.
     pub fn new(family: &'static str, labels: &[&'static str], bounds: Vec<f64>) -> Self {
-        Self { family, labels: labels.to_vec(), bounds, latest: Mutex::default() }
+        Self {
+            family,
+            labels: labels.to_vec(),
+            bounds,
+            latest: Mutex::default(),
+        }
     }
 
     /// Records that `trace` observed `value` in the series with the given label values.
     pub fn record(&self, labels: &[&str], value: f64, trace: TraceContext) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
-        let exemplar = Exemplar { value, trace_id: trace.trace_id, timestamp: SystemTime::now() };
+        let exemplar = Exemplar {
+            value,
+            trace_id: trace.trace_id,
+            timestamp: SystemTime::now(),
+        };
         let labels = labels.iter().map(|label| (*label).to_owned()).collect();
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert((labels, bucket), exemplar);
+        self.latest
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert((labels, bucket), exemplar);
     }
 
     fn find(&self, family: &MetricFamily, metric: &Metric, bucket: usize) -> Option<Exemplar> {
@@ -51,11 +68,18 @@ impl Exemplars {
             return None;
         }
         let value = |name: &&str| {
-            let pair = metric.get_label().iter().find(|pair| pair.name() == *name)?;
+            let pair = metric
+                .get_label()
+                .iter()
+                .find(|pair| pair.name() == *name)?;
             Some(pair.value().to_owned())
         };
         let labels = self.labels.iter().map(value).collect::<Option<Vec<_>>>()?;
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).get(&(labels, bucket)).copied()
+        self.latest
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&(labels, bucket))
+            .copied()
     }
 }
 
@@ -66,7 +90,8 @@ impl Exemplars {
 pub fn encode(families: &[MetricFamily], exemplars: &Exemplars) -> Result<String, fmt::Error> {
     let mut text = String::new();
     for family in families {
-        // In OpenMetrics, the `_total` suffix belongs to a counter's samples, not to its family name.
+        // In OpenMetrics, the `_total` suffix belongs to a counter's samples, not to its family
+        // name.
         let (kind, suffix) = match family.get_field_type() {
             MetricType::COUNTER => ("counter", "_total"),
             MetricType::GAUGE => ("gauge", ""),
@@ -81,10 +106,24 @@ pub fn encode(families: &[MetricFamily], exemplars: &Exemplars) -> Result<String
             let labels = metric.get_label();
             match family.get_field_type() {
                 MetricType::COUNTER => {
-                    write_sample(&mut text, name, "_total", labels, None, metric.get_counter().get_value())?;
+                    write_sample(
+                        &mut text,
+                        name,
+                        "_total",
+                        labels,
+                        None,
+                        metric.get_counter().get_value(),
+                    )?;
                 }
                 MetricType::GAUGE => {
-                    write_sample(&mut text, name, "", labels, None, metric.get_gauge().get_value())?;
+                    write_sample(
+                        &mut text,
+                        name,
+                        "",
+                        labels,
+                        None,
+                        metric.get_gauge().get_value(),
+                    )?;
                 }
                 MetricType::HISTOGRAM => write_histogram(&mut text, family, metric, exemplars)?,
                 MetricType::SUMMARY | MetricType::UNTYPED => {}
@@ -102,20 +141,47 @@ fn write_histogram(
     exemplars: &Exemplars,
 ) -> fmt::Result {
     let (name, labels, histogram) = (family.name(), metric.get_label(), metric.get_histogram());
-    let bounded = histogram.get_bucket().iter().filter(|bucket| bucket.upper_bound().is_finite());
+    let bounded = histogram
+        .get_bucket()
+        .iter()
+        .filter(|bucket| bucket.upper_bound().is_finite());
     let buckets = bounded.map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
-    for (index, (bound, count)) in buckets.chain([(f64::INFINITY, histogram.get_sample_count())]).enumerate()
+    for (index, (bound, count)) in buckets
+        .chain([(f64::INFINITY, histogram.get_sample_count())])
+        .enumerate()
     {
-        write_sample(text, name, "_bucket", labels, Some(("le", bound)), count as f64)?;
-        if let Some(Exemplar { value, trace_id, timestamp: at }) = exemplars.find(family, metric, index) {
-            let at = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        write_sample(
+            text,
+            name,
+            "_bucket",
+            labels,
+            Some(("le", bound)),
+            count as f64,
+        )?;
+        if let Some(Exemplar {
+            value,
+            trace_id,
+            timestamp: at,
+        }) = exemplars.find(family, metric, index)
+        {
+            let at = at
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64();
             // The exemplar goes on the same line as the sample, so remove the newline.
             text.pop();
             writeln!(text, " # {{trace_id=\"{trace_id:032x}\"}} {value} {at:.3}")?;
         }
     }
     write_sample(text, name, "_sum", labels, None, histogram.get_sample_sum())?;
-    write_sample(text, name, "_count", labels, None, histogram.get_sample_count() as f64)
+    write_sample(
+        text,
+        name,
+        "_count",
+        labels,
+        None,
+        histogram.get_sample_count() as f64,
+    )
 }
 
 /// Writes one sample line. `bound` is an additional label with a numeric value.
@@ -130,7 +196,12 @@ fn write_sample(
     write!(text, "{name}{suffix}")?;
     let mut separator = '{';
     for pair in labels {
-        write!(text, "{separator}{}=\"{}\"", pair.name(), Escaped(pair.value()))?;
+        write!(
+            text,
+            "{separator}{}=\"{}\"",
+            pair.name(),
+            Escaped(pair.value())
+        )?;
         separator = ',';
     }
     if let Some((label, bound)) = bound {
@@ -143,7 +214,8 @@ fn write_sample(
     writeln!(text, " {}", Number(value))
 }
 
-/// Formats a number like the Prometheus text format does, so that a series has the same labels in both formats.
+/// Formats a number like the Prometheus text format does, so that a series has the same labels in
+/// both formats.
 struct Number(f64);
 
 impl fmt::Display for Number {
@@ -179,9 +251,12 @@ mod tests {
     fn encodes_each_metric_type_as_openmetrics() {
         let registry = Registry::new();
         let counter =
-            IntCounter::with_opts(Opts::new("a_total", "Says \"a\".").const_label("l", "x\"y\n")).unwrap();
+            IntCounter::with_opts(Opts::new("a_total", "Says \"a\".").const_label("l", "x\"y\n"))
+                .unwrap();
         let gauge = IntGauge::new("b", "B.").unwrap();
-        let options = HistogramOpts::new("c_seconds", "C.").buckets(vec![0.5, 1.0]).const_label("route", "/c");
+        let options = HistogramOpts::new("c_seconds", "C.")
+            .buckets(vec![0.5, 1.0])
+            .const_label("route", "/c");
         let histogram = Histogram::with_opts(options).unwrap();
         counter.inc_by(3);
         gauge.set(-1);
@@ -191,9 +266,23 @@ mod tests {
         let exemplars = Exemplars::new("c_seconds", &["route"], vec![0.5, 1.0]);
         for (seconds, trace_id) in [(0.75, 1), (1.0, 2), (7.5, 0xabc)] {
             histogram.observe(seconds);
-            exemplars.record(&["/c"], seconds, TraceContext { trace_id, span_id: 1 });
+            exemplars.record(
+                &["/c"],
+                seconds,
+                TraceContext {
+                    trace_id,
+                    span_id: 1,
+                },
+            );
         }
-        exemplars.record(&["/other"], 0.1, TraceContext { trace_id: 9, span_id: 1 });
+        exemplars.record(
+            &["/other"],
+            0.1,
+            TraceContext {
+                trace_id: 9,
+                span_id: 1,
+            },
+        );
 
         let text = encode(&registry.gather(), &exemplars).unwrap();
         // Strip each exemplar's timestamp, which follows the last space.

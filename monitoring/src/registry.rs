@@ -11,14 +11,23 @@ use crate::sys;
 /// <https://prometheus.io/docs/instrumenting/exposition_formats/#basic-info>
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Creates a registry with the metrics common to every process: `hearth_build_info{version}`, which is always 1, and on Linux the process metrics (`process_cpu_seconds_total`, `process_open_fds`, `process_resident_memory_bytes`, …).
+/// Creates a registry with the metrics common to every process: `hearth_build_info{version}`, which
+/// is always 1, and on Linux the process metrics (`process_cpu_seconds_total`, `process_open_fds`,
+/// `process_resident_memory_bytes`, …).
 ///
-/// `version` is the version of the binary. Every series has a `node` label with the node's configured name, because the address by which a scraper discovered the node may not identify it.
+/// `version` is the version of the binary. Every series has a `node` label with the node's
+/// configured name, because the address by which a scraper discovered the node may not identify it.
 pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error> {
-    let registry = Registry::new_custom(None, Some(HashMap::from([("node".to_owned(), node.to_owned())])))?;
+    let registry = Registry::new_custom(
+        None,
+        Some(HashMap::from([("node".to_owned(), node.to_owned())])),
+    )?;
     let build_info = IntGauge::with_opts(
-        Opts::new("hearth_build_info", "Always 1. The version label holds the version of the binary.")
-            .const_label("version", version),
+        Opts::new(
+            "hearth_build_info",
+            "Always 1. The version label holds the version of the binary.",
+        )
+        .const_label("version", version),
     )?;
     build_info.set(1);
     registry.register(Box::new(build_info))?;
@@ -30,7 +39,8 @@ pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error
 
 /// Encodes all registered metrics as text. Serve it with [`CONTENT_TYPE`].
 ///
-/// Fails if a collector returns something that the format cannot represent, such as a family without metrics. The registry is not affected.
+/// Fails if a collector returns something that the format cannot represent, such as a family
+/// without metrics. The registry is not affected.
 pub fn encode(registry: &Registry) -> Result<String, prometheus::Error> {
     TextEncoder::new().encode_to_string(&registry.gather())
 }
@@ -43,7 +53,10 @@ mod tests {
     fn build_info_names_version_and_node() {
         let text = encode(&registry("1.2.3", "n\"1").unwrap()).unwrap();
         assert!(text.contains("# TYPE hearth_build_info gauge\n"), "{text}");
-        assert!(text.contains("hearth_build_info{version=\"1.2.3\",node=\"n\\\"1\"} 1\n"), "{text}");
+        assert!(
+            text.contains("hearth_build_info{version=\"1.2.3\",node=\"n\\\"1\"} 1\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -60,7 +73,8 @@ mod tests {
         ];
         for name in expected {
             assert!(
-                text.lines().any(|line| line.starts_with(&format!("{name}{{node=\"n1\"}} "))),
+                text.lines()
+                    .any(|line| line.starts_with(&format!("{name}{{node=\"n1\"}} "))),
                 "{name} in {text}"
             );
         }
@@ -72,7 +86,11 @@ mod tests {
         let counter = prometheus::IntCounter::new("hearth_test_total", "Test.").unwrap();
         first.register(Box::new(counter.clone())).unwrap();
         counter.inc();
-        assert!(encode(&first).unwrap().contains("hearth_test_total{node=\"n1\"} 1\n"));
+        assert!(
+            encode(&first)
+                .unwrap()
+                .contains("hearth_test_total{node=\"n1\"} 1\n")
+        );
         assert!(!encode(&second).unwrap().contains("hearth_test_total"));
     }
 }

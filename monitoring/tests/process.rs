@@ -24,7 +24,10 @@ fn child(dir: &std::path::Path) -> ! {
         dir: Some(dir.into()),
         files_max: 3,
         lines_max: 10_000,
-        recent: RecentLimits { lines_max: 100, bytes_max: 1 << 20 },
+        recent: RecentLimits {
+            lines_max: 100,
+            bytes_max: 1 << 20,
+        },
         node: "n7".to_owned(),
         colour: false,
     };
@@ -44,20 +47,25 @@ fn child(dir: &std::path::Path) -> ! {
             .unwrap_err();
     }
     drop(guard);
-    // Exit before the test harness prints its summary, which would fail on a closed standard output.
+    // Exit before the test harness prints its summary, which would fail on a closed standard
+    // output.
     std::process::exit(0);
 }
 
-/// Returns a command that re-executes the calling test, named `test`, and the directory for its log files.
-/// In the re-executed process this call runs [`child`] instead.
+/// Returns a command that re-executes the calling test, named `test`, and the directory for its log
+/// files. In the re-executed process this call runs [`child`] instead.
 fn reexecute(test: &str) -> (Command, tempfile::TempDir) {
     if let Some(dir) = std::env::var_os(DIR) {
         child(dir.as_ref());
     }
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    // Without `--quiet`, a single-threaded harness prints the test's name in front of the first log line.
-    command.args(["--exact", test, "--nocapture", "--quiet"]).env(DIR, dir.path()).stdout(Stdio::piped());
+    // Without `--quiet`, a single-threaded harness prints the test's name in front of the first log
+    // line.
+    command
+        .args(["--exact", test, "--nocapture", "--quiet"])
+        .env(DIR, dir.path())
+        .stdout(Stdio::piped());
     (command, dir)
 }
 
@@ -76,11 +84,19 @@ fn check(lines: &[Value]) {
 }
 
 fn file_lines(dir: &std::path::Path) -> Vec<Value> {
-    let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     // There are two files if the test ran across midnight.
     files.sort();
-    let text: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    let text: String = files
+        .iter()
+        .map(|file| fs::read_to_string(file).unwrap())
+        .collect();
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 #[test]
@@ -91,7 +107,11 @@ fn every_line_reaches_standard_output_and_the_file() {
     let text = String::from_utf8(output.stdout).unwrap();
     // Skip the output of the child's test harness.
     let log_lines = text.lines().filter(|line| line.starts_with('{'));
-    check(&log_lines.map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<_>>());
+    check(
+        &log_lines
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect::<Vec<_>>(),
+    );
     check(&file_lines(dir.path()));
 }
 
@@ -107,7 +127,12 @@ fn file_logging_continues_after_stdout_closes() {
     drop(stdout);
     let status = child.wait().unwrap();
     let mut errors = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    child
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut errors)
+        .unwrap();
     assert!(status.success(), "{status}: {errors}");
     assert!(!errors.contains("panicked"), "{errors}");
     check(&file_lines(dir.path()));
@@ -118,12 +143,19 @@ fn panic_is_logged() {
     let (mut command, dir) = reexecute("panic_is_logged");
     let output = command.env(PANIC, "1").output().unwrap();
     assert!(output.status.success());
-    assert!(String::from_utf8(output.stderr).unwrap().contains("out of luck"));
+    assert!(
+        String::from_utf8(output.stderr)
+            .unwrap()
+            .contains("out of luck")
+    );
     let mut lines = file_lines(dir.path());
     let panic = lines.pop().unwrap();
     check(&lines);
     assert_eq!(panic["level"], "ERROR");
     assert_eq!(panic["message"], "panicked: out of luck");
     assert_eq!(panic["thread"], "worker");
-    assert!(panic["location"].as_str().unwrap().contains("process.rs:"), "{panic}");
+    assert!(
+        panic["location"].as_str().unwrap().contains("process.rs:"),
+        "{panic}"
+    );
 }

@@ -1,11 +1,13 @@
-//! `cargo bench -p hearth-node --bench cpu`: measures the time to compute one `/cpu` result with each instruction set this CPU supports, and with a naive loop. Reports the fastest of several rounds to exclude noise.
+//! `cargo bench -p hearth-node --bench cpu`: measures the time to compute one `/cpu` result with
+//! each instruction set this CPU supports, and with a naive loop. Reports the fastest of several
+//! rounds to exclude noise.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use hearth_node::compute::cpu::draws::{SAMPLES, Sampler};
 use hearth_node::compute::cpu::kernel::Kernel;
 use hearth_node::compute::cpu::lanes::SAMPLE_MAX;
+use hearth_node::compute::cpu::sampler::{SAMPLES, Sampler};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -15,14 +17,24 @@ const SUMS: u32 = 200;
 fn main() {
     let naive = {
         let mut rng = rand::rng();
-        time(20, || (0..SAMPLES).map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX))).sum())
+        time(20, || {
+            (0..SAMPLES)
+                .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
+                .sum()
+        })
     };
     let fast = {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
-        time(20, || (0..SAMPLES).map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX))).sum())
+        time(20, || {
+            (0..SAMPLES)
+                .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
+                .sum()
+        })
     };
     println!("{SAMPLES} samples in 0..={SAMPLE_MAX}, one thread   µs per sum");
-    let print = |name: &str, elapsed: Duration| println!("{name:<36} {:>12.2}", elapsed.as_secs_f64() * 1e6);
+    let print = |name: &str, elapsed: Duration| {
+        println!("{name:<36} {:>12.2}", elapsed.as_secs_f64() * 1e6)
+    };
     print("loop, rand's default generator", naive);
     print("loop, xoshiro256++", fast);
     for kernel in Kernel::available().into_iter().rev() {

@@ -1,4 +1,5 @@
-//! `cargo bench -p hearth-node --bench local_program`: measures runs per second of the bundled program, without HTTP.
+//! `cargo bench -p hearth-node --bench local_program`: measures runs per second of the bundled
+//! program, without HTTP.
 
 use std::time::{Duration, Instant};
 
@@ -46,6 +47,9 @@ async fn main() -> Result<()> {
     while let Some(result) = callers.join_next().await {
         result??;
     }
-    println!("{:.0} runs per second", f64::from(RUNS) / start.elapsed().as_secs_f64());
+    println!(
+        "{:.0} runs per second",
+        f64::from(RUNS) / start.elapsed().as_secs_f64()
+    );
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! The audit log: one line for each administrative request, backup, prefix delete and denied request.
+//! The audit log: one line for each administrative request, backup, prefix delete and denied
+//! request.
 //!
-//! Lines go to the ordinary log under the target [`TARGET`], whatever `log.level` is. They never contain
-//! headers, bodies or values, and a denied request is identified only by its route.
+//! Lines go to the ordinary log under the target [`TARGET`], whatever `log.level` is. They never
+//! contain headers, bodies or values, and a denied request is identified only by its route.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,24 +43,42 @@ pub(crate) struct AuditRecord<'a> {
 impl AuditRecord<'_> {
     /// Logs an audited request that ended with `status`.
     pub(crate) fn finish(&mut self, status: StatusCode, object: Option<&AuditObject>) {
-        let Some(target) = self.object.take() else { return };
+        let Some(target) = self.object.take() else {
+            return;
+        };
         let result = match status {
             _ if status.is_success() => "success",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "denied",
             StatusCode::GATEWAY_TIMEOUT => "unknown",
             _ => "failure",
         };
-        self.log(Some(object.map_or(&target, |object| &object.0)), result, Some(status), None);
+        self.log(
+            Some(object.map_or(&target, |object| &object.0)),
+            result,
+            Some(status),
+            None,
+        );
     }
 
     /// Logs a request that was denied, unless too many were.
     pub(crate) fn deny(&self, status: StatusCode, limiter: &DenialLimiter) {
         if let Some(suppressed) = limiter.admit(Instant::now()) {
-            self.log(None, "denied", Some(status), Some(suppressed).filter(|count| *count > 0));
+            self.log(
+                None,
+                "denied",
+                Some(status),
+                Some(suppressed).filter(|count| *count > 0),
+            );
         }
     }
 
-    fn log(&self, object: Option<&str>, result: &str, status: Option<StatusCode>, suppressed: Option<u64>) {
+    fn log(
+        &self,
+        object: Option<&str>,
+        result: &str,
+        status: Option<StatusCode>,
+        suppressed: Option<u64>,
+    ) {
         tracing::info!(
             target: TARGET,
             principal = self.principal.as_ref().map_or("(anonymous)", |principal| &principal.name),
@@ -96,10 +115,14 @@ struct DenialWindow {
 }
 
 impl DenialLimiter {
-    /// Returns `None` to suppress a line, or else the number of lines suppressed since the last one.
+    /// Returns `None` to suppress a line, or else the number of lines suppressed since the last
+    /// one.
     fn admit(&self, now: Instant) -> Option<u64> {
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if window.start.is_none_or(|start| now - start >= DENIALS_PERIOD) {
+        if window
+            .start
+            .is_none_or(|start| now - start >= DENIALS_PERIOD)
+        {
             (window.start, window.logged) = (Some(now), 0);
         }
         if window.logged == DENIALS_MAX {
@@ -118,7 +141,12 @@ mod tests {
     #[test]
     fn suppressed_denials_are_counted_in_the_next_line() {
         let (limiter, now) = (DenialLimiter::default(), Instant::now());
-        assert_eq!((0..25).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 10]);
+        assert_eq!(
+            (0..25)
+                .filter_map(|_| limiter.admit(now))
+                .collect::<Vec<_>>(),
+            [0; 10]
+        );
         assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(15));
         assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(0));
     }

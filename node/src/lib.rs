@@ -1,10 +1,19 @@
 //! The Hearth node: HTTP endpoints, compute, configuration and process lifecycle.
 //!
-//! **Overview.** [`node`] implements the process lifecycle. The other components are [`config`] (one list of settings for flags, environment variables and the configuration file), `http` (routing and request handling), `security` (authentication and credentials), [`compute`] (endpoints that do not use the store) and [`dev`] (a cluster on one machine). All replicated state is accessed through `hearth_raft::Store`.
+//! **Overview.** [`node`] implements the process lifecycle. The other components are [`config`]
+//! (one list of settings for flags, environment variables and the configuration file), `http`
+//! (routing and request handling), `security` (authentication and credentials), [`compute`]
+//! (endpoints that do not use the store) and [`dev`] (a cluster on one machine). All replicated
+//! state is accessed through `hearth_raft::Store`.
 //!
-//! **Extending.** To add an endpoint, write its handler in `http/api/` and register it in `http/endpoints.rs`. To add a setting, add a field in `config/settings.rs`. Each component registers its own metrics.
+//! **Extending.** To add an endpoint, write its handler in `http/api/` and register it in
+//! `http/endpoints.rs`. To add a setting, add a field in `config/settings.rs`. Each component
+//! registers its own metrics.
 //!
-//! **Invariants.** Compute never accesses the store. Nothing is written to disk until the configuration is valid, the ports are bound and the data directory is known to belong to this node. Every queue, body and connection table has a configurable limit. Only loopback addresses are open by default: any other address requires TLS and tokens, or an explicit opt-out.
+//! **Invariants.** Compute never accesses the store. Nothing is written to disk until the
+//! configuration is valid, the ports are bound and the data directory is known to belong to this
+//! node. Every queue, body and connection table has a configurable limit. Only loopback addresses
+//! are open by default: any other address requires TLS and tokens, or an explicit opt-out.
 
 mod addresses;
 mod allocator;
@@ -17,7 +26,7 @@ pub mod dev;
 mod http;
 mod limits;
 pub mod node;
-pub mod orphans;
+pub mod reaper;
 pub mod recovery;
 pub mod runtime;
 mod security;

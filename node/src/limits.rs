@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Maximum number of concurrent connections to `http.admin_listen`, enough for Prometheus and a few operators.
+/// Maximum number of concurrent connections to `http.admin_listen`, enough for Prometheus and a few
+/// operators.
 pub(crate) const ADMIN_CONNECTIONS_MAX: usize = 256;
 
 /// Per-request limits, from the `http.*` settings.

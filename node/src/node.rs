@@ -28,33 +28,45 @@ use crate::compute::endpoints::Compute;
 use crate::config::options::NodeOptions;
 use crate::http::app::access::AccessControl;
 use crate::http::app::admission::AdmissionGate;
-use crate::http::app::insight::Diagnostics;
+use crate::http::app::diagnostics::Diagnostics;
 use crate::http::app::streams::Streams;
 use crate::http::app::{App, Telemetry, Timeouts};
-use crate::http::edge::{HttpServer, ApiSurface, listener};
 use crate::http::endpoints;
+use crate::http::server::{ApiSurface, HttpServer, listener};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::security::{Security, SecurityMetrics};
 use crate::{allocator, config, descriptors, recovery};
 
-/// Maximum time to wait for another process to release the data directory. A killed process releases it only after freeing its memory, which may be many GiB.
+/// Maximum time to wait for another process to release the data directory. A killed process
+/// releases it only after freeing its memory, which may be many GiB.
 const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to retry binding an address that is in use. A node that is killed while spawning a local program leaves a child that holds the node's sockets until it calls exec, and a supervisor may restart the node before that.
+/// Maximum time to retry binding an address that is in use. A node that is killed while spawning a
+/// local program leaves a child that holds the node's sockets until it calls exec, and a supervisor
+/// may restart the node before that.
 const BIND_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Length of the accept queue. A client that finds it full retries only after a second. The kernel caps it at `net.core.somaxconn` (4,096).
+/// Length of the accept queue. A client that finds it full retries only after a second. The kernel
+/// caps it at `net.core.somaxconn` (4,096).
 const BACKLOG: u32 = 4096;
-/// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by that signal.
+/// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
+/// that signal.
 const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
 
-/// Performs the startup checks of [`run`] without changing anything. Addresses and a data directory that are in use are accepted, because the node itself may be running.
+/// Performs the startup checks of [`run`] without changing anything. Addresses and a data directory
+/// that are in use are accepted, because the node itself may be running.
 ///
 /// # Errors
 /// Returns the same errors as [`run`].
 pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
     descriptors::check(options)?;
-    let admin = options.admin_listen.iter().map(|address| ("http.admin_listen", address));
-    let addresses = [("http_listen", &options.http_listen), ("peer_listen", &options.peer_listen)];
+    let admin = options
+        .admin_listen
+        .iter()
+        .map(|address| ("http.admin_listen", address));
+    let addresses = [
+        ("http_listen", &options.http_listen),
+        ("peer_listen", &options.peer_listen),
+    ];
     for (key, address) in addresses.into_iter().chain(admin) {
         match std::net::TcpListener::bind(address) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -64,7 +76,10 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
         }
     }
     if let Some(path) = &options.log.dir {
-        hearth_raft::check_writable(path).map_err(|source| LogError::Dir { path: path.clone(), source })?;
+        hearth_raft::check_writable(path).map_err(|source| LogError::Dir {
+            path: path.clone(),
+            source,
+        })?;
     }
     backup_directory(options)?;
     Security::load(&options.security)?;
@@ -73,12 +88,15 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
 
 /// Runs a node until it receives a shutdown signal or fails.
 ///
-/// Returns success after SIGTERM or SIGINT, and failure if the store fails while the node is running. A SIGINT during shutdown terminates the process immediately.
+/// Returns success after SIGTERM or SIGINT, and failure if the store fails while the node is
+/// running. A SIGINT during shutdown terminates the process immediately.
 ///
 /// # Errors
-/// Returns a one-line error that names the setting to change if the node cannot start. Nothing has been changed on disk in that case.
+/// Returns a one-line error that names the setting to change if the node cannot start. Nothing has
+/// been changed on disk in that case.
 pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
-    // Install signal handlers first, so that these signals cannot kill a starting node, and because PID 1 of a container loses any signal that arrives before it has a handler.
+    // Install signal handlers first, so that these signals cannot kill a starting node, and because
+    // PID 1 of a container loses any signal that arrives before it has a handler.
     ignore_harmless_signals()?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -90,7 +108,10 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         tracing::warn!("{warning}");
     }
     if let Some(missing) = options.lock_file.as_ref().filter(|file| !file.exists()) {
-        tracing::info!("/local_program takes three seconds as long as the file {} does not exist", missing.display());
+        tracing::info!(
+            "/local_program takes three seconds as long as the file {} does not exist",
+            missing.display()
+        );
     }
     config::metrics::register(&options, &registry)?;
     allocator::register(&registry)?;
@@ -113,42 +134,95 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         None => None,
     };
     let http_address = http_listener.local_addr()?;
-    let (stop_max, data_dir) = (options.shutdown_duration_max(), options.store.data_dir.clone());
+    let (stop_max, data_dir) = (
+        options.shutdown_duration_max(),
+        options.store.data_dir.clone(),
+    );
     let compute = Compute::new(&options.cpu, options.local_program, &registry)?;
     let streams = Streams::register(options.streams, &registry)?;
-    let diagnostics = Diagnostics::new(log_guard.recent(), options.redacted_toml, data_dir, options.log_readers_max);
+    let diagnostics = Diagnostics::new(
+        log_guard.recent(),
+        options.redacted_toml,
+        data_dir,
+        options.log_readers_max,
+    );
     let access = match security.requires_client_auth() {
         true => Some(AccessControl::new(security.tokens.clone(), &registry)?),
         false => None,
     };
-    let timeouts = Timeouts { request_timeout: options.store.request_timeout, slow_request: options.slow_request };
-    let tracer = options.traces.map(|traces| Tracer::new(&traces, &registry)).transpose()?;
-    let telemetry = Telemetry { registry: registry.clone(), tracer: tracer.clone() };
-    let app = App::new(options.name, access, compute, streams, diagnostics, telemetry, timeouts)?;
+    let timeouts = Timeouts {
+        request_timeout: options.store.request_timeout,
+        slow_request: options.slow_request,
+    };
+    let tracer = options
+        .traces
+        .map(|traces| Tracer::new(&traces, &registry))
+        .transpose()?;
+    let telemetry = Telemetry {
+        registry: registry.clone(),
+        tracer: tracer.clone(),
+    };
+    let app = App::new(
+        options.name,
+        access,
+        compute,
+        streams,
+        diagnostics,
+        telemetry,
+        timeouts,
+    )?;
 
     let (stop, stopped) = watch::channel(false);
     let serve = |listener: TcpListener, surface: ApiSurface, connections_max: usize| {
-        let (trust, https, ip) = (options.trust.clone(), security.https.clone(), listener.local_addr()?.ip());
-        let server = HttpServer::new(Arc::clone(&app), options.requests, trust, https, ip, surface)?;
-        anyhow::Ok(tokio::spawn(listener::serve(listener, server, connections_max, stopped.clone())))
+        let (trust, https, ip) = (
+            options.trust.clone(),
+            security.https.clone(),
+            listener.local_addr()?.ip(),
+        );
+        let server = HttpServer::new(
+            Arc::clone(&app),
+            options.requests,
+            trust,
+            https,
+            ip,
+            surface,
+        )?;
+        anyhow::Ok(tokio::spawn(listener::serve(
+            listener,
+            server,
+            connections_max,
+            stopped.clone(),
+        )))
     };
-    let surface = if admin_listener.is_some() { ApiSurface::ClientOnly } else { ApiSurface::Full };
+    let surface = if admin_listener.is_some() {
+        ApiSurface::ClientOnly
+    } else {
+        ApiSurface::Full
+    };
     let http_task = serve(http_listener, surface, options.connections_max)?;
     let serve_admin = |listener| serve(listener, ApiSurface::Full, ADMIN_CONNECTIONS_MAX);
     let admin_task = admin_listener.map(serve_admin).transpose()?;
-    tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, signal(SignalKind::hangup())?));
+    tokio::spawn(
+        Arc::clone(&security).run_reloader(security_metrics, signal(SignalKind::hangup())?),
+    );
     tracing::info!(version = env!("CARGO_PKG_VERSION"), http = %http_address, "hearthd is starting");
 
-    let http_advertise = options.http_advertise.unwrap_or_else(|| http_address.to_string());
+    let http_advertise = options
+        .http_advertise
+        .unwrap_or_else(|| http_address.to_string());
     let store_options = StoreOptions {
         http_advertise,
         peer_security: security.peers.clone(),
         tracer: tracer.clone(),
         ..options.store
     };
-    // A node without a cluster may wait indefinitely for other nodes, or for the operator's next command.
+    // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
+    // command.
     if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
-        notify(&[NotifyState::Ready, NotifyState::Status("waiting to bootstrap or join a cluster")]);
+        notify(&[
+            NotifyState::Ready,
+            NotifyState::Status("waiting to bootstrap or join a cluster"),
+        ]);
     }
     let open_store = async {
         if let Some(backup) = &options.bootstrap_backup
@@ -169,25 +243,53 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         }
     };
     let cluster_id = format!("{:032x}", store.identity().cluster_id);
-    let info = Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
+    let info = Opts::new(
+        "hearth_cluster_info",
+        "Always 1. The label is the ID of this node's cluster.",
+    );
     let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
     info.set(1);
     registry.register(Box::new(info))?;
-    // Every response clones it, which is free only for a static value. It lives as long as the process.
-    app.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
-    app.store.set(AdmissionGate::new(Arc::clone(&store), options.admission))?;
+    // Every response clones it, which is free only for a static value. It lives as long as the
+    // process.
+    app.cluster_id
+        .get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
+    app.store
+        .set(AdmissionGate::new(Arc::clone(&store), options.admission))?;
     // Use a weak reference, so that the store does not keep itself alive.
     let weak_app = Arc::downgrade(&app);
     store.set_query_handler(move |topic, request| {
         let app = weak_app.upgrade();
-        async move { endpoints::handle_member_request(&app.ok_or("the node is shutting down")?, &topic, &request).await }
+        async move {
+            endpoints::handle_member_request(
+                &app.ok_or("the node is shutting down")?,
+                &topic,
+                &request,
+            )
+            .await
+        }
     });
-    tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
-    notify(&[NotifyState::Ready, NotifyState::Status(&format!("member of cluster {cluster_id}"))]);
+    tracing::info!(
+        cluster_id,
+        node_id = store.identity().node_id,
+        "the store is open"
+    );
+    notify(&[
+        NotifyState::Ready,
+        NotifyState::Status(&format!("member of cluster {cluster_id}")),
+    ]);
     allocator::purge_after_startup();
-    let backups = options.backups.zip(backup_directory).map(|(schedule, directory)| {
-        tokio::spawn(backups::run_schedule(schedule, directory, Arc::clone(&store), backup_metrics))
-    });
+    let backups = options
+        .backups
+        .zip(backup_directory)
+        .map(|(schedule, directory)| {
+            tokio::spawn(backups::run_schedule(
+                schedule,
+                directory,
+                Arc::clone(&store),
+                backup_metrics,
+            ))
+        });
 
     let (code, delay) = tokio::select! {
         () = shutdown_signal(&mut interrupt, &mut terminate) => (ExitCode::SUCCESS, options.stop_delay),
@@ -213,12 +315,16 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             drop(http_task.await);
         }
     };
-    if tokio::time::timeout(options.stop_timeout, http_task).await.is_err() {
+    if tokio::time::timeout(options.stop_timeout, http_task)
+        .await
+        .is_err()
+    {
         tracing::warn!("requests are still in progress after stop_timeout; aborting them");
     }
     if let Err(error) = store.close(options.stop_timeout).await {
         tracing::error!(%error, "exiting without closing the store; the next start will recover from the log");
-        // Flush the logs and exit directly: dropping the store or the runtime would also block on the disk.
+        // Flush the logs and exit directly: dropping the store or the runtime would also block on
+        // the disk.
         drop(log_guard);
         std::process::exit(1);
     }
@@ -237,16 +343,21 @@ fn notify(state: &[NotifyState<'_>]) {
     }
 }
 
-/// Returns the directory for scheduled backups, if any. An unreachable S3 server does not prevent startup.
+/// Returns the directory for scheduled backups, if any. An unreachable S3 server does not prevent
+/// startup.
 fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<BackupDirectory>> {
-    let Some(BackupSchedule { directory, .. }) = &options.backups else { return Ok(None) };
+    let Some(BackupSchedule { directory, .. }) = &options.backups else {
+        return Ok(None);
+    };
     if let BackupLocation::Path(path) = directory {
-        hearth_raft::check_writable(path).with_context(|| format!("backup.directory {directory}"))?;
+        hearth_raft::check_writable(path)
+            .with_context(|| format!("backup.directory {directory}"))?;
     }
     directory.directory().map(Some).context("backup.directory")
 }
 
-/// Makes the log directory inaccessible to other users, unless it also contains other files, as `/var/log` does.
+/// Makes the log directory inaccessible to other users, unless it also contains other files, as
+/// `/var/log` does.
 fn keep_logs_private(dir: &Path) -> io::Result<()> {
     let is_log_file = |name: &OsStr| name.as_encoded_bytes().starts_with(b"hearthd.");
     for entry in std::fs::read_dir(dir)? {
@@ -268,7 +379,9 @@ fn ignore_harmless_signals() -> io::Result<()> {
         SignalKind::from_raw(libc::SIGXFSZ),
     ];
     // Registering a handler disables the default action permanently.
-    harmless.into_iter().try_for_each(|kind| signal(kind).map(drop))
+    harmless
+        .into_iter()
+        .try_for_each(|kind| signal(kind).map(drop))
 }
 
 /// Waits for SIGINT or SIGTERM.
@@ -279,23 +392,33 @@ async fn shutdown_signal(interrupt: &mut Signal, terminate: &mut Signal) {
     }
 }
 
-/// Makes SIGINT terminate the process immediately from now on, so that a second Ctrl-C aborts the shutdown.
+/// Makes SIGINT terminate the process immediately from now on, so that a second Ctrl-C aborts the
+/// shutdown.
 fn exit_on_interrupt() {
     extern "C" fn handle_sigint(_: libc::c_int) {
-        #[allow(unsafe_code, reason = "a signal handler cannot use the safe ways to exit")]
-        // SAFETY: `_exit` is async-signal-safe. No cleanup is needed, because acknowledged writes are on disk.
+        #[allow(
+            unsafe_code,
+            reason = "a signal handler cannot use the safe ways to exit"
+        )]
+        // SAFETY: `_exit` is async-signal-safe. No cleanup is needed, because acknowledged writes
+        // are on disk.
         unsafe {
             libc::_exit(EXIT_INTERRUPTED)
         }
     }
     #[allow(unsafe_code, reason = "tokio cannot unregister a signal handler")]
-    // SAFETY: `handle_sigint` may run at any time. It is used instead of the default action, which the kernel does not apply to PID 1 of a container.
+    // SAFETY: `handle_sigint` may run at any time. It is used instead of the default action, which
+    // the kernel does not apply to PID 1 of a container.
     unsafe {
-        libc::signal(libc::SIGINT, handle_sigint as extern "C" fn(libc::c_int) as libc::sighandler_t);
+        libc::signal(
+            libc::SIGINT,
+            handle_sigint as extern "C" fn(libc::c_int) as libc::sighandler_t,
+        );
     }
 }
 
-/// Listens on `address`, the value of the setting `key`. Retries for [`BIND_RETRY_TIMEOUT`] while the address is in use.
+/// Listens on `address`, the value of the setting `key`. Retries for [`BIND_RETRY_TIMEOUT`] while
+/// the address is in use.
 async fn bind(key: &str, address: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
     loop {
@@ -310,7 +433,10 @@ async fn bind(key: &str, address: &str) -> anyhow::Result<TcpListener> {
 
 /// Resolves `address` and listens on the first result that can be bound.
 async fn listen(address: &str) -> io::Result<TcpListener> {
-    let mut result = Err(io::Error::new(io::ErrorKind::InvalidInput, "the host name does not resolve to any address"));
+    let mut result = Err(io::Error::new(
+        io::ErrorKind::InvalidInput,
+        "the host name does not resolve to any address",
+    ));
     for address in tokio::net::lookup_host(address).await? {
         result = listen_on(address);
         if result.is_ok() {
@@ -321,7 +447,11 @@ async fn listen(address: &str) -> io::Result<TcpListener> {
 }
 
 fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     // Like the standard library, allow a quickly restarted node to rebind its previous address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;

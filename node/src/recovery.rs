@@ -1,4 +1,5 @@
-//! `hearthd bootstrap`, `restore` and `recover`, which work on a data directory without running a node.
+//! `hearthd bootstrap`, `restore` and `recover`, which work on a data directory without running a
+//! node.
 
 use std::fmt::Write as _;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -7,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
-use hearth_raft::{Inventory, Member, NewCluster, SurvivingState, StoreOptions, Survivor, TokenPolicy};
+use hearth_raft::{
+    Inventory, Member, NewCluster, StoreOptions, SurvivingState, Survivor, TokenPolicy,
+};
 use tokio::runtime::Handle;
 
 use crate::addresses::{parse_address, parse_name};
@@ -18,18 +21,29 @@ use crate::{audit, sys};
 #[derive(Debug, clap::Args)]
 pub struct BootstrapOptions {
     /// The data directory of the initial member whose name sorts first
-    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "HEARTH_DATA_DIR",
+        default_value = "./hearth-data",
+        value_name = "DIR"
+    )]
     data_dir: PathBuf,
 }
 
 /// The arguments of `hearthd restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
-    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled backup
+    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
+    /// backup
     #[arg(value_name = "BACKUP")]
     backup: BackupLocation,
     /// The node's data directory, new or empty
-    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "HEARTH_DATA_DIR",
+        default_value = "./hearth-data",
+        value_name = "DIR"
+    )]
     data_dir: PathBuf,
     /// The node's name
     #[arg(long, env = "HEARTH_NAME", default_value = "n1", value_parser = parse_name)]
@@ -46,7 +60,12 @@ pub struct RestoreOptions {
 #[derive(Debug, clap::Args)]
 pub struct RecoverOptions {
     /// The data directory of the surviving node
-    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "HEARTH_DATA_DIR",
+        default_value = "./hearth-data",
+        value_name = "DIR"
+    )]
     data_dir: PathBuf,
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -81,15 +100,23 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
 /// Restores a backup into an empty data directory, and returns the report.
 ///
 /// # Errors
-/// Fails without changing anything if the backup is unreadable or invalid, or the directory is not empty.
+/// Fails without changing anything if the backup is unreadable or invalid, or the directory is not
+/// empty.
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
-    let RestoreOptions { backup, data_dir, name, peer_advertise, keep_tokens } = options;
+    let RestoreOptions {
+        backup,
+        data_dir,
+        name,
+        peer_advertise,
+        keep_tokens,
+    } = options;
     // Open the backup before dropping privileges, because only root may be able to read it.
     let (reader, source) = backup.open().await?;
     become_owner(&data_dir)?;
     let taken = timestamp(reader.header.clock_ms);
     let member = Member::new(name, peer_advertise);
-    let cluster = hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
+    let cluster =
+        hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
     warn(&cluster, &data_dir)?;
     Ok(format!(
         "Restored {source}, taken at {taken}.\n{}\n{}",
@@ -99,36 +126,67 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
 }
 
 /// Restores `bootstrap_backup` into the data directory of a starting node.
-pub(crate) async fn restore_at_startup(backup: &BackupLocation, store: &StoreOptions) -> anyhow::Result<()> {
+pub(crate) async fn restore_at_startup(
+    backup: &BackupLocation,
+    store: &StoreOptions,
+) -> anyhow::Result<()> {
     let (reader, source) = backup.open().await.context("bootstrap_backup")?;
-    tracing::info!(source, taken = timestamp(reader.header.clock_ms), "restoring a backup");
-    let (data_dir, member) = (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
+    tracing::info!(
+        source,
+        taken = timestamp(reader.header.clock_ms),
+        "restoring a backup"
+    );
+    let (data_dir, member) = (
+        store.data_dir.clone(),
+        Member::new(&store.name, &store.peer_advertise),
+    );
     // On its own thread, so that the node still responds to signals.
     let restore = move || {
-        Handle::current().block_on(hearth_raft::restore(reader, &data_dir, member, TokenPolicy::Drop))
+        Handle::current().block_on(hearth_raft::restore(
+            reader,
+            &data_dir,
+            member,
+            TokenPolicy::Drop,
+        ))
     };
     let restored = tokio::task::spawn_blocking(restore).await?;
     audit::record_internal("restore", &source, restored.is_ok());
     let cluster = restored.context("bootstrap_backup")?;
-    tracing::info!("{} Remove the bootstrap_backup setting now", summary(&cluster).replace('\n', " "));
+    tracing::info!(
+        "{} Remove the bootstrap_backup setting now",
+        summary(&cluster).replace('\n', " ")
+    );
     if cluster.is_clock_behind {
         tracing::warn!("{CLOCK_WARNING}");
     }
     Ok(())
 }
 
-/// Reports the state of a stopped node, asks for confirmation, and makes the node the only member of a new cluster.
+/// Reports the state of a stopped node, asks for confirmation, and makes the node the only member
+/// of a new cluster.
 ///
 /// # Errors
 /// Fails without changing anything if recovery is not possible or the operator declines.
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
-    let RecoverOptions { data_dir, yes, keep_tokens } = options;
+    let RecoverOptions {
+        data_dir,
+        yes,
+        keep_tokens,
+    } = options;
     become_owner(&data_dir)?;
     let survivor = Survivor::examine(&data_dir).await?;
-    if let SurvivingState { name, cluster_id, is_sole_voter: true, .. } = &survivor.summary {
-        // This also happens if a script runs the command twice. Creating another cluster would lock out nodes that have joined this one.
+    if let SurvivingState {
+        name,
+        cluster_id,
+        is_sole_voter: true,
+        ..
+    } = &survivor.summary
+    {
+        // This also happens if a script runs the command twice. Creating another cluster would lock
+        // out nodes that have joined this one.
         return Ok(format!(
-            "{name} in {} is already the only voter of cluster {cluster_id:032x}, so quorum is not lost and nothing was changed. Start the node\n",
+            "{name} in {} is already the only voter of cluster {cluster_id:032x}, so quorum is \
+             not lost and nothing was changed. Start the node\n",
             data_dir.display()
         ));
     }
@@ -141,31 +199,47 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     warn(&cluster, &data_dir)?;
     let mut text = format!("{}\n{}", summary(&cluster), next_steps(&cluster, &data_dir));
     if let Some(previous_data) = &cluster.previous_data {
-        writeln!(text, "The previous data is kept in {}", previous_data.display())?;
+        writeln!(
+            text,
+            "The previous data is kept in {}",
+            previous_data.display()
+        )?;
     }
     Ok(text)
 }
 
 fn token_policy(keep_tokens: bool) -> TokenPolicy {
-    if keep_tokens { TokenPolicy::Keep } else { TokenPolicy::Drop }
+    if keep_tokens {
+        TokenPolicy::Keep
+    } else {
+        TokenPolicy::Drop
+    }
 }
 
-/// Switches from root to the owner of `data_dir`, or of its closest existing parent, so that the node can
-/// use the files that this process creates.
+/// Switches from root to the owner of `data_dir`, or of its closest existing parent, so that the
+/// node can use the files that this process creates.
 fn become_owner(data_dir: &Path) -> anyhow::Result<()> {
-    let owner = std::path::absolute(data_dir)?.ancestors().find_map(|path| path.metadata().ok());
+    let owner = std::path::absolute(data_dir)?
+        .ancestors()
+        .find_map(|path| path.metadata().ok());
     match owner.filter(|owner| owner.uid() != 0 && rustix::process::geteuid().is_root()) {
         Some(owner) => sys::switch_user(owner.uid(), owner.gid()).with_context(|| {
-            format!("cannot switch to user {}, the owner of {}", owner.uid(), data_dir.display())
+            format!(
+                "cannot switch to user {}, the owner of {}",
+                owner.uid(),
+                data_dir.display()
+            )
         }),
         None => Ok(()),
     }
 }
 
 fn timestamp(unix_ms: u64) -> String {
-    /// The last second of the year 9999, beyond which formatting fails. The header is not verified yet.
+    /// The last second of the year 9999, beyond which formatting fails. The header is not verified
+    /// yet.
     const MAX_MS: u64 = 253_402_300_799_000;
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_MS))).to_string()
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_MS)))
+        .to_string()
 }
 
 fn report(state: &SurvivingState) -> String {
@@ -196,8 +270,8 @@ Writes after index {last_log_index} that other nodes acknowledged will be lost. 
     )
 }
 
-const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. Revisions still increase, \
-                             but could repeat if an older backup is restored later. Check the clock";
+const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. Revisions still increase, but \
+    could repeat if an older backup is restored later. Check the clock";
 
 /// Prints warnings about a new cluster to standard error.
 fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
@@ -205,8 +279,8 @@ fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
     if cluster.inventory.kept_tokens > 0 {
         writeln!(
             stderr,
-            "hearthd: warning: tokens that were revoked after revision {} are valid again. Review `hearth token list` \
-             and revoke them before clients connect",
+            "hearthd: warning: tokens that were revoked after revision {} are valid again. Review \
+             `hearth token list` and revoke them before clients connect",
             cluster.source_revision
         )?;
     }
@@ -217,14 +291,22 @@ fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
         let dir = data_dir.display();
         writeln!(
             stderr,
-            "hearthd: note: {dir} belongs to root. If the node runs as another user, run `chown -R USER: {dir}`"
+            "hearthd: note: {dir} belongs to root. If the node runs as another user, run `chown \
+             -R USER: {dir}`"
         )?;
     }
     Ok(())
 }
 
 fn summary(cluster: &NewCluster) -> String {
-    let NewCluster { cluster_id, name, revision, source_revision, inventory, .. } = cluster;
+    let NewCluster {
+        cluster_id,
+        name,
+        revision,
+        source_revision,
+        inventory,
+        ..
+    } = cluster;
     let Inventory {
         keys,
         age_lists,
@@ -239,18 +321,17 @@ fn summary(cluster: &NewCluster) -> String {
         "{name} is the only member of the new cluster {cluster_id:032x}.\n\
          It has the data of revision {source_revision}, and continues at revision {revision}.\n\
          Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
-         Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys {expired_keys}, \
-         API tokens {dropped_tokens}.\n"
+         Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys \
+         {expired_keys}, API tokens {dropped_tokens}.\n"
     )
 }
 
 fn next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
     format!(
-        "Next steps:\n  \
-           1. Stop all nodes of the old cluster.\n  \
-           2. Start {name} with its usual configuration and data_dir {}.\n  \
-           3. On each other node, delete the contents of data_dir, and start the node with --join set to\n     \
-              the peer address of {name}. Do not bootstrap.\n",
+        "Next steps:\n  1. Stop all nodes of the old cluster.\n  2. Start {name} with its usual \
+         configuration and data_dir {}.\n  3. On each other node, delete the contents of \
+         data_dir, and start the node with --join set to\n     the peer address of {name}. Do not \
+         bootstrap.\n",
         data_dir.display()
     )
 }
@@ -259,9 +340,15 @@ fn next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
 fn confirm(name: &str) -> anyhow::Result<()> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        bail!("cannot ask for confirmation because stdin is not a terminal; nothing was changed. Pass --yes to proceed");
+        bail!(
+            "cannot ask for confirmation because stdin is not a terminal; nothing was changed. \
+             Pass --yes to proceed"
+        );
     }
-    write!(io::stderr(), "Make {name} the only member of a new cluster? [y/N] ")?;
+    write!(
+        io::stderr(),
+        "Make {name} the only member of a new cluster? [y/N] "
+    )?;
     let mut input = String::new();
     stdin.lock().read_line(&mut input)?;
     match input.trim().to_ascii_lowercase().as_str() {

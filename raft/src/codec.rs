@@ -1,6 +1,10 @@
 //! Record encoding: one format byte, followed by bincode with all options set explicitly.
 //!
-//! Everything written to disk or sent to a peer goes through [`encode`] and [`decode`], so that each record identifies its frozen layout and readers reject unknown ones. Types with a version suffix define these layouts. A changed layout gets a new format number or peer protocol version, and numbers are never reused. openraft's own types are never serialised, because their layout is not stable.
+//! Everything written to disk or sent to a peer goes through [`encode`] and [`decode`], so that
+//! each record identifies its frozen layout and readers reject unknown ones. Types with a version
+//! suffix define these layouts. A changed layout gets a new format number or peer protocol version,
+//! and numbers are never reused. openraft's own types are never serialised, because their layout is
+//! not stable.
 
 use bincode::Options;
 use serde::{Deserialize, Serialize};
@@ -12,11 +16,13 @@ pub(crate) const FORMAT_V2: u8 = 2;
 
 /// Maximum size of a log entry, peer frame or stored row.
 ///
-/// A value is at most 1 MiB, and a transaction carries several. A larger record indicates corruption or an attack, and is rejected before memory is allocated for it.
+/// A value is at most 1 MiB, and a transaction carries several. A larger record indicates
+/// corruption or an attack, and is rejected before memory is allocated for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The remedy in every error about data or peers that are too old for this build.
-pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, then `hearth backup restore` into an empty data directory with the new version";
+pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, then `hearth backup restore` into an empty \
+    data directory with the new version";
 
 /// Error from encoding or decoding a record.
 #[derive(Debug, thiserror::Error)]
@@ -61,11 +67,17 @@ impl From<CodecError> for std::io::Error {
 }
 
 fn options() -> impl Options + Copy {
-    bincode::DefaultOptions::new().with_fixint_encoding().with_limit(RECORD_BYTES_MAX).reject_trailing_bytes()
+    bincode::DefaultOptions::new()
+        .with_fixint_encoding()
+        .with_limit(RECORD_BYTES_MAX)
+        .reject_trailing_bytes()
 }
 
 fn options_v2() -> impl Options + Copy {
-    bincode::DefaultOptions::new().with_varint_encoding().with_limit(RECORD_BYTES_MAX).reject_trailing_bytes()
+    bincode::DefaultOptions::new()
+        .with_varint_encoding()
+        .with_limit(RECORD_BYTES_MAX)
+        .reject_trailing_bytes()
 }
 
 /// Encodes `prefix`, followed by the format byte and `record`.
@@ -77,7 +89,8 @@ pub(crate) fn encode_with_prefix<T: Serialize>(
     what: &'static str,
     record: &T,
 ) -> Result<Vec<u8>, CodecError> {
-    write(prefix, FORMAT_V1, options(), record).map_err(|source| CodecError::Malformed { what, source })
+    write(prefix, FORMAT_V1, options(), record)
+        .map_err(|source| CodecError::Malformed { what, source })
 }
 
 fn write<T: Serialize>(
@@ -87,7 +100,8 @@ fn write<T: Serialize>(
     record: &T,
 ) -> bincode::Result<Vec<u8>> {
     let bytes = options.serialized_size(record)?;
-    // Allocate the exact size. Measuring first is cheaper than growing incrementally, and a `Vec` without spare capacity converts to `Bytes` without another allocation.
+    // Allocate the exact size. Measuring first is cheaper than growing incrementally, and a `Vec`
+    // without spare capacity converts to `Bytes` without another allocation.
     let mut out = Vec::with_capacity(prefix.len() + 1 + usize::try_from(bytes).unwrap_or(0));
     out.extend_from_slice(prefix);
     out.push(format);
@@ -104,7 +118,10 @@ pub(crate) fn encode<T: Serialize>(what: &'static str, record: &T) -> Result<Vec
 ///
 /// # Errors
 /// Returns a [`CodecError`] for any invalid input, including trailing bytes.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(what: &'static str, bytes: &'a [u8]) -> Result<T, CodecError> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(
+    what: &'static str,
+    bytes: &'a [u8],
+) -> Result<T, CodecError> {
     read(what, FORMAT_V1, options(), bytes)
 }
 
@@ -118,12 +135,18 @@ fn read<'a, T: Deserialize<'a>>(
     if found != known {
         return Err(CodecError::UnknownFormat { what, found, known });
     }
-    options.deserialize(body).map_err(|source| CodecError::Malformed { what, source })
+    options
+        .deserialize(body)
+        .map_err(|source| CodecError::Malformed { what, source })
 }
 
 /// Like [`encode`], but uses layout version 2.
-pub(crate) fn encode_v2<T: Serialize>(what: &'static str, record: &T) -> Result<Vec<u8>, CodecError> {
-    write(&[], FORMAT_V2, options_v2(), record).map_err(|source| CodecError::Malformed { what, source })
+pub(crate) fn encode_v2<T: Serialize>(
+    what: &'static str,
+    record: &T,
+) -> Result<Vec<u8>, CodecError> {
+    write(&[], FORMAT_V2, options_v2(), record)
+        .map_err(|source| CodecError::Malformed { what, source })
 }
 
 /// Decodes the output of [`encode_v2`].
@@ -139,18 +162,30 @@ pub(crate) fn decode_v2<'a, T: Deserialize<'a>>(
 
 #[cfg(test)]
 mod tests {
-    use crate::consensus::ids::{LogIdV1, VoteV1};
-
     use super::*;
+    use crate::types::id_codec::{LogIdV1, VoteV1};
 
     /// These bytes are frozen, so that data written by version 1 stays readable.
     #[test]
     fn golden_bytes() {
-        let log_id = LogIdV1 { term: 3, index: 258 };
-        assert_eq!(encode("log id", &log_id).unwrap(), [1, 3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+        let log_id = LogIdV1 {
+            term: 3,
+            index: 258,
+        };
+        assert_eq!(
+            encode("log id", &log_id).unwrap(),
+            [1, 3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
+        );
 
-        let vote = VoteV1 { term: 2, node_id: 1, committed: true };
-        assert_eq!(encode("vote", &vote).unwrap(), [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]);
+        let vote = VoteV1 {
+            term: 2,
+            node_id: 1,
+            committed: true,
+        };
+        assert_eq!(
+            encode("vote", &vote).unwrap(),
+            [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]
+        );
 
         let compact = encode_v2("log id", &log_id).unwrap();
         assert_eq!(compact, [2, 3, 251, 2, 1]);
@@ -172,13 +207,21 @@ mod tests {
         let cases: [(&[u8], &str); 6] = [
             (&[], "log id: empty record"),
             (&[0], "log id: format 0 is not supported (expected 2)"),
-            (&[3, 0], "log id: format 3 is not supported (expected 2); a newer Hearth"),
-            (&[1, 3, 2], "log id: format 1 is not supported (expected 2); an older Hearth"),
+            (
+                &[3, 0],
+                "log id: format 3 is not supported (expected 2); a newer Hearth",
+            ),
+            (
+                &[1, 3, 2],
+                "log id: format 1 is not supported (expected 2); an older Hearth",
+            ),
             (&[2, 3], "log id: io error: unexpected end of file"),
             (&[2, 3, 2, 2], "log id: Slice had bytes remaining"),
         ];
         for (bytes, message) in cases {
-            let error = decode_v2::<LogIdV1>("log id", bytes).unwrap_err().to_string();
+            let error = decode_v2::<LogIdV1>("log id", bytes)
+                .unwrap_err()
+                .to_string();
             assert!(error.starts_with(message), "{error}");
         }
     }

@@ -1,9 +1,10 @@
 //! System calls that differ between Linux and macOS.
 //!
 //! Durability needs no code here, provided that every flush uses [`std::fs::File::sync_all`] or
-//! [`std::fs::File::sync_data`]. On macOS both call `fcntl(F_FULLFSYNC)`, whereas a plain `fsync` leaves the
-//! data in the drive's cache; `clippy.toml` therefore forbids the direct calls. sled's own flush is not
-//! relied on: a checkpoint syncs each of sled's files before the manifest refers to it.
+//! [`std::fs::File::sync_data`]. On macOS both call `fcntl(F_FULLFSYNC)`, whereas a plain `fsync`
+//! leaves the data in the drive's cache; `clippy.toml` therefore forbids the direct calls. sled's
+//! own flush is not relied on: a checkpoint syncs each of sled's files before the manifest refers
+//! to it.
 
 use std::io;
 use std::time::Duration;
@@ -61,7 +62,17 @@ pub(crate) fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> 
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: `value` points to `length` bytes that outlive the call.
     let result = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, value, length)
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            TCP_RXT_CONNDROPTIME,
+            value,
+            length,
+        )
     };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

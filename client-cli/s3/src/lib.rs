@@ -1,8 +1,8 @@
 //! Transfers backups to and from S3-compatible object storage.
 //!
 //! The endpoint, region and credentials come from the standard `AWS_*` environment variables, or
-//! from the instance or pod role. Transfers use parts of 8 MiB, so memory use does not depend on the
-//! size of a backup.
+//! from the instance or pod role. Transfers use parts of 8 MiB, so memory use does not depend on
+//! the size of a backup.
 
 pub mod listing;
 
@@ -15,7 +15,8 @@ use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::{
-    GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut, RetryConfig,
+    GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut,
+    RetryConfig,
 };
 
 use crate::listing::{Entry, NO_BACKUP, newest};
@@ -44,7 +45,8 @@ pub struct Url {
     key: Path,
 }
 
-/// Returns whether `text` is meant as a URL. A mistyped one must not become the name of a local directory.
+/// Returns whether `text` is meant as a URL. A mistyped one must not become the name of a local
+/// directory.
 pub fn is_url(text: &str) -> bool {
     text.contains("://") || text.starts_with("s3:") || text.starts_with("S3:")
 }
@@ -58,10 +60,16 @@ impl FromStr for Url {
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if bucket.is_empty() || !bucket.chars().all(is_allowed) {
-            return Err(format!("{}. Set the endpoint and credentials with AWS_* variables", expected()));
+            return Err(format!(
+                "{}. Set the endpoint and credentials with AWS_* variables",
+                expected()
+            ));
         }
         let key = Path::parse(key).map_err(|error| format!("{}: {error}", expected()))?;
-        Ok(Self { bucket: bucket.to_owned(), key })
+        Ok(Self {
+            bucket: bucket.to_owned(),
+            key,
+        })
     }
 }
 
@@ -73,21 +81,34 @@ impl fmt::Display for Url {
 
 impl Url {
     fn error(&self, action: &'static str, error: &object_store::Error) -> Error {
-        let cause = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+        let cause = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
+            error.source()
+        });
         let cause = cause.last().map(ToString::to_string).unwrap_or_default();
         // S3 responds with an XML document, of which the code is the useful part.
-        let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-        let cause = code.map_or(cause.as_str(), |(code, _)| code).split_whitespace().collect::<Vec<_>>();
+        let code = cause
+            .split_once("<Code>")
+            .and_then(|(_, rest)| rest.split_once("</Code>"));
+        let cause = code
+            .map_or(cause.as_str(), |(code, _)| code)
+            .split_whitespace()
+            .collect::<Vec<_>>();
         let remedy = match error {
             object_store::Error::NotFound { .. } => "Check the bucket and the key",
-            object_store::Error::Precondition { .. } => "The object was replaced during the download. Try again",
+            object_store::Error::Precondition { .. } => {
+                "The object was replaced during the download. Try again"
+            }
             _ => {
                 "Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL \
                  (an http:// endpoint also needs AWS_ALLOW_HTTP=true)"
             }
         };
         let reason = format!("{}. {remedy}", cause.join(" ").trim_end_matches(':'));
-        Error { action, url: self.clone(), reason }
+        Error {
+            action,
+            url: self.clone(),
+            reason,
+        }
     }
 }
 
@@ -110,21 +131,39 @@ impl Location {
     /// # Errors
     /// An `AWS_*` variable is invalid, or the system has no CA certificates.
     pub fn new(url: &Url) -> Result<Self, Error> {
-        #[allow(deprecated, reason = "ring is missing only ML-KEM: see raft/src/peer/secure.rs")]
+        #[allow(
+            deprecated,
+            reason = "ring is missing only ML-KEM: see raft/src/transport/socket/tls/mod.rs"
+        )]
         // reqwest uses the process-wide provider. This fails only if an earlier call installed it.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let retry =
-            RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-        let store = AmazonS3Builder::from_env().with_bucket_name(&url.bucket).with_retry(retry).build();
+        let retry = RetryConfig {
+            max_retries: RETRIES_MAX,
+            retry_timeout: RETRY_TIMEOUT,
+            ..RetryConfig::default()
+        };
+        let store = AmazonS3Builder::from_env()
+            .with_bucket_name(&url.bucket)
+            .with_retry(retry)
+            .build();
         let store = store.map_err(|error| url.error("configure access to", &error))?;
-        Ok(Self { store: Arc::new(store), url: url.clone() })
+        Ok(Self {
+            store: Arc::new(store),
+            url: url.clone(),
+        })
     }
 
     /// Returns the object `name` under this prefix.
     #[must_use]
     pub fn join(&self, name: &str) -> Self {
-        let url = Url { bucket: self.url.bucket.clone(), key: self.url.key.clone().join(name) };
-        Self { store: Arc::clone(&self.store), url }
+        let url = Url {
+            bucket: self.url.bucket.clone(),
+            key: self.url.key.clone().join(name),
+        };
+        Self {
+            store: Arc::clone(&self.store),
+            url,
+        }
     }
 
     /// Lists the objects directly under this prefix.
@@ -133,7 +172,10 @@ impl Location {
     /// The server is unreachable or rejects the request. The same holds for the other operations.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
         let listed = self.store.list_with_delimiter(Some(&self.url.key)).await;
-        let objects = listed.map_err(|error| self.url.error("list", &error))?.objects.into_iter();
+        let objects = listed
+            .map_err(|error| self.url.error("list", &error))?
+            .objects
+            .into_iter();
         let entry = |object: ObjectMeta| Entry {
             name: object.location.filename().unwrap_or_default().to_owned(),
             modified: object.last_modified.into(),
@@ -156,13 +198,18 @@ impl Location {
             return Ok(None);
         }
         match self.store.head(&self.url.key).await {
-            Ok(object) => Ok(Some(Download { location: self.clone(), object, offset: 0 })),
+            Ok(object) => Ok(Some(Download {
+                location: self.clone(),
+                object,
+                offset: 0,
+            })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.url.error("read", &error)),
         }
     }
 
-    /// Starts downloading this object or, if this is a prefix, the newest scheduled backup under it.
+    /// Starts downloading this object or, if this is a prefix, the newest scheduled backup under
+    /// it.
     pub async fn download_backup(&self) -> Result<Download, Error> {
         if let Some(download) = self.download().await? {
             return Ok(download);
@@ -171,18 +218,30 @@ impl Location {
             Some(name) => self.join(&name).download().await?,
             None => None,
         };
-        download.ok_or_else(|| Error { action: "read", url: self.url.clone(), reason: NO_BACKUP.to_owned() })
+        download.ok_or_else(|| Error {
+            action: "read",
+            url: self.url.clone(),
+            reason: NO_BACKUP.to_owned(),
+        })
     }
 
     /// Starts an upload. The object appears, or is replaced, only when [`Upload::finish`] succeeds.
     pub async fn upload(&self) -> Result<Upload, Error> {
         if self.url.key.as_ref().is_empty() {
             let reason = "the URL has no key. Add an object name".to_owned();
-            return Err(Error { action: "write", url: self.url.clone(), reason });
+            return Err(Error {
+                action: "write",
+                url: self.url.clone(),
+                reason,
+            });
         }
         let parts = self.store.put_multipart(&self.url.key).await;
         let parts = parts.map_err(|error| self.url.error("write", &error))?;
-        Ok(Upload { url: self.url.clone(), parts, part: PutPayloadMut::new() })
+        Ok(Upload {
+            url: self.url.clone(),
+            parts,
+            part: PutPayloadMut::new(),
+        })
     }
 }
 
@@ -208,7 +267,11 @@ impl Download {
         }
         let Location { store, url } = &self.location;
         let if_match = self.object.e_tag.clone();
-        let options = GetOptions { if_match, range: Some(range.clone().into()), ..GetOptions::default() };
+        let options = GetOptions {
+            if_match,
+            range: Some(range.clone().into()),
+            ..GetOptions::default()
+        };
         let part = async { store.get_opts(&url.key, options).await?.bytes().await };
         let part = part.await.map_err(|error| url.error("read", &error))?;
         self.offset = range.end;
@@ -232,7 +295,8 @@ impl Upload {
             if self.part.content_length() == PART_BYTES {
                 self.send_part().await?;
             }
-            let (head, rest) = bytes.split_at(bytes.len().min(PART_BYTES - self.part.content_length()));
+            let (head, rest) =
+                bytes.split_at(bytes.len().min(PART_BYTES - self.part.content_length()));
             self.part.extend_from_slice(head);
             bytes = rest;
         }
@@ -242,17 +306,27 @@ impl Upload {
     /// Sends the last part and creates the object.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.send_part().await?;
-        self.parts.complete().await.map(drop).map_err(|error| self.url.error("write", &error))
+        self.parts
+            .complete()
+            .await
+            .map(drop)
+            .map_err(|error| self.url.error("write", &error))
     }
 
     /// Deletes the parts of a failed upload, which are invisible but consume storage until deleted.
     pub async fn abort(&mut self) -> Result<(), Error> {
-        self.parts.abort().await.map_err(|error| self.url.error("abort the upload to", &error))
+        self.parts
+            .abort()
+            .await
+            .map_err(|error| self.url.error("abort the upload to", &error))
     }
 
     async fn send_part(&mut self) -> Result<(), Error> {
         let part = std::mem::take(&mut self.part).freeze();
-        self.parts.put_part(part).await.map_err(|error| self.url.error("write", &error))
+        self.parts
+            .put_part(part)
+            .await
+            .map_err(|error| self.url.error("write", &error))
     }
 }
 
@@ -273,7 +347,14 @@ mod tests {
             ("s3://bucket/../b", None),
             ("gs://bucket/a", None),
         ] {
-            assert_eq!(text.parse::<Url>().ok().map(|url| url.to_string()).as_deref(), expected, "{text}");
+            assert_eq!(
+                text.parse::<Url>()
+                    .ok()
+                    .map(|url| url.to_string())
+                    .as_deref(),
+                expected,
+                "{text}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Finds scheduled backups, named `hearth-CLUSTER-TIME-NODE.backup`, in a bucket or a local directory.
+//! Finds scheduled backups, named `hearth-CLUSTER-TIME-NODE.backup`, in a bucket or a local
+//! directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,12 +25,23 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the earlier of the time in the name and the modification time. Copying a backup resets the
-    /// latter, and a node with a wrong clock puts the former in the future.
+    /// Returns the earlier of the time in the name and the modification time. Copying a backup
+    /// resets the latter, and a node with a wrong clock puts the former in the future.
     fn created_at(&self) -> SystemTime {
-        let named =
-            self.name.split('-').nth(2).filter(|time| time.len() == 16 && time.is_ascii()).and_then(|t| {
-                let time = format!("{}-{}-{}:{}:{}", &t[..4], &t[4..6], &t[6..11], &t[11..13], &t[13..]);
+        let named = self
+            .name
+            .split('-')
+            .nth(2)
+            .filter(|time| time.len() == 16 && time.is_ascii())
+            .and_then(|t| {
+                let time = format!(
+                    "{}-{}-{}:{}:{}",
+                    &t[..4],
+                    &t[4..6],
+                    &t[6..11],
+                    &t[11..13],
+                    &t[13..]
+                );
                 humantime::parse_rfc3339(&time).ok()
             });
         named.map_or(self.modified, |named| named.min(self.modified))
@@ -38,9 +50,13 @@ impl Entry {
 
 /// Returns the name of the newest scheduled backup among `entries`.
 pub(crate) fn newest(entries: Vec<Entry>) -> Option<String> {
-    let backups =
-        entries.into_iter().filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
-    backups.map(|entry| (entry.created_at(), entry.name)).max().map(|(_, name)| name)
+    let backups = entries
+        .into_iter()
+        .filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
+    backups
+        .map(|entry| (entry.created_at(), entry.name))
+        .max()
+        .map(|(_, name)| name)
 }
 
 /// Lists a local directory.
@@ -57,7 +73,11 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<Entry>> {
             file => file?,
         };
         let name = entry.file_name().to_string_lossy().into_owned();
-        entries.push(Entry { name, modified: file.modified()?, bytes: file.len() });
+        entries.push(Entry {
+            name,
+            modified: file.modified()?,
+            bytes: file.len(),
+        });
     }
     Ok(entries)
 }
@@ -70,7 +90,9 @@ pub fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());
     }
-    newest(list_directory(path)?).map(|name| path.join(name)).ok_or_else(|| io::Error::other(NO_BACKUP))
+    newest(list_directory(path)?)
+        .map(|name| path.join(name))
+        .ok_or_else(|| io::Error::other(NO_BACKUP))
 }
 
 #[cfg(test)]
@@ -85,11 +107,26 @@ mod tests {
             bytes: 1,
         };
         let entries = vec![
-            entry("hearth-aa-20260601T000000Z-n-1.backup", "2026-06-01T00:00:09Z"),
-            entry("hearth-bb-20260101T000000Z-n1.backup", "2026-12-01T00:00:00Z"),
-            entry("hearth-bb-20990101T000000Z-n1.backup", "2026-02-01T00:00:00Z"),
-            entry("hearth-aa-20261101T000000Z-n1.backup.part", "2026-11-01T00:00:00Z"),
+            entry(
+                "hearth-aa-20260601T000000Z-n-1.backup",
+                "2026-06-01T00:00:09Z",
+            ),
+            entry(
+                "hearth-bb-20260101T000000Z-n1.backup",
+                "2026-12-01T00:00:00Z",
+            ),
+            entry(
+                "hearth-bb-20990101T000000Z-n1.backup",
+                "2026-02-01T00:00:00Z",
+            ),
+            entry(
+                "hearth-aa-20261101T000000Z-n1.backup.part",
+                "2026-11-01T00:00:00Z",
+            ),
         ];
-        assert_eq!(newest(entries).unwrap(), "hearth-aa-20260601T000000Z-n-1.backup");
+        assert_eq!(
+            newest(entries).unwrap(),
+            "hearth-aa-20260601T000000Z-n-1.backup"
+        );
     }
 }

@@ -2,7 +2,10 @@
 
 use std::process::ExitCode;
 
-use hearth_cli::commands::{self, ending::ExitReport, output::Output, supervisor, usage};
+use hearth_cli::commands;
+use hearth_cli::commands::exit_report::ExitReport;
+use hearth_cli::commands::output::Output;
+use hearth_cli::commands::{supervisor, usage};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
@@ -15,6 +18,8 @@ async fn main() -> ExitCode {
     };
     let exit_report = ExitReport::new(&cli);
     let mut output = Output::to_stdout(cli.output);
-    let result = commands::run(cli, &mut output).await.and_then(|()| output.finish());
+    let result = commands::run(cli, &mut output)
+        .await
+        .and_then(|()| output.finish());
     exit_report.exit_code(result)
 }

@@ -1,8 +1,9 @@
-//! Checks age lists. They cannot be watched, but they are append-only, so the final list gives the order of all writes.
+//! Checks age lists. They cannot be watched, but they are append-only, so the final list gives the
+//! order of all writes.
 
 use std::collections::BTreeMap;
 
-use super::{Response, Operation, Request, Violation};
+use super::{Operation, Request, Response, Violation};
 
 /// Checks the responses for each list against `lists`, which holds the final contents of all lists.
 pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Violation> {
@@ -15,19 +16,28 @@ pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Vi
     let empty = Vec::new();
     by_list
         .iter()
-        .flat_map(|(list, indexes)| check_list(operations, indexes, lists.get(list).unwrap_or(&empty)))
+        .flat_map(|(list, indexes)| {
+            check_list(operations, indexes, lists.get(list).unwrap_or(&empty))
+        })
         .collect()
 }
 
 fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let mut report = |what: String, operations: Vec<usize>| violations.push(Violation { description: what, operations });
+    let mut report = |what: String, operations: Vec<usize>| {
+        violations.push(Violation {
+            description: what,
+            operations,
+        })
+    };
     let position_in_list = |age: u8| ages.iter().position(|other| *other == age);
     // The revision of each age, if a response reported it.
     let mut revisions: Vec<Option<u64>> = vec![None; ages.len()];
     let mut appended = vec![None; ages.len()];
     for i in indexes {
-        let Request::Append { age, .. } = operations[*i].request else { continue };
+        let Request::Append { age, .. } = operations[*i].request else {
+            continue;
+        };
         let Some(position_in_list) = position_in_list(age) else {
             if matches!(operations[*i].response, Response::Applied { .. }) {
                 report("lost: an acknowledged age is missing".to_owned(), vec![*i]);
@@ -43,30 +53,57 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
     }
     for (number, (age, append)) in ages.iter().zip(&appended).enumerate() {
         if position_in_list(*age) != Some(number) {
-            report(format!("applied twice: age {age} appears more than once"), append.iter().copied().collect());
+            report(
+                format!("applied twice: age {age} appears more than once"),
+                append.iter().copied().collect(),
+            );
         } else if append.is_none() {
-            report(format!("age {age} is present, but was never appended"), Vec::new());
+            report(
+                format!("age {age} is present, but was never appended"),
+                Vec::new(),
+            );
         }
     }
-    let known: Vec<_> =
-        revisions.iter().zip(&appended).filter_map(|(at, append)| Some(((*at)?, (*append)?))).collect();
+    let known: Vec<_> = revisions
+        .iter()
+        .zip(&appended)
+        .filter_map(|(at, append)| Some(((*at)?, (*append)?)))
+        .collect();
     for pair in known.windows(2).filter(|pair| pair[0].0 >= pair[1].0) {
-        report("two ages are not in revision order".to_owned(), vec![pair[0].1, pair[1].1]);
+        report(
+            "two ages are not in revision order".to_owned(),
+            vec![pair[0].1, pair[1].1],
+        );
     }
     for i in indexes {
-        let Response::Listed { at, ages: seen } = &operations[*i].response else { continue };
+        let Response::Listed { at, ages: seen } = &operations[*i].response else {
+            continue;
+        };
         if !ages.starts_with(seen) {
-            report(format!("a read returned {seen:?}, which is not a prefix of {ages:?}"), vec![*i]);
+            report(
+                format!("a read returned {seen:?}, which is not a prefix of {ages:?}"),
+                vec![*i],
+            );
             continue;
         }
         // The read must contain exactly the ages appended up to its revision.
-        let mismatch = revisions.iter().enumerate().find(|(position_in_list, revision)| {
-            revision.is_some_and(|revision| (revision <= *at) != (*position_in_list < seen.len()))
-        });
+        let mismatch = revisions
+            .iter()
+            .enumerate()
+            .find(|(position_in_list, revision)| {
+                revision
+                    .is_some_and(|revision| (revision <= *at) != (*position_in_list < seen.len()))
+            });
         if let Some((position_in_list, _)) = mismatch {
-            let what =
-                format!("a read at revision {at} returned {} ages, which does not match the list at that revision", seen.len());
-            report(what, appended[position_in_list].into_iter().chain([*i]).collect());
+            let what = format!(
+                "a read at revision {at} returned {} ages, which does not match the list at that \
+                 revision",
+                seen.len()
+            );
+            report(
+                what,
+                appended[position_in_list].into_iter().chain([*i]).collect(),
+            );
         }
     }
     violations

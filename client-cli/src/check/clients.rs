@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::streams::parse_number;
-use super::{Response, Key, Operation, Request, ObservedValue};
+use super::{Key, ObservedValue, Operation, Request, Response};
 use crate::client::{Call, Client};
 use crate::connection;
 use crate::endpoint::Endpoint;
@@ -27,7 +27,8 @@ use crate::wire::format_ms;
 
 /// Number of registers in use at a time. It is small so that clients contend for them.
 const REGISTERS: u32 = 8;
-/// Number of operations after which a new set of registers is used. Each key's history must stay short enough to search.
+/// Number of operations after which a new set of registers is used. Each key's history must stay
+/// short enough to search.
 const OPERATIONS_PER_REGISTER_SET: u32 = REGISTERS * 40;
 const COUNTERS: u32 = 16;
 /// Maximum length of a list without duplicate ages.
@@ -44,7 +45,8 @@ pub struct Options {
     pub clients: u32,
     /// Duration of the workload.
     pub duration: Duration,
-    /// The consistency level of reads. Anything weaker than linearizable is expected to fail the check.
+    /// The consistency level of reads. Anything weaker than linearizable is expected to fail the
+    /// check.
     pub consistency: Consistency,
     /// Whether two in five requests go to the compute endpoints (`/cpu` and `/local_program`).
     pub compute: bool,
@@ -69,7 +71,8 @@ struct SharedCounters {
     done: Arc<AtomicU32>,
 }
 
-/// Runs the clients for the configured duration and returns their history. `done` counts completed operations.
+/// Runs the clients for the configured duration and returns their history. `done` counts completed
+/// operations.
 pub async fn run(
     client: &Client,
     endpoints: &[Endpoint],
@@ -77,7 +80,10 @@ pub async fn run(
     started: Instant,
     done: Arc<AtomicU32>,
 ) -> Vec<Operation> {
-    let shared = Arc::new(SharedCounters { done, ..SharedCounters::default() });
+    let shared = Arc::new(SharedCounters {
+        done,
+        ..SharedCounters::default()
+    });
     let mut tasks = JoinSet::new();
     for (number, endpoint) in (0..options.clients).zip(endpoints.iter().cycle()) {
         let worker = Worker {
@@ -96,7 +102,8 @@ pub async fn run(
     }
     let mut history = Vec::new();
     while let Some(result) = tasks.join_next().await {
-        // A client that panicked has already printed its message, and its writes will be reported as unexplained.
+        // A client that panicked has already printed its message, and its writes will be reported
+        // as unexplained.
         history.extend(result.unwrap_or_default());
     }
     history
@@ -133,7 +140,13 @@ impl Worker {
                 self.last_observed.insert(key, *value);
             }
             let is_done = !matches!(response, Response::Rejected | Response::Unknown);
-            self.history.push(Operation { client: self.number, request, response, begin, end });
+            self.history.push(Operation {
+                client: self.number,
+                request,
+                response,
+                begin,
+                end,
+            });
             self.shared.done.fetch_add(1, Ordering::Relaxed);
             if !is_done {
                 sleep(FAILURE_PAUSE).await;
@@ -154,24 +167,37 @@ impl Worker {
         match self.random.random_range(0..100) {
             0..60 => {
                 let uses = next(&self.shared.register_uses);
-                let number = self.random.random_range(0..REGISTERS) + uses / OPERATIONS_PER_REGISTER_SET * REGISTERS;
+                let number = self.random.random_range(0..REGISTERS)
+                    + uses / OPERATIONS_PER_REGISTER_SET * REGISTERS;
                 self.sample_register_request(Key::Register(number))
             }
             60..70 => {
                 let from = self.random.random_range(0..COUNTERS);
                 let to = (from + self.random.random_range(1..COUNTERS)) % COUNTERS;
-                Request::Transfer { from, to, client: self.number, value: self.next_value() }
+                Request::Transfer {
+                    from,
+                    to,
+                    client: self.number,
+                    value: self.next_value(),
+                }
             }
             70..73 => Request::Get(Key::Counter(self.random.random_range(0..COUNTERS))),
             73..77 => {
                 let ttl = Duration::from_millis(self.random.random_range(TTL_MS));
                 let key = Key::Expiring(next(&self.shared.expiring_keys));
-                Request::Put { key, value: self.next_value(), only_if: None, ttl: Some(ttl) }
+                Request::Put {
+                    key,
+                    value: self.next_value(),
+                    only_if: None,
+                    ttl: Some(ttl),
+                }
             }
             77..85 => {
                 // Read one of the most recent keys, some of which have expired.
                 let newest = self.shared.expiring_keys.load(Ordering::Relaxed);
-                Request::Get(Key::Expiring(newest.saturating_sub(self.random.random_range(0..100))))
+                Request::Get(Key::Expiring(
+                    newest.saturating_sub(self.random.random_range(0..100)),
+                ))
             }
             85..95 => {
                 let appended = next(&self.shared.appended);
@@ -189,8 +215,14 @@ impl Worker {
         match self.random.random_range(0..100) {
             0..55 => Request::Get(key),
             55..60 => Request::Delete(key),
-            // The condition holds often enough, since the key has frequently not changed since the last read.
-            _ => Request::Put { key, value: self.next_value(), only_if: observed, ttl: None },
+            // The condition holds often enough, since the key has frequently not changed since the
+            // last read.
+            _ => Request::Put {
+                key,
+                value: self.next_value(),
+                only_if: observed,
+                ttl: None,
+            },
         }
     }
 
@@ -199,27 +231,38 @@ impl Worker {
         self.last_value
     }
 
-    /// Resends an applied write, like a client that lost the response. If it is applied again, the duplicate shows up in the watch events.
+    /// Resends an applied write, like a client that lost the response. If it is applied again, the
+    /// duplicate shows up in the watch events.
     async fn resend(&mut self, request: Request, key: IdempotencyKey) {
         let mut endpoints = self.client.endpoints();
         let index = self.random.random_range(0..endpoints.len());
-        if let (Some(endpoint), Ok(call)) = (endpoints.nth(index), self.build_call(request, Some(key))) {
+        if let (Some(endpoint), Ok(call)) =
+            (endpoints.nth(index), self.build_call(request, Some(key)))
+        {
             drop(self.client.send_to(endpoint, &call).await);
         }
     }
 
     /// Sends a request once or, with an idempotency key, retries it until its outcome is known.
     async fn execute(&mut self, request: Request, key: Option<&IdempotencyKey>) -> Response {
-        let (deadline, mut maybe_applied) = (Instant::now() + self.client.options().request_timeout, false);
+        let (deadline, mut maybe_applied) = (
+            Instant::now() + self.client.options().request_timeout,
+            false,
+        );
         let mut endpoints = self.client.endpoints().cycle();
         let mut endpoint = &self.endpoint;
         loop {
-            let Ok(call) = self.build_call(request, key.cloned()) else { return Response::Unknown };
+            let Ok(call) = self.build_call(request, key.cloned()) else {
+                return Response::Unknown;
+            };
             let result = self.client.send_to(endpoint, &call).await;
-            let response = result.map_or(Response::Unknown, |response| interpret_response(&request, &response));
+            let response = result.map_or(Response::Unknown, |response| {
+                interpret_response(&request, &response)
+            });
             maybe_applied |= response == Response::Unknown;
             match response {
-                // A rejection of this attempt does not rule out that an earlier attempt was applied.
+                // A rejection of this attempt does not rule out that an earlier attempt was
+                // applied.
                 Response::Rejected | Response::Unknown
                     if maybe_applied && key.is_some() && Instant::now() < deadline =>
                 {
@@ -232,14 +275,31 @@ impl Worker {
         }
     }
 
-    fn build_call(&self, request: Request, idempotency_key: Option<IdempotencyKey>) -> Result<Call, Error> {
+    fn build_call(
+        &self,
+        request: Request,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<Call, Error> {
         let named = |key: Key| format!("{}{key}", self.options.prefix);
         let path = |key: Key| resource_path("/v1/kv", "key", &named(key));
         let list = |list| list_name(&self.options.prefix, list);
         let write = |method, path| Call::write(method, path, idempotency_key.as_ref());
-        let read_call = |path| Call::get(RequestKind::Read, self.options.consistency.add_to_query(Query::new(path)).finish());
+        let read_call = |path| {
+            Call::get(
+                RequestKind::Read,
+                self.options
+                    .consistency
+                    .add_to_query(Query::new(path))
+                    .finish(),
+            )
+        };
         Ok(match request {
-            Request::Put { key, value, only_if, ttl } => {
+            Request::Put {
+                key,
+                value,
+                only_if,
+                ttl,
+            } => {
                 let query = Query::new(path(key)?);
                 let query = match ttl {
                     Some(ttl) => query.with("ttl", &format_ms(ttl)),
@@ -250,23 +310,35 @@ impl Worker {
                 match only_if {
                     None => call,
                     Some(None) => call.header(IF_NONE_MATCH, "*")?,
-                    Some(Some((revision, _))) => call.header(IF_MATCH, &format!("\"{revision}\""))?,
+                    Some(Some((revision, _))) => {
+                        call.header(IF_MATCH, &format!("\"{revision}\""))?
+                    }
                 }
             }
             Request::Delete(key) => write(Method::DELETE, path(key)?),
             Request::Get(key) => read_call(path(key)?),
-            Request::Transfer { from, to, client, value } => {
+            Request::Transfer {
+                from,
+                to,
+                client,
+                value,
+            } => {
                 let txn = Txn::new()
                     .then(Op::add(named(Key::Counter(from)), -1))
                     .then(Op::add(named(Key::Counter(to)), 1))
                     .then(Op::put(named(Key::Marker(client)), value.to_string()));
                 write(Method::POST, "/v1/txn".to_owned()).json(&txn)?
             }
-            Request::Append { list: list_number, age } => {
+            Request::Append {
+                list: list_number,
+                age,
+            } => {
                 let body = serde_json::json!({"name": list(list_number), "age": age});
                 write(Method::PUT, "/age".to_owned()).json(&body)?
             }
-            Request::Ages(list_number) => read_call(resource_path("/age", "name", &list(list_number))?),
+            Request::Ages(list_number) => {
+                read_call(resource_path("/age", "name", &list(list_number))?)
+            }
             Request::Sum => Call::get(RequestKind::Compute, "/cpu"),
             Request::Program => Call::get(RequestKind::Write, "/local_program"),
         })
@@ -276,24 +348,39 @@ impl Worker {
 /// Interprets the HTTP response to `request`.
 fn interpret_response(request: &Request, response: &connection::HttpResponse) -> Response {
     if let (200, Request::Sum | Request::Program) = (response.status.as_u16(), request) {
-        return response.json().map_or(Response::Unknown, Response::Computed);
+        return response
+            .json()
+            .map_or(Response::Unknown, Response::Computed);
     }
     // A response without a revision cannot be checked, so it counts as a failure.
-    let Some(at) = store_revision(&response.headers) else { return interpret_failure(response) };
+    let Some(at) = store_revision(&response.headers) else {
+        return interpret_failure(response);
+    };
     let etag = || response.header(&ETAG).trim_matches('"').parse().ok();
     match (response.status.as_u16(), request) {
         (200, Request::Get(_)) => {
             let found = etag().zip(parse_number(&response.body));
-            found.map_or(Response::Unknown, |value| Response::Found { at, value: Some(value) })
+            found.map_or(Response::Unknown, |value| Response::Found {
+                at,
+                value: Some(value),
+            })
         }
         (404, Request::Get(_)) => Response::Found { at, value: None },
-        (200, Request::Ages(_)) => match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
-            Ok(ages) => Response::Listed { at, ages: ages.into_iter().map(|(_, age)| age).collect() },
-            Err(_) => Response::Unknown,
-        },
+        (200, Request::Ages(_)) => {
+            match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
+                Ok(ages) => Response::Listed {
+                    at,
+                    ages: ages.into_iter().map(|(_, age)| age).collect(),
+                },
+                Err(_) => Response::Unknown,
+            }
+        }
         (200 | 201 | 204, _) => Response::Applied { at },
         (404, Request::Delete(_)) => Response::ConditionFailed { at, current: None },
-        (412, _) => Response::ConditionFailed { at, current: etag() },
+        (412, _) => Response::ConditionFailed {
+            at,
+            current: etag(),
+        },
         _ => interpret_failure(response),
     }
 }

@@ -1,10 +1,19 @@
 //! Recorded client histories and the consistency checkers behind `hearth check`.
 //!
-//! **Approach.** Every response carries a revision: that of the log entry for a write, and that of the observed state for a read. There is therefore no need to search for a linearization. The log defines the order, and every response must be consistent with it. Watch streams report what each revision changed. [`replay`] rebuilds the state at each revision and checks every response against it. [`order`] checks revisions against real time: an operation that starts after another has finished must be ordered after it. etcd's robustness tests use the same approach (`tests/robustness/model/replay.go`).
+//! **Approach.** Every response carries a revision: that of the log entry for a write, and that of
+//! the observed state for a read. There is therefore no need to search for a linearization. The log
+//! defines the order, and every response must be consistent with it. Watch streams report what each
+//! revision changed. [`replay`] rebuilds the state at each revision and checks every response
+//! against it. [`order`] checks revisions against real time: an operation that starts after another
+//! has finished must be ordered after it. etcd's robustness tests use the same approach
+//! (`tests/robustness/model/replay.go`).
 //!
-//! [`search`] is a second checker that ignores revisions. It searches for a linearization of a short single-key history (Wing and Gong 1993, with the memoization of Lowe 2017). Both checkers must agree.
+//! [`search`] is a second checker that ignores revisions. It searches for a linearization of a
+//! short single-key history (Wing and Gong 1993, with the memoization of Lowe 2017). Both checkers
+//! must agree.
 //!
-//! **Indeterminate writes.** A write without a response may have been applied, at most once, at any time after it was sent. A write rejected with `not_applied` was not applied.
+//! **Indeterminate writes.** A write without a response may have been applied, at most once, at any
+//! time after it was sent. A write rejected with `not_applied` was not applied.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -204,7 +213,10 @@ impl Operation {
 impl Request {
     /// Returns whether the request modifies the store when applied.
     pub fn is_write(&self) -> bool {
-        !matches!(self, Self::Get(_) | Self::Ages(_) | Self::Sum | Self::Program)
+        !matches!(
+            self,
+            Self::Get(_) | Self::Ages(_) | Self::Sum | Self::Program
+        )
     }
 
     /// Returns the unique value written by this request, if any.
@@ -226,7 +238,11 @@ impl Request {
     /// Returns the human-readable category of the request.
     pub fn category(&self) -> &'static str {
         match self {
-            Self::Put { key: Key::Expiring(_), .. } | Self::Get(Key::Expiring(_)) => "times to live",
+            Self::Put {
+                key: Key::Expiring(_),
+                ..
+            }
+            | Self::Get(Key::Expiring(_)) => "times to live",
             Self::Put { .. } | Self::Delete(_) | Self::Get(_) => "keys",
             Self::Transfer { .. } => "transactions",
             Self::Append { .. } | Self::Ages(_) => "ages",
@@ -236,8 +252,13 @@ impl Request {
     }
 }
 
-/// Runs the checkers on a history and returns all violations. `changes` comes from a single watch stream, and `lists` holds the final age lists.
-pub fn check_history(operations: &[Operation], changes: &[Change], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Violation> {
+/// Runs the checkers on a history and returns all violations. `changes` comes from a single watch
+/// stream, and `lists` holds the final age lists.
+pub fn check_history(
+    operations: &[Operation],
+    changes: &[Change],
+    lists: &BTreeMap<u32, Vec<u8>>,
+) -> Vec<Violation> {
     let (mut violations, applied) = replay::check(operations, changes);
     violations.extend(ages::check(operations, lists));
     violations.extend(order::check(operations, &applied));

@@ -1,16 +1,29 @@
-//! Checks real-time order: an operation that starts after another has finished must be ordered after it.
+//! Checks real-time order: an operation that starts after another has finished must be ordered
+//! after it.
 
 use std::collections::BTreeMap;
 
 use super::{Operation, Violation};
 
-/// Checks the revisions of operations against real time. `applied` holds the revisions of writes that got no response but appeared in a watch stream.
+/// Checks the revisions of operations against real time. `applied` holds the revisions of writes
+/// that got no response but appeared in a watch stream.
 ///
-/// A write has its own revision, which must be higher than every revision observed before the write was sent. A read must observe at least those revisions. If this holds for all operations, revision order is a valid linearization, with each read placed directly after the write that has the same revision.
+/// A write has its own revision, which must be higher than every revision observed before the write
+/// was sent. A read must observe at least those revisions. If this holds for all operations,
+/// revision order is a valid linearization, with each read placed directly after the write that has
+/// the same revision.
 pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Violation> {
-    let at = |i: usize| operations[i].revision().or_else(|| applied.get(&i).copied());
+    let at = |i: usize| {
+        operations[i]
+            .revision()
+            .or_else(|| applied.get(&i).copied())
+    };
     let mut by_start: Vec<usize> = (0..operations.len()).filter(|i| at(*i).is_some()).collect();
-    let mut by_end: Vec<usize> = by_start.iter().copied().filter(|i| operations[*i].revision().is_some()).collect();
+    let mut by_end: Vec<usize> = by_start
+        .iter()
+        .copied()
+        .filter(|i| operations[*i].revision().is_some())
+        .collect();
     by_start.sort_unstable_by_key(|i| operations[*i].begin);
     by_end.sort_unstable_by_key(|i| operations[*i].end);
     let (mut by_end, mut violations) = (by_end.into_iter().peekable(), Vec::new());
@@ -18,17 +31,28 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
     let mut highest: Option<(u64, usize)> = None;
     for i in by_start {
         let operation = &operations[i];
-        while let Some(before) = by_end.next_if(|before| operations[*before].end < operation.begin) {
+        while let Some(before) = by_end.next_if(|before| operations[*before].end < operation.begin)
+        {
             highest = highest.max(at(before).map(|at| (at, before)));
         }
-        let (Some((seen, before)), Some(at)) = (highest, at(i)) else { continue };
+        let (Some((seen, before)), Some(at)) = (highest, at(i)) else {
+            continue;
+        };
         let is_write = operation.request.is_write();
         if at < seen || is_write && at == seen {
             let description = match is_write {
-                true => format!("a write got revision {at} after revision {seen} had already been returned"),
-                false => format!("stale: a read saw revision {at} after revision {seen} had already been returned"),
+                true => format!(
+                    "a write got revision {at} after revision {seen} had already been returned"
+                ),
+                false => format!(
+                    "stale: a read saw revision {at} after revision {seen} had already been \
+                     returned"
+                ),
             };
-            violations.push(Violation { description, operations: vec![before, i] });
+            violations.push(Violation {
+                description,
+                operations: vec![before, i],
+            });
         }
     }
     violations

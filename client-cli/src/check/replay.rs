@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use super::{Response, Change, Key, Operation, Request, Violation};
+use super::{Change, Key, Operation, Request, Response, Violation};
 
 /// The revision and value of every key at one revision.
 type State = HashMap<Key, (u64, i64)>;
@@ -11,13 +11,20 @@ type State = HashMap<Key, (u64, i64)>;
 /// A key and its new value.
 type Effect = (Key, Option<i64>);
 
-/// Checks the responses to key operations and transactions against `changes`, which must be complete and in log order. Returns the violations, and the revisions of writes that were applied but got no response.
-pub fn check(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>, BTreeMap<usize, u64>) {
+/// Checks the responses to key operations and transactions against `changes`, which must be
+/// complete and in log order. Returns the violations, and the revisions of writes that were applied
+/// but got no response.
+pub fn check(
+    operations: &[Operation],
+    changes: &[Change],
+) -> (Vec<Violation>, BTreeMap<usize, u64>) {
     let mut replay = Replay::new(operations);
     let mut groups = changes.chunk_by(|a, b| a.revision == b.revision).peekable();
     for (at, is_read, i) in lookups(operations) {
-        // A write observes the state before its revision. A read observes the state including its revision.
-        let is_before = |group: &&[Change]| group[0].revision < at || is_read && group[0].revision == at;
+        // A write observes the state before its revision. A read observes the state including its
+        // revision.
+        let is_before =
+            |group: &&[Change]| group[0].revision < at || is_read && group[0].revision == at;
         while let Some(group) = groups.next_if(is_before) {
             replay.apply(group, None);
         }
@@ -31,15 +38,22 @@ pub fn check(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>, B
             (Response::Applied { .. }, None) if replay.effects(i).is_empty() => {}
             (Response::Applied { .. }, None) => {
                 replay.report(
-                    format!("lost: a write was acknowledged at revision {at}, but that revision has no changes"),
+                    format!(
+                        "lost: a write was acknowledged at revision {at}, but that revision has \
+                         no changes"
+                    ),
                     vec![i],
                 );
             }
             (_, group) => {
                 replay.check_observation(i);
                 if let Some(group) = group {
-                    replay
-                        .report(format!("a write was reported as a no-op, but its revision {at} has changes"), vec![i]);
+                    replay.report(
+                        format!(
+                            "a write was reported as a no-op, but its revision {at} has changes"
+                        ),
+                        vec![i],
+                    );
                     replay.apply(group, None);
                 }
             }
@@ -49,14 +63,22 @@ pub fn check(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>, B
     (replay.violations, replay.applied)
 }
 
-/// Returns the key operations with a known revision, sorted by revision. Reads sort after the write with the same revision.
+/// Returns the key operations with a known revision, sorted by revision. Reads sort after the write
+/// with the same revision.
 fn lookups(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     // Age list operations also have a revision, but do not touch keys.
-    let on_keys =
-        |operation: &Operation| !matches!(operation.request, Request::Append { .. } | Request::Ages(_));
-    let all = operations.iter().enumerate().filter(|(_, operation)| on_keys(operation));
-    let mut lookups: Vec<_> =
-        all.filter_map(|(i, operation)| Some((operation.revision()?, !operation.request.is_write(), i))).collect();
+    let on_keys = |operation: &Operation| {
+        !matches!(operation.request, Request::Append { .. } | Request::Ages(_))
+    };
+    let all = operations
+        .iter()
+        .enumerate()
+        .filter(|(_, operation)| on_keys(operation));
+    let mut lookups: Vec<_> = all
+        .filter_map(|(i, operation)| {
+            Some((operation.revision()?, !operation.request.is_write(), i))
+        })
+        .collect();
     lookups.sort_unstable();
     lookups
 }
@@ -91,14 +113,26 @@ impl<'a> Replay<'a> {
         }
         let (state, ttls, applied, violations) =
             (State::new(), HashMap::new(), BTreeMap::new(), Vec::new());
-        Self { operations, by_value, deletions, state, ttls, applied, violations }
+        Self {
+            operations,
+            by_value,
+            deletions,
+            state,
+            ttls,
+            applied,
+            violations,
+        }
     }
 
     fn report(&mut self, description: String, operations: Vec<usize>) {
-        self.violations.push(Violation { description, operations });
+        self.violations.push(Violation {
+            description,
+            operations,
+        });
     }
 
-    /// Applies the changes of one revision. `known` is the operation whose response reported this revision, if any.
+    /// Applies the changes of one revision. `known` is the operation whose response reported this
+    /// revision, if any.
     fn apply(&mut self, group: &[Change], known: Option<usize>) {
         let revision = group[0].revision;
         if group.iter().all(|change| change.is_expiry) {
@@ -108,7 +142,10 @@ impl<'a> Replay<'a> {
                 Some(i) => self.check_write(group, i, known.is_some()),
                 None => {
                     self.report(
-                        format!("revision {revision} changed {}, but no client requested that change", group[0].key),
+                        format!(
+                            "revision {revision} changed {}, but no client requested that change",
+                            group[0].key
+                        ),
                         vec![],
                     );
                 }
@@ -125,7 +162,9 @@ impl<'a> Replay<'a> {
     /// Finds the operation responsible for changes that no response accounts for.
     fn find_writer(&mut self, group: &[Change]) -> Option<usize> {
         // Counter values are not unique to an operation.
-        let mut unique = group.iter().filter(|change| !matches!(change.key, Key::Counter(_)));
+        let mut unique = group
+            .iter()
+            .filter(|change| !matches!(change.key, Key::Counter(_)));
         let by_value = unique.find_map(|change| self.by_value.get(&change.value?).copied());
         by_value.or_else(|| self.deletions.get_mut(&group[0].key)?.pop_front())
     }
@@ -136,16 +175,28 @@ impl<'a> Replay<'a> {
         match (&operation.response, is_known) {
             (Response::Unknown, _) => {
                 if let Some(first) = self.applied.insert(i, revision) {
-                    self.report(format!("applied twice: at revisions {first} and {revision}"), vec![i]);
+                    self.report(
+                        format!("applied twice: at revisions {first} and {revision}"),
+                        vec![i],
+                    );
                 }
             }
             (Response::Applied { .. }, true) => {}
             (Response::Applied { at }, false) => {
-                self.report(format!("applied twice: at revisions {at} and {revision}"), vec![i]);
+                self.report(
+                    format!("applied twice: at revisions {at} and {revision}"),
+                    vec![i],
+                );
             }
-            _ => self.report(format!("a rejected write was applied at revision {revision}"), vec![i]),
+            _ => self.report(
+                format!("a rejected write was applied at revision {revision}"),
+                vec![i],
+            ),
         }
-        if let Request::Put { key, ttl, only_if, .. } = operation.request {
+        if let Request::Put {
+            key, ttl, only_if, ..
+        } = operation.request
+        {
             if only_if.is_some_and(|expected| expected != self.state.get(&key).copied()) {
                 self.report(
                     format!("applied at revision {revision} although its condition did not hold"),
@@ -162,7 +213,9 @@ impl<'a> Replay<'a> {
         expected.sort_unstable();
         actual.sort_unstable();
         if expected != actual {
-            let description = format!("revision {revision} changed {actual:?}, but should have changed {expected:?}");
+            let description = format!(
+                "revision {revision} changed {actual:?}, but should have changed {expected:?}"
+            );
             self.report(description, vec![i]);
         }
     }
@@ -171,13 +224,25 @@ impl<'a> Replay<'a> {
     fn effects(&self, i: usize) -> Vec<Effect> {
         let sum = |counter: u32, by: i64| {
             let key = Key::Counter(counter);
-            (key, Some(self.state.get(&key).map_or(0, |(_, value)| *value) + by))
+            (
+                key,
+                Some(self.state.get(&key).map_or(0, |(_, value)| *value) + by),
+            )
         };
         match self.operations[i].request {
             Request::Put { key, value, .. } => vec![(key, Some(value))],
             Request::Delete(key) if self.state.contains_key(&key) => vec![(key, None)],
-            Request::Transfer { from, to, client, value } => {
-                vec![sum(from, -1), sum(to, 1), (Key::Marker(client), Some(value))]
+            Request::Transfer {
+                from,
+                to,
+                client,
+                value,
+            } => {
+                vec![
+                    sum(from, -1),
+                    sum(to, 1),
+                    (Key::Marker(client), Some(value)),
+                ]
             }
             _ => Vec::new(),
         }
@@ -194,7 +259,10 @@ impl<'a> Replay<'a> {
                 );
             }
             Some(_) => {}
-            None => self.report(format!("{} expired although it had no TTL", change.key), vec![]),
+            None => self.report(
+                format!("{} expired although it had no TTL", change.key),
+                vec![],
+            ),
         }
     }
 
@@ -204,33 +272,49 @@ impl<'a> Replay<'a> {
         let violation = match (&operation.request, &operation.response) {
             (Request::Get(key), Response::Found { value, .. }) => {
                 let stored = self.state.get(key).copied();
-                (stored != *value)
-                    .then(|| format!("a read returned {value:?}, but the key held {stored:?} (revision, value)"))
+                (stored != *value).then(|| {
+                    format!(
+                        "a read returned {value:?}, but the key held {stored:?} (revision, value)"
+                    )
+                })
             }
             (Request::Put { key, only_if, .. }, Response::ConditionFailed { current, .. }) => {
                 let stored = self.state.get(key).copied();
-                let is_valid = stored.map(|(revision, _)| revision) == *current && *only_if != Some(stored);
-                (!is_valid).then(|| format!("a write was rejected with current revision {current:?}, but the key held {stored:?}"))
+                let is_valid =
+                    stored.map(|(revision, _)| revision) == *current && *only_if != Some(stored);
+                (!is_valid).then(|| {
+                    format!(
+                        "a write was rejected with current revision {current:?}, but the key held \
+                         {stored:?}"
+                    )
+                })
             }
             (Request::Delete(key), Response::ConditionFailed { .. }) => {
                 let stored = self.state.get(key);
-                stored.map(|stored| format!("a delete found no key, but the key held {stored:?} (revision, value)"))
+                stored.map(|stored| {
+                    format!("a delete found no key, but the key held {stored:?} (revision, value)")
+                })
             }
             _ => None,
         };
         if let Some(description) = violation {
             // Include the writers of the observed value and of the expected value.
-            let value = |value: Option<i64>| value.and_then(|value| self.by_value.get(&value).copied());
+            let value =
+                |value: Option<i64>| value.and_then(|value| self.by_value.get(&value).copied());
             let found = match operation.response {
                 Response::Found { value, .. } => value.map(|(_, value)| value),
                 _ => None,
             };
             let stored = match operation.request {
-                Request::Get(key) | Request::Delete(key) | Request::Put { key, .. } => self.state.get(&key),
+                Request::Get(key) | Request::Delete(key) | Request::Put { key, .. } => {
+                    self.state.get(&key)
+                }
                 _ => None,
             };
-            let mut involved: Vec<usize> =
-                [value(found), value(stored.map(|(_, value)| *value))].into_iter().flatten().collect();
+            let mut involved: Vec<usize> = [value(found), value(stored.map(|(_, value)| *value))]
+                .into_iter()
+                .flatten()
+                .collect();
             involved.push(i);
             involved.dedup();
             self.report(description, involved);

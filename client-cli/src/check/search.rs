@@ -1,11 +1,13 @@
 //! A linearizability checker for a single key that does not rely on revisions.
 //!
-//! Implements the search by Wing and Gong (Testing and Verifying Concurrent Objects, 1993) with Lowe's memoization (Testing for Linearizability, 2017). Each visited state, a set of linearized operations and the resulting value, is explored only once.
+//! Implements the search by Wing and Gong (Testing and Verifying Concurrent Objects, 1993) with
+//! Lowe's memoization (Testing for Linearizability, 2017). Each visited state, a set of linearized
+//! operations and the resulting value, is explored only once.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::{Response, Operation, Request, ObservedValue};
+use super::{ObservedValue, Operation, Request, Response};
 
 /// Maximum number of operations on one key. Each takes one bit in a `u128`.
 pub const OPERATIONS_MAX: usize = 128;
@@ -43,7 +45,8 @@ enum Action {
     ReadOther(Option<i64>),
 }
 
-/// Checks whether `operations` are linearizable. They must be the complete history of a key that did not exist initially.
+/// Checks whether `operations` are linearizable. They must be the complete history of a key that
+/// did not exist initially.
 pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
     let mut steps: Vec<Step> = operations.filter_map(step).collect();
     if steps.len() > OPERATIONS_MAX {
@@ -59,9 +62,17 @@ pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
         if visited.len() > TRIES_MAX {
             return Outcome::Undecided;
         }
-        let remaining = || steps.iter().enumerate().filter(|(i, _)| done & (1 << i) == 0);
+        let remaining = || {
+            steps
+                .iter()
+                .enumerate()
+                .filter(|(i, _)| done & (1 << i) == 0)
+        };
         // An operation cannot be ordered before one that finished before it started.
-        let first_end = remaining().filter_map(|(_, step)| step.end).min().unwrap_or(Duration::MAX);
+        let first_end = remaining()
+            .filter_map(|(_, step)| step.end)
+            .min()
+            .unwrap_or(Duration::MAX);
         for (i, step) in remaining().take_while(|(_, step)| step.begin <= first_end) {
             if let Some(next) = step.action.apply(value) {
                 let next = (done | 1 << i, next);
@@ -76,13 +87,18 @@ pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
 
 /// Shrinks the non-linearizable history given by `indices` to a minimal non-linearizable subset.
 ///
-/// Removing a read from a linearizable history keeps it linearizable. The same holds for a write whose value is never observed, provided that the history has no failed conditional writes.
+/// Removing a read from a linearizable history keeps it linearizable. The same holds for a write
+/// whose value is never observed, provided that the history has no failed conditional writes.
 pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize> {
     for writes in [false, true] {
         for position in (0..indices.len()).rev() {
             let candidate = indices[position];
             let action_of = |i: usize| step(&operations[i]).map(|step| step.action);
-            if matches!(action_of(candidate), Some(Action::Write(_) | Action::WriteIf(..))) != writes {
+            if matches!(
+                action_of(candidate),
+                Some(Action::Write(_) | Action::WriteIf(..))
+            ) != writes
+            {
                 continue;
             }
             let value = operations[candidate].request.value();
@@ -104,7 +120,8 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
 }
 
 fn bits(set: impl Iterator<Item = bool>) -> u128 {
-    set.enumerate().fold(0, |bits, (i, is_set)| bits | u128::from(is_set) << i)
+    set.enumerate()
+        .fold(0, |bits, (i, is_set)| bits | u128::from(is_set) << i)
 }
 
 /// Converts an operation to a step. Returns `None` if the operation carries no information.
@@ -114,19 +131,37 @@ fn step(operation: &Operation) -> Option<Step> {
     let action = match (operation.request, &operation.response) {
         (_, Response::Rejected) | (Request::Get(_), Response::Unknown) => return None,
         (Request::Get(_), Response::Found { value, .. }) => Action::Read(value_of(*value)),
-        (Request::Put { only_if: Some(seen), .. }, Response::ConditionFailed { .. }) => Action::ReadOther(value_of(seen)),
-        (Request::Put { only_if: Some(seen), value, .. }, _) => Action::WriteIf(value_of(seen), value),
+        (
+            Request::Put {
+                only_if: Some(seen),
+                ..
+            },
+            Response::ConditionFailed { .. },
+        ) => Action::ReadOther(value_of(seen)),
+        (
+            Request::Put {
+                only_if: Some(seen),
+                value,
+                ..
+            },
+            _,
+        ) => Action::WriteIf(value_of(seen), value),
         (Request::Put { value, .. }, _) => Action::Write(Some(value)),
         (Request::Delete(_), Response::ConditionFailed { .. }) => Action::Read(None),
         (Request::Delete(_), Response::Applied { .. }) => Action::Write(None),
         (Request::Delete(_), Response::Unknown) => Action::Write(None),
         _ => return None,
     };
-    Some(Step { begin: operation.begin, end: is_known.then_some(operation.end), action })
+    Some(Step {
+        begin: operation.begin,
+        end: is_known.then_some(operation.end),
+        action,
+    })
 }
 
 impl Action {
-    /// Returns the value after this action, or `None` if the action is impossible when the key holds `value`.
+    /// Returns the value after this action, or `None` if the action is impossible when the key
+    /// holds `value`.
     fn apply(self, value: Option<i64>) -> Option<Option<i64>> {
         match self {
             Self::Write(new) => Some(new),

@@ -6,11 +6,13 @@ use hyper::header::HeaderValue;
 
 use super::Client;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Outcome, EndpointFailure};
+use crate::error::{EndpointFailure, Error, Outcome};
 use crate::kv::{Consistency, Delete, Put, PutResult};
-use crate::membership::{MembershipChange, ChangeMode};
+use crate::membership::{ChangeMode, MembershipChange};
+use crate::mock_server::{
+    MockServer, Reply, closed_endpoint, json, problem, problem_with_retry_after, text_reply,
+};
 use crate::options::{Options, Token};
-use crate::responder::{Reply, MockServer, text_reply, closed_endpoint, json, problem, problem_with_retry_after};
 
 const WRITTEN: &str = r#"{"key":"k","revision":7,"created":true}"#;
 
@@ -19,8 +21,18 @@ fn client(endpoints: &[&Endpoint]) -> Client {
 }
 
 fn client_with_timeout(endpoints: &[&Endpoint], request_timeout: Duration) -> Client {
-    let endpoints = endpoints.iter().map(|endpoint| (*endpoint).clone()).collect();
-    Client::new(endpoints, Options { request_timeout, ..Options::default() }).unwrap()
+    let endpoints = endpoints
+        .iter()
+        .map(|endpoint| (*endpoint).clone())
+        .collect();
+    Client::new(
+        endpoints,
+        Options {
+            request_timeout,
+            ..Options::default()
+        },
+    )
+    .unwrap()
 }
 
 #[tokio::test]
@@ -30,19 +42,35 @@ async fn connections_are_reused() {
     for expected in 1..=3 {
         assert_eq!(client.cpu().await.unwrap(), expected);
     }
-    assert!(server.requests().iter().all(|request| request.connection == 0), "{:?}", server.requests());
+    assert!(
+        server
+            .requests()
+            .iter()
+            .all(|request| request.connection == 0),
+        "{:?}",
+        server.requests()
+    );
 }
 
 #[tokio::test]
 async fn reconnects_after_server_closes_connection() {
-    let close =
-        |body: &str| Reply::Response("200 OK", vec!["Connection: close".into()], body.as_bytes().to_vec());
+    let close = |body: &str| {
+        Reply::Response(
+            "200 OK",
+            vec!["Connection: close".into()],
+            body.as_bytes().to_vec(),
+        )
+    };
     let server = MockServer::start(vec![close(WRITTEN), close(WRITTEN), json(WRITTEN)]).await;
     let client = server.client();
     for _ in 0..3 {
         client.kv_put("k", "v", &Put::default()).await.unwrap();
     }
-    let connections: Vec<usize> = server.requests().iter().map(|request| request.connection).collect();
+    let connections: Vec<usize> = server
+        .requests()
+        .iter()
+        .map(|request| request.connection)
+        .collect();
     assert_eq!(connections, [0, 1, 2]);
 }
 
@@ -53,9 +81,19 @@ async fn fails_over_and_prefers_working_endpoint() {
     let client = client(&[&down, &up.endpoint]);
     assert_eq!(
         client.kv_put("k", "v", &Put::default()).await.unwrap(),
-        PutResult { revision: 7, created: true, replayed: false }
+        PutResult {
+            revision: 7,
+            created: true,
+            replayed: false
+        }
     );
-    assert_eq!(client.shared.preferred.load(std::sync::atomic::Ordering::Relaxed), 1);
+    assert_eq!(
+        client
+            .shared
+            .preferred
+            .load(std::sync::atomic::Ordering::Relaxed),
+        1
+    );
     assert_eq!(client.cpu().await.unwrap(), 5);
     assert_eq!(up.lines(), ["PUT /v1/kv/k", "GET /cpu"]);
 }
@@ -63,10 +101,18 @@ async fn fails_over_and_prefers_working_endpoint() {
 #[tokio::test]
 async fn error_lists_all_unreachable_endpoints() {
     let (first, second) = (closed_endpoint().await, closed_endpoint().await);
-    let error = client(&[&first, &second]).kv_put("k", "v", &Put::default()).await.unwrap_err();
+    let error = client(&[&first, &second])
+        .kv_put("k", "v", &Put::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let Error::Unreachable { tried } = error else { panic!("{error:?}") };
-    let refused = |endpoint| EndpointFailure { endpoint, reason: "connection refused".into() };
+    let Error::Unreachable { tried } = error else {
+        panic!("{error:?}")
+    };
+    let refused = |endpoint| EndpointFailure {
+        endpoint,
+        reason: "connection refused".into(),
+    };
     assert_eq!(tried, [refused(first), refused(second)]);
 }
 
@@ -77,7 +123,9 @@ async fn write_is_not_retried_after_connection_loss() {
     let client = client(&[&failing.endpoint, &other.endpoint]);
     let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    assert!(matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint));
+    assert!(
+        matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
+    );
     assert_eq!((failing.lines().len(), other.lines().len()), (1, 0));
 }
 
@@ -95,7 +143,10 @@ async fn write_is_not_retried_after_reused_connection_fails() {
 async fn timed_out_write_has_unknown_outcome() {
     let hanging = MockServer::start(vec![Reply::Hang]).await;
     let other = MockServer::start(vec![json(WRITTEN)]).await;
-    let client = client_with_timeout(&[&hanging.endpoint, &other.endpoint], Duration::from_millis(200));
+    let client = client_with_timeout(
+        &[&hanging.endpoint, &other.endpoint],
+        Duration::from_millis(200),
+    );
     let error = client.kv_delete("k", &Delete::default()).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(other.lines().len(), 0);
@@ -108,15 +159,21 @@ async fn write_is_retried_only_if_not_applied() {
         ("503 Service Unavailable", false, "not_applied", false),
         ("504 Gateway Timeout", true, "unknown", false),
     ] {
-        let rejecting = MockServer::start(vec![problem(status, "some_code", retryable, outcome)]).await;
+        let rejecting =
+            MockServer::start(vec![problem(status, "some_code", retryable, outcome)]).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
         let client = client(&[&rejecting.endpoint, &other.endpoint]);
         let result = client.kv_put("k", "v", &Put::default()).await;
         assert_eq!(result.is_ok(), is_retried, "{status} {retryable} {outcome}");
         assert_eq!(other.lines().len(), usize::from(is_retried));
         if let Err(error) = result {
-            let Error::Api(problem) = error else { panic!("{error:?}") };
-            assert_eq!((problem.code.as_str(), problem.request_id.as_str()), ("some_code", "r1"));
+            let Error::Api(problem) = error else {
+                panic!("{error:?}")
+            };
+            assert_eq!(
+                (problem.code.as_str(), problem.request_id.as_str()),
+                ("some_code", "r1")
+            );
         }
     }
 }
@@ -130,7 +187,10 @@ async fn membership_change_rejected_by_leader_is_not_retried() {
         let frozen = MockServer::start(vec![Reply::Hang]).await;
         let client = client(&[&leader.endpoint, &frozen.endpoint]);
         let change = MembershipChange::Transfer(Some("n2".to_owned()));
-        let error = client.change_members(&change, step, None).await.unwrap_err();
+        let error = client
+            .change_members(&change, step, None)
+            .await
+            .unwrap_err();
         assert!(error.has_code("member_unreachable"), "{error:?}");
         assert_eq!((leader.lines().len(), frozen.lines().len()), (1, 0));
     }
@@ -153,8 +213,17 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
     for reply in [Reply::Close, Reply::Hang, busy()] {
         let failing = MockServer::start(vec![reply]).await;
         let other = MockServer::start(vec![json("[]")]).await;
-        let client = client_with_timeout(&[&failing.endpoint, &other.endpoint], Duration::from_secs(1));
-        assert_eq!(client.age_get("n", Consistency::Linearizable).await.unwrap(), []);
+        let client = client_with_timeout(
+            &[&failing.endpoint, &other.endpoint],
+            Duration::from_secs(1),
+        );
+        assert_eq!(
+            client
+                .age_get("n", Consistency::Linearizable)
+                .await
+                .unwrap(),
+            []
+        );
         assert_eq!((failing.lines().len(), other.lines().len()), (1, 1));
     }
 }
@@ -164,15 +233,25 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
 async fn only_unresponsive_node_is_abandoned_early() {
     let alive = || text_reply("200 OK", "text/plain", "ok");
     let cases = [
-        (vec![Reply::Hang, Reply::Hang], &["PUT /v1/kv/k", "GET /livez"][..]),
+        (
+            vec![Reply::Hang, Reply::Hang],
+            &["PUT /v1/kv/k", "GET /livez"][..],
+        ),
         // The node is probed repeatedly until its share of the timeout is used up.
-        (vec![Reply::Hang, alive(), alive()], &["PUT /v1/kv/k", "GET /livez", "GET /livez"]),
+        (
+            vec![Reply::Hang, alive(), alive()],
+            &["PUT /v1/kv/k", "GET /livez", "GET /livez"],
+        ),
     ];
     for (replies, expected) in cases {
         let silent = MockServer::start(replies).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
-        let client = client_with_timeout(&[&silent.endpoint, &other.endpoint], Duration::from_secs(5));
-        let put = Put { idempotency_key: Some("once".parse().unwrap()), ..Put::default() };
+        let client =
+            client_with_timeout(&[&silent.endpoint, &other.endpoint], Duration::from_secs(5));
+        let put = Put {
+            idempotency_key: Some("once".parse().unwrap()),
+            ..Put::default()
+        };
         client.kv_put("k", "v", &put).await.unwrap();
         assert_eq!(silent.lines(), expected);
         assert_eq!(other.lines(), ["PUT /v1/kv/k"]);
@@ -181,29 +260,54 @@ async fn only_unresponsive_node_is_abandoned_early() {
 
 #[tokio::test]
 async fn reports_rejection_rather_than_connection_error() {
-    let rejecting =
-        MockServer::start(vec![problem("503 Service Unavailable", "no_leader", true, "not_applied")]).await;
+    let rejecting = MockServer::start(vec![problem(
+        "503 Service Unavailable",
+        "no_leader",
+        true,
+        "not_applied",
+    )])
+    .await;
     let down = closed_endpoint().await;
-    let error = client(&[&rejecting.endpoint, &down]).kv_put("k", "v", &Put::default()).await.unwrap_err();
+    let error = client(&[&rejecting.endpoint, &down])
+        .kv_put("k", "v", &Put::default())
+        .await
+        .unwrap_err();
     assert!(error.has_code("no_leader"), "{error:?}");
 }
 
 #[tokio::test]
 async fn failed_read_has_outcome_not_applied() {
-    let server = MockServer::start(vec![problem("504 Gateway Timeout", "timeout", false, "unknown")]).await;
-    assert_eq!(server.client().cpu().await.unwrap_err().outcome(), Outcome::NotApplied);
+    let server = MockServer::start(vec![problem(
+        "504 Gateway Timeout",
+        "timeout",
+        false,
+        "unknown",
+    )])
+    .await;
+    assert_eq!(
+        server.client().cpu().await.unwrap_err().outcome(),
+        Outcome::NotApplied
+    );
 }
 
 /// The key's age lets a node detect a retry that arrives after its cached response has expired.
 #[tokio::test]
 async fn retried_write_sends_idempotency_key_age() {
     let server = MockServer::start(vec![Reply::Close, json(WRITTEN)]).await;
-    let put = Put { idempotency_key: Some("k1".parse().unwrap()), ..Put::default() };
+    let put = Put {
+        idempotency_key: Some("k1".parse().unwrap()),
+        ..Put::default()
+    };
     server.client().kv_put("k", "v", &put).await.unwrap();
     let ages: Vec<bool> = server
         .requests()
         .iter()
-        .map(|request| request.headers.iter().any(|line| line.starts_with("idempotency-key-age: ")))
+        .map(|request| {
+            request
+                .headers
+                .iter()
+                .any(|line| line.starts_with("idempotency-key-age: "))
+        })
         .collect();
     assert_eq!(ages, [false, true]);
 }
@@ -211,13 +315,23 @@ async fn retried_write_sends_idempotency_key_age() {
 #[tokio::test]
 async fn local_program_is_not_retried_if_it_may_have_run() {
     let failed = problem("502 Bad Gateway", "program_failed", false, "unknown");
-    let missing = problem("502 Bad Gateway", "program_not_started", true, "not_applied");
-    for (first, retries, outcome) in
-        [(failed, 0, Some(Outcome::Unknown)), (Reply::Close, 0, Some(Outcome::Unknown)), (missing, 1, None)]
-    {
+    let missing = problem(
+        "502 Bad Gateway",
+        "program_not_started",
+        true,
+        "not_applied",
+    );
+    for (first, retries, outcome) in [
+        (failed, 0, Some(Outcome::Unknown)),
+        (Reply::Close, 0, Some(Outcome::Unknown)),
+        (missing, 1, None),
+    ] {
         let failing = MockServer::start(vec![first]).await;
         let other = MockServer::start(vec![json("7")]).await;
-        let client = client_with_timeout(&[&failing.endpoint, &other.endpoint], Duration::from_secs(5));
+        let client = client_with_timeout(
+            &[&failing.endpoint, &other.endpoint],
+            Duration::from_secs(5),
+        );
         let result = client.local_program().await;
         assert_eq!(other.lines().len(), retries, "{result:?}");
         assert_eq!(result.err().map(|error| error.outcome()), outcome);
@@ -234,17 +348,28 @@ async fn protocol_error_names_the_endpoint() {
         let server = MockServer::start(vec![reply]).await;
         let error = server.client().cpu().await.unwrap_err();
         assert!(matches!(error, Error::Protocol { .. }), "{error:?}");
-        assert!(error.to_string().contains(&server.endpoint.to_string()), "{error}");
+        assert!(
+            error.to_string().contains(&server.endpoint.to_string()),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn enforces_response_size_limit() {
     let server = MockServer::start(vec![json(&"1".repeat(200))]).await;
-    let options = Options { response_bytes_max: 100, ..Options::default() };
+    let options = Options {
+        response_bytes_max: 100,
+        ..Options::default()
+    };
     let client = Client::new(vec![server.endpoint.clone()], options).unwrap();
     let error = client.cpu().await.unwrap_err();
-    assert!(error.to_string().ends_with("the response exceeds the limit of 100 bytes"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .ends_with("the response exceeds the limit of 100 bytes"),
+        "{error}"
+    );
     assert_eq!(server.lines().len(), 1);
 }
 
@@ -254,35 +379,68 @@ async fn ipv6_endpoints_work() {
     let server = MockServer::start_on("[::ffff:127.0.0.1]:0", vec![json("4")]).await;
     assert_eq!(server.client().cpu().await.unwrap(), 4);
     let host = format!("host: {}", server.endpoint);
-    assert!(server.requests()[0].headers.contains(&host), "{:?}", server.requests());
+    assert!(
+        server.requests()[0].headers.contains(&host),
+        "{:?}",
+        server.requests()
+    );
 }
 
 #[tokio::test]
 async fn sends_traceparent_header() {
     let server = MockServer::start(vec![json("1")]).await;
-    let options = Options { traceparent: Some(HeaderValue::from_static("00-1-2-01")), ..Options::default() };
-    Client::new(vec![server.endpoint.clone()], options).unwrap().cpu().await.unwrap();
-    assert!(server.requests()[0].headers.contains(&"traceparent: 00-1-2-01".to_owned()));
+    let options = Options {
+        traceparent: Some(HeaderValue::from_static("00-1-2-01")),
+        ..Options::default()
+    };
+    Client::new(vec![server.endpoint.clone()], options)
+        .unwrap()
+        .cpu()
+        .await
+        .unwrap();
+    assert!(
+        server.requests()[0]
+            .headers
+            .contains(&"traceparent: 00-1-2-01".to_owned())
+    );
 }
 
 #[tokio::test]
 async fn token_is_sent_but_never_printed() {
     let server = MockServer::start(vec![json("1")]).await;
     let token: Token = " s3cret ".parse().unwrap();
-    let options = Options { token: Some(token), ..Options::default() };
+    let options = Options {
+        token: Some(token),
+        ..Options::default()
+    };
     assert!(!format!("{options:?}").contains("s3cret"));
     let client = Client::new(vec![server.endpoint.clone()], options).unwrap();
     client.cpu().await.unwrap();
-    assert!(server.requests()[0].headers.contains(&"authorization: Bearer s3cret".to_owned()));
+    assert!(
+        server.requests()[0]
+            .headers
+            .contains(&"authorization: Bearer s3cret".to_owned())
+    );
 
-    let options = Options { token: Some("s3cret\n2".parse().unwrap()), ..Options::default() };
-    let error = Client::new(vec![server.endpoint.clone()], options).err().unwrap();
-    assert!(matches!(&error, Error::Usage(text) if !text.contains("s3cret")), "{error:?}");
+    let options = Options {
+        token: Some("s3cret\n2".parse().unwrap()),
+        ..Options::default()
+    };
+    let error = Client::new(vec![server.endpoint.clone()], options)
+        .err()
+        .unwrap();
+    assert!(
+        matches!(&error, Error::Usage(text) if !text.contains("s3cret")),
+        "{error:?}"
+    );
 }
 
 #[test]
 fn requires_at_least_one_endpoint() {
-    assert!(matches!(Client::new(Vec::new(), Options::default()), Err(Error::Usage(_))));
+    assert!(matches!(
+        Client::new(Vec::new(), Options::default()),
+        Err(Error::Usage(_))
+    ));
 }
 
 #[tokio::test]
@@ -302,8 +460,18 @@ async fn health_check_queries_only_the_given_endpoint() {
     let health = client.ready(&server.endpoint).await.unwrap();
     assert_eq!(health.failing().collect::<Vec<_>>(), [("ready", "why")]);
     assert!(client.live(&server.endpoint).await.unwrap().healthy);
-    assert!(matches!(client.ready(&other).await, Err(Error::Unreachable { .. })));
-    assert_eq!(server.lines(), ["GET /readyz?verbose", "GET /readyz?verbose", "GET /livez?verbose"]);
+    assert!(matches!(
+        client.ready(&other).await,
+        Err(Error::Unreachable { .. })
+    ));
+    assert_eq!(
+        server.lines(),
+        [
+            "GET /readyz?verbose",
+            "GET /readyz?verbose",
+            "GET /livez?verbose"
+        ]
+    );
 }
 
 #[tokio::test]
@@ -311,16 +479,31 @@ async fn local_read_sets_consistency_parameter() {
     let value = || Reply::Response("200 OK", vec!["ETag: \"1\"".into()], b"v".to_vec());
     let server = MockServer::start(vec![value(), value()]).await;
     let client = server.client();
-    client.kv_get("a/b", Consistency::Linearizable).await.unwrap();
+    client
+        .kv_get("a/b", Consistency::Linearizable)
+        .await
+        .unwrap();
     client.kv_get("a/b", Consistency::Local).await.unwrap();
-    assert_eq!(server.lines(), ["GET /v1/kv/a%2Fb", "GET /v1/kv/a%2Fb?consistency=local"]);
+    assert_eq!(
+        server.lines(),
+        ["GET /v1/kv/a%2Fb", "GET /v1/kv/a%2Fb?consistency=local"]
+    );
 }
 
 /// Sends a put with the idempotency key `once`, using the timeouts in `options`.
 async fn put_once(endpoints: &[&Endpoint], options: Options) -> Result<PutResult, Error> {
-    let endpoints = endpoints.iter().map(|endpoint| (*endpoint).clone()).collect();
-    let put = Put { idempotency_key: Some("once".parse().unwrap()), ..Put::default() };
-    Client::new(endpoints, options).unwrap().kv_put("k", "v", &put).await
+    let endpoints = endpoints
+        .iter()
+        .map(|endpoint| (*endpoint).clone())
+        .collect();
+    let put = Put {
+        idempotency_key: Some("once".parse().unwrap()),
+        ..Put::default()
+    };
+    Client::new(endpoints, options)
+        .unwrap()
+        .kv_put("k", "v", &put)
+        .await
 }
 
 #[tokio::test]
@@ -333,16 +516,38 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
         }
         other => other,
     };
-    for reply in [Reply::Close, Reply::Hang, unknown(), text_reply("502 Bad Gateway", "text/html", "")] {
+    for reply in [
+        Reply::Close,
+        Reply::Hang,
+        unknown(),
+        text_reply("502 Bad Gateway", "text/html", ""),
+    ] {
         let failing = MockServer::start(vec![reply]).await;
         let other = MockServer::start(vec![replay()]).await;
-        let options = Options { request_timeout: Duration::from_secs(1), ..Options::default() };
-        let written = put_once(&[&failing.endpoint, &other.endpoint], options).await.unwrap();
-        assert_eq!(written, PutResult { revision: 7, created: true, replayed: true });
+        let options = Options {
+            request_timeout: Duration::from_secs(1),
+            ..Options::default()
+        };
+        let written = put_once(&[&failing.endpoint, &other.endpoint], options)
+            .await
+            .unwrap();
+        assert_eq!(
+            written,
+            PutResult {
+                revision: 7,
+                created: true,
+                replayed: true
+            }
+        );
         for server in [failing, other] {
             let requests = server.requests();
             assert_eq!(requests.len(), 1);
-            assert!(requests[0].headers.contains(&"idempotency-key: once".to_owned()), "{requests:?}");
+            assert!(
+                requests[0]
+                    .headers
+                    .contains(&"idempotency-key: once".to_owned()),
+                "{requests:?}"
+            );
             assert_eq!(requests[0].body, b"v");
         }
     }
@@ -351,11 +556,18 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
 #[tokio::test]
 async fn retries_same_endpoint_with_backoff() {
     let unknown = || problem("504 Gateway Timeout", "outcome_unknown", false, "unknown");
-    let server = MockServer::start(vec![Reply::Close, unknown(), Reply::Close, json(WRITTEN)]).await;
+    let server =
+        MockServer::start(vec![Reply::Close, unknown(), Reply::Close, json(WRITTEN)]).await;
     let started = Instant::now();
-    put_once(&[&server.endpoint], Options::default()).await.unwrap();
+    put_once(&[&server.endpoint], Options::default())
+        .await
+        .unwrap();
     // At least half of 50, 100 and 200 ms.
-    assert!(started.elapsed() >= Duration::from_millis(175), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_millis(175),
+        "{:?}",
+        started.elapsed()
+    );
     assert_eq!(server.lines(), ["PUT /v1/kv/k"; 4]);
 }
 
@@ -364,23 +576,52 @@ async fn honors_retry_after_within_deadline() {
     let busy = || problem_with_retry_after("429 Too Many Requests", "overloaded", 1);
     let server = MockServer::start(vec![busy(), json(WRITTEN)]).await;
     let started = Instant::now();
-    server.client().kv_put("k", "v", &Put::default()).await.unwrap();
-    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
+    server
+        .client()
+        .kv_put("k", "v", &Put::default())
+        .await
+        .unwrap();
+    assert!(
+        started.elapsed() >= Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
 
     let long = || problem_with_retry_after("503 Service Unavailable", "no_leader", 60);
-    let (first, second) = (MockServer::start(vec![long()]).await, MockServer::start(vec![long()]).await);
+    let (first, second) = (
+        MockServer::start(vec![long()]).await,
+        MockServer::start(vec![long()]).await,
+    );
     let started = Instant::now();
-    let error = client(&[&first.endpoint, &second.endpoint]).cpu().await.unwrap_err();
+    let error = client(&[&first.endpoint, &second.endpoint])
+        .cpu()
+        .await
+        .unwrap_err();
     assert!(error.has_code("no_leader"), "{error}");
-    assert!(started.elapsed() < Duration::from_secs(5), "the client waited for a retry that falls after the deadline");
+    assert!(
+        started.elapsed() < Duration::from_secs(5),
+        "the client waited for a retry that falls after the deadline"
+    );
     assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
 }
 
 #[tokio::test]
 async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
-    let full = || problem("507 Insufficient Storage", "storage_full", true, "not_applied");
-    let (first, second) = (MockServer::start(vec![full()]).await, MockServer::start(vec![full()]).await);
-    let error = put_once(&[&first.endpoint, &second.endpoint], Options::default()).await.unwrap_err();
+    let full = || {
+        problem(
+            "507 Insufficient Storage",
+            "storage_full",
+            true,
+            "not_applied",
+        )
+    };
+    let (first, second) = (
+        MockServer::start(vec![full()]).await,
+        MockServer::start(vec![full()]).await,
+    );
+    let error = put_once(&[&first.endpoint, &second.endpoint], Options::default())
+        .await
+        .unwrap_err();
     assert!(error.has_code("storage_full"), "{error}");
     assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
 }
@@ -388,28 +629,63 @@ async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
 #[tokio::test]
 async fn lost_write_stays_unknown_without_definitive_response() {
     let failing = MockServer::start(vec![Reply::Close]).await;
-    let rejecting = MockServer::start(vec![problem_with_retry_after("503 Service Unavailable", "no_leader", 60)]).await;
-    let options = Options { request_timeout: Duration::from_millis(300), ..Options::default() };
-    let error = put_once(&[&failing.endpoint, &rejecting.endpoint], options).await.unwrap_err();
-    let Error::OutcomeUnknown { endpoint, idempotency_key, .. } = &error else { panic!("{error:?}") };
-    assert_eq!((endpoint, idempotency_key.as_ref().unwrap().as_str()), (&failing.endpoint, "once"));
+    let rejecting = MockServer::start(vec![problem_with_retry_after(
+        "503 Service Unavailable",
+        "no_leader",
+        60,
+    )])
+    .await;
+    let options = Options {
+        request_timeout: Duration::from_millis(300),
+        ..Options::default()
+    };
+    let error = put_once(&[&failing.endpoint, &rejecting.endpoint], options)
+        .await
+        .unwrap_err();
+    let Error::OutcomeUnknown {
+        endpoint,
+        idempotency_key,
+        ..
+    } = &error
+    else {
+        panic!("{error:?}")
+    };
+    assert_eq!(
+        (endpoint, idempotency_key.as_ref().unwrap().as_str()),
+        (&failing.endpoint, "once")
+    );
 
     // A response that the cluster caches under the idempotency key is definitive.
     let failing = MockServer::start(vec![Reply::Close]).await;
-    let failed = problem("412 Precondition Failed", "precondition_failed", false, "not_applied");
+    let failed = problem(
+        "412 Precondition Failed",
+        "precondition_failed",
+        false,
+        "not_applied",
+    );
     let healthy = MockServer::start(vec![failed]).await;
-    let error = put_once(&[&failing.endpoint, &healthy.endpoint], Options::default()).await.unwrap_err();
+    let error = put_once(&[&failing.endpoint, &healthy.endpoint], Options::default())
+        .await
+        .unwrap_err();
     assert!(error.has_code("precondition_failed"), "{error:?}");
 }
 
 #[tokio::test]
 async fn waits_for_node_until_unreachable_timeout() {
     let endpoint = closed_endpoint().await;
-    let options = Options { unreachable_timeout: Duration::from_secs(8), ..Options::default() };
+    let options = Options {
+        unreachable_timeout: Duration::from_secs(8),
+        ..Options::default()
+    };
     let endpoints = [&endpoint];
     let mut waiting = std::pin::pin!(put_once(&endpoints, options));
     // Without `unreachable_timeout`, the call would have failed long before this.
-    assert!(tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err(), "the client gave up too early");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), &mut waiting)
+            .await
+            .is_err(),
+        "the client gave up too early"
+    );
     let late = MockServer::start_on(&endpoint.to_string(), vec![json(WRITTEN)]).await;
     waiting.await.unwrap();
     assert_eq!(late.lines().len(), 1);

@@ -45,7 +45,8 @@ impl ConsistencyArgs {
 /// Options that make a write safe to retry.
 #[derive(Debug, Args)]
 pub struct IdempotencyArgs {
-    /// Idempotency key. Writes repeated with the same key within ten minutes are applied only once [default: a random key per invocation, which makes automatic retries safe]
+    /// Idempotency key. Writes repeated with the same key within ten minutes are applied only once
+    /// [default: a random key per invocation, which makes automatic retries safe]
     #[arg(long, value_name = "KEY")]
     pub idempotency_key: Option<IdempotencyKey>,
 }
@@ -53,26 +54,35 @@ pub struct IdempotencyArgs {
 impl IdempotencyArgs {
     /// Returns the given key, or a random one.
     pub(crate) fn key(&self) -> IdempotencyKey {
-        self.idempotency_key.clone().unwrap_or_else(IdempotencyKey::random)
+        self.idempotency_key
+            .clone()
+            .unwrap_or_else(IdempotencyKey::random)
     }
 }
 
 /// Options that make a write conditional on holding a lock.
 #[derive(Debug, Args)]
 pub struct FenceArgs {
-    /// Write only while this lock is held with this fencing token [default: HEARTH_FENCE, set by `hearth lock`]
+    /// Write only while this lock is held with this fencing token [default: HEARTH_FENCE, set by
+    /// `hearth lock`]
     #[arg(long, value_name = "LOCK/TOKEN")]
     pub fence: Option<Fence>,
 }
 
 impl FenceArgs {
-    /// Returns `client` with the fence, if any. An empty variable means no fence, whereas an empty flag is an error.
+    /// Returns `client` with the fence, if any. An empty variable means no fence, whereas an empty
+    /// flag is an error.
     pub(crate) fn apply(&self, client: &Client) -> Result<Client, Failure> {
         let fence = match (&self.fence, std::env::var_os("HEARTH_FENCE")) {
             (Some(fence), _) => fence.clone(),
-            (None, Some(text)) if !text.is_empty() => text.to_string_lossy().parse().map_err(|error| {
-                Failure::Usage(format!("invalid value '{}' for HEARTH_FENCE: {error}", text.display()))
-            })?,
+            (None, Some(text)) if !text.is_empty() => {
+                text.to_string_lossy().parse().map_err(|error| {
+                    Failure::Usage(format!(
+                        "invalid value '{}' for HEARTH_FENCE: {error}",
+                        text.display()
+                    ))
+                })?
+            }
             (None, _) => return Ok(client.clone()),
         };
         Ok(client.fenced(fence))
@@ -84,7 +94,10 @@ pub(crate) fn if_match(text: &str) -> Result<Condition, String> {
     if text == "*" {
         return Ok(Condition::Exists);
     }
-    let digits = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    let digits = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'))
+        .unwrap_or(text);
     match digits.parse() {
         Ok(revision) if revision > 0 => Ok(Condition::Revision(revision)),
         _ => Err("expected a revision, or * to match any revision".to_owned()),

@@ -7,7 +7,10 @@ use super::output::Output;
 
 /// Prints a shell completion script to stdout.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For bash: hearth completions bash > ~/.local/share/bash-completion/completions/hearth\nFor zsh:  hearth completions zsh > DIR/_hearth, where DIR is in $fpath\nFor fish: hearth completions fish > ~/.config/fish/completions/hearth.fish")]
+#[command(after_help = "For bash: hearth completions bash > \
+        ~/.local/share/bash-completion/completions/hearth\n\
+        For zsh:  hearth completions zsh > DIR/_hearth, where DIR is in $fpath\n\
+        For fish: hearth completions fish > ~/.config/fish/completions/hearth.fish")]
 pub struct Completions {
     /// Shell to generate completions for
     pub shell: Shell,

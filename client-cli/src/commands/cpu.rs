@@ -16,7 +16,9 @@ pub struct Cpu {
 impl Cpu {
     /// Requests and prints the sums.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Some(count) = self.count else { return output.json(&client.cpu().await?) };
+        let Some(count) = self.count else {
+            return output.json(&client.cpu().await?);
+        };
         let sums = client.cpu_sums(count).await?;
         match output.format {
             Format::Json => output.json(&sums),

@@ -12,14 +12,22 @@ use serde::Serialize;
 
 use super::failure::Failure;
 use super::output::{Format, Output};
-use super::text::{printable, format_size};
+use super::text::{format_size, printable};
 use crate::client::Client;
 use crate::diagnosis::Diagnosis;
 use crate::error::Error;
 
-/// Collects diagnostics from every member, through one node, into an archive: status, configuration without secrets, metrics, recent log lines, versions, and machine and disk details.
+/// Collects diagnostics from every member, through one node, into an archive: status, configuration
+/// without secrets, metrics, recent log lines, versions, and machine and disk details.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The archive has one directory per node. summary.txt lists the nodes that could not be reached, and why.\nSecrets are removed from the configuration, but log lines contain client addresses.\nIf the cluster is unavailable, each endpoint is queried directly. Fails if no node responds.\nWith -o json: {\"file\",\"bytes\",\"nodes\":[{\"node\",\"files\",\"error\"}]}")]
+#[command(
+    after_help = "The archive has one directory per node. summary.txt lists the nodes that could \
+        not be reached, and why.\n\
+        Secrets are removed from the configuration, but log lines contain client addresses.\n\
+        If the cluster is unavailable, each endpoint is queried directly. Fails if no node \
+        responds.\n\
+        With -o json: {\"file\",\"bytes\",\"nodes\":[{\"node\",\"files\",\"error\"}]}"
+)]
 pub struct Diagnose {
     /// Write the archive to this file, which must not exist [default: hearth-diagnosis-TIME.tar.gz]
     #[arg(long, value_name = "FILE")]
@@ -42,7 +50,11 @@ struct NodeOutput<'a> {
 
 impl<'a> NodeOutput<'a> {
     fn new(diagnosis: &'a Diagnosis) -> Self {
-        Self { node: &diagnosis.node, files: diagnosis.files.len(), error: diagnosis.error.as_deref() }
+        Self {
+            node: &diagnosis.node,
+            files: diagnosis.files.len(),
+            error: diagnosis.error.as_deref(),
+        }
     }
 }
 
@@ -50,40 +62,59 @@ impl Diagnose {
     /// Collects the diagnostics and writes the archive.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let now = SystemTime::now();
-        let time = humantime::format_rfc3339_seconds(now).to_string().replace(':', "");
+        let time = humantime::format_rfc3339_seconds(now)
+            .to_string()
+            .replace(':', "");
         let directory = format!("hearth-diagnosis-{time}");
-        let path = self.out_file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
-        let failed = |error: io::Error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
+        let path = self
+            .out_file
+            .unwrap_or_else(|| format!("{directory}.tar.gz").into());
+        let failed =
+            |error: io::Error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
         // Create the file first, so that an invalid path fails before any request is sent.
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)
+            .map_err(failed)?;
 
         let diagnoses = collect(client).await;
         let written = if diagnoses.iter().any(|diagnosis| diagnosis.error.is_none()) {
             write_archive(file, &directory, now, &diagnoses).map_err(failed)
         } else {
             let reasons: Vec<String> = diagnoses.iter().map(summary).collect();
-            Err(Failure::Failed(format!("no node returned diagnostics: {}", reasons.join("; "))))
+            Err(Failure::Failed(format!(
+                "no node returned diagnostics: {}",
+                reasons.join("; ")
+            )))
         };
         if let Err(error) = written {
-            // Remove the incomplete archive. The original error matters more than a failure to remove it.
+            // Remove the incomplete archive. The original error matters more than a failure to
+            // remove it.
             drop(fs::remove_file(&path));
             return Err(error);
         }
         let bytes = path.metadata().map_err(failed)?.len();
         let file = path.display().to_string();
         match output.format {
-            Format::Json => {
-                output.json(&DiagnoseOutput { file, bytes, nodes: diagnoses.iter().map(NodeOutput::new).collect() })
-            }
+            Format::Json => output.json(&DiagnoseOutput {
+                file,
+                bytes,
+                nodes: diagnoses.iter().map(NodeOutput::new).collect(),
+            }),
             Format::Table => {
-                diagnoses.iter().try_for_each(|diagnosis| output.line(&printable(&summary(diagnosis))))?;
+                diagnoses
+                    .iter()
+                    .try_for_each(|diagnosis| output.line(&printable(&summary(diagnosis))))?;
                 output.line(&format!("wrote {file}, {}", format_size(bytes)))
             }
         }
     }
 }
 
-/// Collects every member's diagnostics through one node. If the cluster is unavailable, queries each endpoint directly.
+/// Collects every member's diagnostics through one node. If the cluster is unavailable, queries
+/// each endpoint directly.
 async fn collect(client: &Client) -> Vec<Diagnosis> {
     let unreachable = |node: String, error: Error| Diagnosis {
         node,
@@ -101,7 +132,9 @@ async fn collect(client: &Client) -> Vec<Diagnosis> {
         Err(_) => {
             for endpoint in client.endpoints() {
                 let diagnosis = client.diagnose_at(endpoint).await;
-                diagnoses.push(diagnosis.unwrap_or_else(|error| unreachable(endpoint.to_string(), error)));
+                diagnoses.push(
+                    diagnosis.unwrap_or_else(|error| unreachable(endpoint.to_string(), error)),
+                );
             }
         }
     }
@@ -114,12 +147,22 @@ fn summary(diagnosis: &Diagnosis) -> String {
         Some(error) => format!("{}: unreachable: {error}", diagnosis.node),
         None => {
             let bytes = diagnosis.files.values().map(|text| text.len() as u64).sum();
-            format!("{}: {} files, {}", diagnosis.node, diagnosis.files.len(), format_size(bytes))
+            format!(
+                "{}: {} files, {}",
+                diagnosis.node,
+                diagnosis.files.len(),
+                format_size(bytes)
+            )
         }
     }
 }
 
-fn write_archive(file: File, directory: &str, now: SystemTime, diagnoses: &[Diagnosis]) -> io::Result<()> {
+fn write_archive(
+    file: File,
+    directory: &str,
+    now: SystemTime,
+    diagnoses: &[Diagnosis],
+) -> io::Result<()> {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut add = |name: &str, text: &str| {
@@ -128,15 +171,32 @@ fn write_archive(file: File, directory: &str, now: SystemTime, diagnoses: &[Diag
         // Accessible only to the owner.
         header.set_mode(0o600);
         header.set_mtime(seconds);
-        archive.append_data(&mut header, Path::new(directory).join(name), text.as_bytes())
+        archive.append_data(
+            &mut header,
+            Path::new(directory).join(name),
+            text.as_bytes(),
+        )
     };
-    let summary: String = diagnoses.iter().map(|diagnosis| summary(diagnosis) + "\n").collect();
+    let summary: String = diagnoses
+        .iter()
+        .map(|diagnosis| summary(diagnosis) + "\n")
+        .collect();
     let version = env!("CARGO_PKG_VERSION");
     let time = humantime::format_rfc3339_seconds(now);
-    add("summary.txt", &format!("collected at {time} by hearth {version}\n{summary}"))?;
+    add(
+        "summary.txt",
+        &format!("collected at {time} by hearth {version}\n{summary}"),
+    )?;
     for diagnosis in diagnoses {
         for (name, text) in &diagnosis.files {
-            add(&format!("{}/{}", sanitize_component(&diagnosis.node), sanitize_component(name)), text)?;
+            add(
+                &format!(
+                    "{}/{}",
+                    sanitize_component(&diagnosis.node),
+                    sanitize_component(name)
+                ),
+                text,
+            )?;
         }
     }
     archive.into_inner()?.finish()?.flush()
@@ -144,8 +204,15 @@ fn write_archive(file: File, directory: &str, now: SystemTime, diagnoses: &[Diag
 
 /// Turns an untrusted name into a safe path component.
 fn sanitize_component(name: &str) -> String {
-    let part = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
-    if part.starts_with('.') { format!("_{part}") } else { part }
+    let part = name.replace(
+        |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c),
+        "_",
+    );
+    if part.starts_with('.') {
+        format!("_{part}")
+    } else {
+        part
+    }
 }
 
 #[cfg(test)]
@@ -155,14 +222,15 @@ mod tests {
     use flate2::read::GzDecoder;
 
     use crate::commands::tests::hearth;
-    use crate::responder::{MockServer, closed_endpoint, json, problem};
+    use crate::mock_server::{MockServer, closed_endpoint, json, problem};
 
     const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
         {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
         {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
     const N1_DIAGNOSIS: &str =
         r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
-    const N2_UNREACHABLE: &str = r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;
+    const N2_UNREACHABLE: &str =
+        r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;
 
     /// Returns the name and contents of each file in an archive, without the top-level directory.
     fn unpack(path: &str) -> Vec<(String, String)> {
@@ -184,29 +252,57 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
-        let server = MockServer::start(vec![json(CLUSTER), json(N1_DIAGNOSIS), json(N2_UNREACHABLE)]).await;
-        let (text, result) = hearth(&server.endpoint.to_string(), &["diagnose", "--out-file", file]).await;
+        let server = MockServer::start(vec![
+            json(CLUSTER),
+            json(N1_DIAGNOSIS),
+            json(N2_UNREACHABLE),
+        ])
+        .await;
+        let (text, result) = hearth(
+            &server.endpoint.to_string(),
+            &["diagnose", "--out-file", file],
+        )
+        .await;
         result.unwrap();
         let bytes = path.metadata().unwrap().len();
         let expected = format!(
-            "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\nwrote {file}, {bytes} B\n"
+            "n1: 2 files, 13 B\n\
+             n2: unreachable: not sent: b:1: connection refused\n\
+             wrote {file}, {bytes} B\n"
         );
         assert_eq!(text, expected);
         assert_eq!(
             server.lines(),
-            ["GET /v1/cluster", "GET /v1/diagnose?node=n1", "GET /v1/diagnose?node=n2"]
+            [
+                "GET /v1/cluster",
+                "GET /v1/diagnose?node=n1",
+                "GET /v1/diagnose?node=n2"
+            ]
         );
         let mut files = unpack(file);
         let (name, summary) = files.remove(0);
         let (_, summary) = summary.split_once('\n').unwrap();
         assert_eq!(name, "summary.txt");
-        assert_eq!(summary, "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n");
+        assert_eq!(
+            summary,
+            "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n"
+        );
         let expected = [("n1/_.._evil", "x"), ("n1/config.toml", "name = \"n1\"\n")];
-        assert_eq!(files, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
+        assert_eq!(
+            files,
+            expected.map(|(name, text)| (name.to_owned(), text.to_owned()))
+        );
 
-        let (text, result) = hearth(&server.endpoint.to_string(), &["diagnose", "--out-file", file]).await;
+        let (text, result) = hearth(
+            &server.endpoint.to_string(),
+            &["diagnose", "--out-file", file],
+        )
+        .await;
         let expected = format!("cannot write {file}: File exists (os error 17)");
-        assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", expected));
+        assert_eq!(
+            (text.as_str(), result.unwrap_err().to_string()),
+            ("", expected)
+        );
     }
 
     #[tokio::test]
@@ -215,7 +311,10 @@ mod tests {
         let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
         let starting = problem("503 Service Unavailable", "no_leader", false, "not_applied");
-        let (server, closed) = (MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await, closed_endpoint().await);
+        let (server, closed) = (
+            MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await,
+            closed_endpoint().await,
+        );
         let endpoints = format!("{},{closed}", server.endpoint);
         let args = ["diagnose", "--out-file", file, "-o", "json"];
         let (text, result) = hearth(&endpoints, &args).await;
@@ -231,9 +330,13 @@ mod tests {
 
         let (text, result) = hearth(&closed.to_string(), &args).await;
         let expected = format!(
-            "no node returned diagnostics: {closed}: unreachable: no endpoint is reachable: {closed} (connection refused)"
+            "no node returned diagnostics: {closed}: unreachable: no endpoint is reachable: \
+             {closed} (connection refused)"
         );
-        assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", expected));
+        assert_eq!(
+            (text.as_str(), result.unwrap_err().to_string()),
+            ("", expected)
+        );
         assert!(!path.exists(), "an empty archive was left behind");
     }
 }

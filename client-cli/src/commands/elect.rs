@@ -4,13 +4,20 @@ use std::ffi::OsString;
 
 use crate::client::Client;
 use crate::commands::failure::Failure;
-use crate::commands::holding::{HoldOptions, LockedCommand};
+use crate::commands::locked_command::{HoldOptions, LockedCommand};
 use crate::commands::output::Output;
 use crate::locks::LockRequest;
 
-/// Campaigns in an election and runs a command while it is the leader. Publishes a value, such as its address, to observers.
+/// Campaigns in an election and runs a command while it is the leader. Publishes a value, such as
+/// its address, to observers.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler\nOther clients can read the leader with GET /v1/elections/scheduler, and follow changes with ?watch=true.\nOtherwise this behaves like `hearth lock`: the leader of the election `scheduler` holds the lock `scheduler`.")]
+#[command(
+    after_help = "Example: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler\n\
+        Other clients can read the leader with GET /v1/elections/scheduler, and follow changes \
+        with ?watch=true.\n\
+        Otherwise this behaves like `hearth lock`: the leader of the election `scheduler` holds \
+        the lock `scheduler`."
+)]
 pub struct Elect {
     /// Name of the election
     pub name: String,
@@ -26,8 +33,18 @@ pub struct Elect {
 impl Elect {
     /// Campaigns for leadership and runs the command.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self { name, value, options, command } = self;
-        let request = LockRequest { permits: 1, value: Some(value) };
-        LockedCommand::new(client, name, request, options, command)?.run(output).await
+        let Self {
+            name,
+            value,
+            options,
+            command,
+        } = self;
+        let request = LockRequest {
+            permits: 1,
+            value: Some(value),
+        };
+        LockedCommand::new(client, name, request, options, command)?
+            .run(output)
+            .await
     }
 }

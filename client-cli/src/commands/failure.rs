@@ -43,7 +43,8 @@ pub enum Failure {
     /// The lock is held by another session.
     #[error("lock '{0}' is held by another session. Retry later, or raise --wait")]
     LockTaken(String),
-    /// The lock was lost while the command ran, or the session was lost before the lock was acquired.
+    /// The lock was lost while the command ran, or the session was lost before the lock was
+    /// acquired.
     #[error("{0}")]
     LockLost(String),
     /// A child command exited with this status and has printed its own error.
@@ -58,7 +59,8 @@ impl Failure {
     /// Returns a suggested remedy, if there is one.
     pub(super) fn hint(&self) -> Option<String> {
         let hint = match self {
-            // With TLS, each reason already explains the problem: a TLS error or a failed connection.
+            // With TLS, each reason already explains the problem: a TLS error or a failed
+            // connection.
             Self::Client(Error::Unreachable { tried })
                 if tried.iter().any(|tried| tried.endpoint.is_tls()) =>
             {
@@ -67,15 +69,23 @@ impl Failure {
             Self::Client(Error::Unreachable { .. }) => {
                 "start a cluster with `hearthd dev`, or specify its nodes with --endpoints"
             }
-            Self::Client(Error::OutcomeUnknown { idempotency_key: Some(key), .. }) => {
+            Self::Client(Error::OutcomeUnknown {
+                idempotency_key: Some(key),
+                ..
+            }) => {
                 return Some(format!(
                     "retry with --idempotency-key {key} to apply the write exactly once"
                 ));
             }
-            Self::Client(Error::OutcomeUnknown { idempotency_key: None, .. }) => UNKNOWN_OUTCOME_HINT,
+            Self::Client(Error::OutcomeUnknown {
+                idempotency_key: None,
+                ..
+            }) => UNKNOWN_OUTCOME_HINT,
             Self::Client(Error::Compacted { .. }) => COMPACTED_HINT,
             Self::Client(Error::Api(problem)) => return problem.hint(),
-            Self::Client(Error::Protocol { .. }) => "check that the endpoint is a Hearth node of the same version",
+            Self::Client(Error::Protocol { .. }) => {
+                "check that the endpoint is a Hearth node of the same version"
+            }
             Self::Usage(_) | Self::Client(Error::Usage(_)) => "see --help",
             Self::NotText { .. } => {
                 "write it to a file with --out-file FILE, or to the terminal with --out-file -"
@@ -128,7 +138,9 @@ impl Problem {
         }
         let hint = match self.status {
             401 => Some("pass a token with --token-file, or set HEARTH_TOKEN"),
-            403 => Some("use a token with the required permission; create one with `hearth token create`"),
+            403 => Some(
+                "use a token with the required permission; create one with `hearth token create`",
+            ),
             412 if self.code == "lock_lost" => {
                 Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")
             }

@@ -14,11 +14,15 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::health;
 
-/// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different clusters.
+/// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
+/// clusters.
 ///
-/// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named `answer`.
+/// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named
+/// `answer`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With -o json: [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. took_ms is omitted if there was no response.")]
+#[command(after_help = "With -o json: \
+    [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
+    took_ms is omitted if there was no response.")]
 pub struct Health {}
 
 /// Name of the check that an unreachable endpoint fails.
@@ -44,7 +48,8 @@ struct FailedCheck {
 }
 
 impl Health {
-    /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint is not ready.
+    /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint
+    /// is not ready.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let lines = probe_all(client, Duration::MAX).await;
         if output.format == Format::Json {
@@ -55,7 +60,11 @@ impl Health {
             }
         }
         check_one_cluster(&lines)?;
-        if lines.iter().all(|line| line.healthy) { Ok(()) } else { Err(Failure::Reported) }
+        if lines.iter().all(|line| line.healthy) {
+            Ok(())
+        } else {
+            Err(Failure::Reported)
+        }
     }
 }
 
@@ -77,21 +86,27 @@ fn check_one_cluster(lines: &[EndpointHealth]) -> Result<(), Failure> {
     if clusters.len() <= 1 {
         return Ok(());
     }
-    let clusters: Vec<String> =
-        clusters.iter().map(|(id, endpoints)| format!("{} in {id}", endpoints.join(", "))).collect();
+    let clusters: Vec<String> = clusters
+        .iter()
+        .map(|(id, endpoints)| format!("{} in {id}", endpoints.join(", ")))
+        .collect();
     Err(Failure::Failed(format!(
-        "the endpoints belong to different clusters: {}. Stop the nodes of the wrong cluster, or correct the endpoints",
+        "the endpoints belong to different clusters: {}. Stop the nodes of the wrong cluster, or \
+         correct the endpoints",
         clusters.join("; ")
     )))
 }
 
-/// Probes all endpoints, and returns the results that arrive within `timeout` in the endpoints' order.
+/// Probes all endpoints, and returns the results that arrive within `timeout` in the endpoints'
+/// order.
 async fn probe_all(client: &Client, timeout: Duration) -> Vec<EndpointHealth> {
     let mut probes = JoinSet::new();
     for (index, endpoint) in client.endpoints().cloned().enumerate() {
         let client = client.clone();
         probes.spawn(async move {
-            let result = tokio::time::timeout(timeout, client.ready(&endpoint)).await.ok()?;
+            let result = tokio::time::timeout(timeout, client.ready(&endpoint))
+                .await
+                .ok()?;
             Some((index, EndpointHealth::new(&endpoint, result)))
         });
     }
@@ -111,29 +126,53 @@ impl EndpointHealth {
                 took_ms: Some(health.latency.as_secs_f64() * 1e3),
                 failing: health
                     .failing()
-                    .map(|(name, reason)| FailedCheck { name: name.to_owned(), reason: reason.to_owned() })
+                    .map(|(name, reason)| FailedCheck {
+                        name: name.to_owned(),
+                        reason: reason.to_owned(),
+                    })
                     .collect(),
             },
             Err(error) => {
                 let (name, reason) = match error {
                     // The output already names the endpoint.
-                    Error::Unreachable { tried } => {
-                        (REACHABILITY_CHECK, tried.into_iter().map(|tried| tried.reason).collect::<Vec<_>>().join(", "))
-                    }
+                    Error::Unreachable { tried } => (
+                        REACHABILITY_CHECK,
+                        tried
+                            .into_iter()
+                            .map(|tried| tried.reason)
+                            .collect::<Vec<_>>()
+                            .join(", "),
+                    ),
                     other => ("ready", other.to_string()),
                 };
-                let failing = vec![FailedCheck { name: name.to_owned(), reason }];
-                Self { endpoint, healthy: false, cluster_id: None, took_ms: None, failing }
+                let failing = vec![FailedCheck {
+                    name: name.to_owned(),
+                    reason,
+                }];
+                Self {
+                    endpoint,
+                    healthy: false,
+                    cluster_id: None,
+                    took_ms: None,
+                    failing,
+                }
             }
         }
     }
 
-    /// Formats a line such as `127.0.0.1:8080 is healthy (2 ms)` or `127.0.0.1:8080 is unreachable: connection refused`.
+    /// Formats a line such as `127.0.0.1:8080 is healthy (2 ms)` or
+    /// `127.0.0.1:8080 is unreachable: connection refused`.
     fn text(&self, output: &Output<'_>) -> String {
         let endpoint = printable(&self.endpoint);
-        let took = self.took_ms.map(|ms| format!(" ({:.0} ms)", ms.ceil())).unwrap_or_default();
+        let took = self
+            .took_ms
+            .map(|ms| format!(" ({:.0} ms)", ms.ceil()))
+            .unwrap_or_default();
         if self.healthy {
-            return format!("{endpoint} is {}{took}", output.paint(Colour::Green, "healthy"));
+            return format!(
+                "{endpoint} is {}{took}",
+                output.paint(Colour::Green, "healthy")
+            );
         }
         if let [FailedCheck { name, reason }] = &self.failing[..]
             && name == REACHABILITY_CHECK
@@ -144,8 +183,15 @@ impl EndpointHealth {
                 printable(reason)
             );
         }
-        let failing = self.failing.iter().map(|check| format!("{}: {}", check.name, check.reason));
+        let failing = self
+            .failing
+            .iter()
+            .map(|check| format!("{}: {}", check.name, check.reason));
         let failing = failing.collect::<Vec<_>>().join("; ");
-        format!("{endpoint} is {}: {}{took}", output.paint(Colour::Red, "unhealthy"), printable(&failing))
+        format!(
+            "{endpoint} is {}: {}{took}",
+            output.paint(Colour::Red, "unhealthy"),
+            printable(&failing)
+        )
     }
 }

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 
 use crate::client::Client;
 use crate::commands::failure::Failure;
-use crate::commands::holding::{HoldOptions, LockedCommand};
+use crate::commands::locked_command::{HoldOptions, LockedCommand};
 use crate::commands::output::{Format, Output};
 use crate::locks::{Contender, LockRequest};
 
-/// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a name, lists all held locks.
+/// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a
+/// name, lists all held locks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: hearth lock nightly-backup -- ./backup.sh
@@ -37,12 +38,27 @@ pub struct Lock {
 impl Lock {
     /// Runs the command under the lock, or lists holders and waiters.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self { name, options, permits, command, has_separator } = self;
+        let Self {
+            name,
+            options,
+            permits,
+            command,
+            has_separator,
+        } = self;
         if has_separator || !command.is_empty() {
-            let request = LockRequest { permits, value: None };
-            return LockedCommand::new(client, name.unwrap_or_default(), request, options, command)?
-                .run(output)
-                .await;
+            let request = LockRequest {
+                permits,
+                value: None,
+            };
+            return LockedCommand::new(
+                client,
+                name.unwrap_or_default(),
+                request,
+                options,
+                command,
+            )?
+            .run(output)
+            .await;
         }
         let locks = match &name {
             Some(name) => vec![client.lock(name).await?],
@@ -53,12 +69,30 @@ impl Lock {
             Format::Table => {
                 let rows = locks.into_iter().flat_map(|lock| {
                     let row = |state: &str, contender: Contender| {
-                        let Contender { session, token, value } = contender;
+                        let Contender {
+                            session,
+                            token,
+                            value,
+                        } = contender;
                         let value = value.unwrap_or_default();
-                        [lock.name.clone(), state.to_owned(), token.to_string(), session.to_string(), value]
+                        [
+                            lock.name.clone(),
+                            state.to_owned(),
+                            token.to_string(),
+                            session.to_string(),
+                            value,
+                        ]
                     };
-                    let held = lock.holders.into_iter().map(|contender| row("held", contender));
-                    held.chain(lock.waiting.into_iter().map(|contender| row("waiting", contender))).collect::<Vec<_>>()
+                    let held = lock
+                        .holders
+                        .into_iter()
+                        .map(|contender| row("held", contender));
+                    held.chain(
+                        lock.waiting
+                            .into_iter()
+                            .map(|contender| row("waiting", contender)),
+                    )
+                    .collect::<Vec<_>>()
                 });
                 let rows: Vec<_> = rows.collect();
                 if let (Some(name), true) = (&name, rows.is_empty()) {

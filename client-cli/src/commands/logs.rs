@@ -10,7 +10,7 @@ use super::failure::Failure;
 use super::output::{Colour, Format, Output};
 use super::text::printable;
 use crate::client::Client;
-use crate::logs::{LogLine, LogsOptions, LogEvent};
+use crate::logs::{LogEvent, LogLine, LogsOptions};
 
 /// Colours assigned to nodes. All are readable on both dark and light backgrounds.
 const NODE_COLOURS: [Colour; 7] = [
@@ -25,9 +25,18 @@ const NODE_COLOURS: [Colour; 7] = [
 /// Fields that have a fixed position in a formatted line.
 const FIXED_FIELDS: [&str; 5] = ["timestamp", "level", "node", "target", "message"];
 
-/// Shows the recent log lines of all nodes, merged by time. Queries one node, which adds a line for each member that it cannot reach.
+/// Shows the recent log lines of all nodes, merged by time. Queries one node, which adds a line for
+/// each member that it cannot reach.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older lines are in their log files or in Loki.\nWith --follow, the command switches to another node if one becomes unavailable, and prints a note to stderr. Exits with code 0 after Ctrl-C.\nWith -o json, lines are printed as the nodes wrote them. A line with \"unreachable\" explains why the lines of \"node\" are missing. A line with \"missed\" gives the number of lines lost.")]
+#[command(
+    after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older \
+        lines are in their log files or in Loki.\n\
+        With --follow, the command switches to another node if one becomes unavailable, and \
+        prints a note to stderr. Exits with code 0 after Ctrl-C.\n\
+        With -o json, lines are printed as the nodes wrote them. A line with \"unreachable\" \
+        explains why the lines of \"node\" are missing. A line with \"missed\" gives the number \
+        of lines lost."
+)]
 pub struct Logs {
     /// Keep printing new lines as they are logged
     #[arg(short, long)]
@@ -35,7 +44,8 @@ pub struct Logs {
     /// Minimum log level
     #[arg(long, value_name = "LEVEL", value_parser = ["error", "warn", "info", "debug", "trace"])]
     pub level: Option<String>,
-    /// Show only lines logged at or after this time, either relative (10m) or absolute (2026-01-31T12:00:00Z)
+    /// Show only lines logged at or after this time, either relative (10m) or absolute
+    /// (2026-01-31T12:00:00Z)
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
     /// Show only lines from this node
@@ -74,7 +84,8 @@ impl Logs {
             match step {
                 LogEvent::Line(line) if output.format == Format::Json => output.line(&line.json)?,
                 LogEvent::Line(line) => {
-                    let text = format_line(&line, &mut nodes, |colour, text| output.paint(colour, text));
+                    let text =
+                        format_line(&line, &mut nodes, |colour, text| output.paint(colour, text));
                     output.line(&text)?;
                 }
                 LogEvent::Opened(endpoint) if was_lost => {
@@ -84,7 +95,9 @@ impl Logs {
                 LogEvent::Opened(_) => {}
                 LogEvent::Disconnected { endpoint, reason } => {
                     was_lost = true;
-                    output.note(&format!("lost connection to {endpoint}: {reason}; trying another node"));
+                    output.note(&format!(
+                        "lost connection to {endpoint}: {reason}; trying another node"
+                    ));
                 }
                 LogEvent::End => return Ok(()),
             }
@@ -93,14 +106,27 @@ impl Logs {
     }
 }
 
-/// Formats a line as `TIME LEVEL NODE TARGET: MESSAGE name=value …`, like a node's text log. `nodes` lists the nodes seen so far, so that each keeps its colour.
-fn format_line(line: &LogLine, nodes: &mut Vec<String>, paint: impl Fn(Colour, &str) -> String) -> String {
-    let text = |name: &str| line.fields.get(name).and_then(Value::as_str).unwrap_or_default();
+/// Formats a line as `TIME LEVEL NODE TARGET: MESSAGE name=value …`, like a node's text log.
+/// `nodes` lists the nodes seen so far, so that each keeps its colour.
+fn format_line(
+    line: &LogLine,
+    nodes: &mut Vec<String>,
+    paint: impl Fn(Colour, &str) -> String,
+) -> String {
+    let text = |name: &str| {
+        line.fields
+            .get(name)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
     let node = text("node");
-    let index = nodes.iter().position(|known| known == node).unwrap_or_else(|| {
-        nodes.push(node.to_owned());
-        nodes.len() - 1
-    });
+    let index = nodes
+        .iter()
+        .position(|known| known == node)
+        .unwrap_or_else(|| {
+            nodes.push(node.to_owned());
+            nodes.len() - 1
+        });
     let level = format!("{:>5}", text("level"));
     let level = match text("level") {
         "ERROR" => paint(Colour::Red, &level),
@@ -114,9 +140,15 @@ fn format_line(line: &LogLine, nodes: &mut Vec<String>, paint: impl Fn(Colour, &
         printable(text("target")),
         printable(text("message")),
     );
-    for (name, value) in line.fields.iter().filter(|(name, _)| !FIXED_FIELDS.contains(&name.as_str())) {
+    for (name, value) in line
+        .fields
+        .iter()
+        .filter(|(name, _)| !FIXED_FIELDS.contains(&name.as_str()))
+    {
         let value = match value {
-            Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => text.clone(),
+            Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => {
+                text.clone()
+            }
             // This quotes the remaining strings.
             other => other.to_string(),
         };
@@ -130,16 +162,23 @@ mod tests {
     use super::{LogLine, format_line};
     use crate::commands::output::colourize;
     use crate::commands::tests::{hearth, hearth_with_stderr};
-    use crate::responder::{StreamEnd, Reply, MockServer, problem};
+    use crate::mock_server::{MockServer, Reply, StreamEnd, problem};
 
     const LINES: &str = "\r\n\
-{\"timestamp\":\"2026-01-31T12:00:00.000001Z\",\"level\":\"INFO\",\"target\":\"hearth_node::node\",\"node\":\"n1\",\"message\":\"the store is open\",\"node_id\":1}\n\
-{\"timestamp\":\"2026-01-31T12:00:01.000001Z\",\"level\":\"ERROR\",\"target\":\"hearth_raft\",\"node\":\"n2\",\"message\":\"one\\ntwo\",\"cause\":\"disk full\",\"peer\":\"n1\"}\n\
-{\"timestamp\":\"2026-01-31T12:00:02.000001Z\",\"level\":\"WARN\",\"target\":\"hearth_node::logs\",\"node\":\"n3\",\"message\":\"logs are unavailable: connection refused\",\"unreachable\":\"connection refused\"}\n";
+        {\"timestamp\":\"2026-01-31T12:00:00.000001Z\",\"level\":\"INFO\",\"target\":\"hearth_node::node\",\"node\":\"n1\",\"message\":\"the \
+        store is open\",\"node_id\":1}\n\
+        {\"timestamp\":\"2026-01-31T12:00:01.000001Z\",\"level\":\"ERROR\",\"target\":\"hearth_raft\",\"node\":\"n2\",\"message\":\"one\\ntwo\",\"cause\":\"disk \
+        full\",\"peer\":\"n1\"}\n\
+        {\"timestamp\":\"2026-01-31T12:00:02.000001Z\",\"level\":\"WARN\",\"target\":\"hearth_node::logs\",\"node\":\"n3\",\"message\":\"logs \
+        are unavailable: connection refused\",\"unreachable\":\"connection refused\"}\n";
 
     #[tokio::test]
     async fn formats_lines_like_text_log() {
-        let server = MockServer::start(vec![Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close)]).await;
+        let server = MockServer::start(vec![Reply::Stream(
+            vec![LINES.to_owned()],
+            StreamEnd::Close,
+        )])
+        .await;
         let args = "logs --level info --since 10m --node n1 --request-id r-1 --limit 3";
         let args: Vec<&str> = args.split(' ').collect();
         let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
@@ -150,7 +189,10 @@ mod tests {
 2026-01-31T12:00:02.000001Z  WARN n3 hearth_node::logs: logs are unavailable: connection refused unreachable=\"connection refused\"
 ";
         assert_eq!(text, expected);
-        assert_eq!(server.lines(), ["GET /v1/logs?node=n1&level=info&since=10m&request_id=r-1&limit=3"]);
+        assert_eq!(
+            server.lines(),
+            ["GET /v1/logs?node=n1&level=info&since=10m&request_id=r-1&limit=3"]
+        );
     }
 
     #[test]
@@ -158,14 +200,28 @@ mod tests {
         let mut nodes = Vec::new();
         for (node, colour) in [("n1", 36), ("n2", 33), ("n1", 36)] {
             let fields = serde_json::Map::from_iter([("node".to_owned(), node.into())]);
-            let text = format_line(&LogLine { fields, json: String::new() }, &mut nodes, colourize);
-            assert!(text.contains(&format!("\x1b[{colour}m{node}\x1b[0m")), "{text:?}");
+            let text = format_line(
+                &LogLine {
+                    fields,
+                    json: String::new(),
+                },
+                &mut nodes,
+                colourize,
+            );
+            assert!(
+                text.contains(&format!("\x1b[{colour}m{node}\x1b[0m")),
+                "{text:?}"
+            );
         }
     }
 
     #[tokio::test]
     async fn json_lines_are_printed_verbatim() {
-        let server = MockServer::start(vec![Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close)]).await;
+        let server = MockServer::start(vec![Reply::Stream(
+            vec![LINES.to_owned()],
+            StreamEnd::Close,
+        )])
+        .await;
         let (text, result) = hearth(&server.endpoint.to_string(), &["logs", "-o", "json"]).await;
         result.unwrap();
         assert_eq!(text, LINES[2..]);
@@ -174,12 +230,24 @@ mod tests {
     #[tokio::test]
     async fn follow_reconnects_until_rejected() {
         let rejection = problem("400 Bad Request", "invalid_parameter", false, "not_applied");
-        let server =
-            MockServer::start(vec![Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close), rejection]).await;
+        let server = MockServer::start(vec![
+            Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close),
+            rejection,
+        ])
+        .await;
         let endpoint = &server.endpoint;
-        let (text, notes, result) = hearth_with_stderr(&endpoint.to_string(), &["logs", "--follow", "-o", "json"]).await;
+        let (text, notes, result) =
+            hearth_with_stderr(&endpoint.to_string(), &["logs", "--follow", "-o", "json"]).await;
         assert_eq!(text, LINES[2..]);
-        assert_eq!(notes, format!("hearth: lost connection to {endpoint}: the stream ended; trying another node\n"));
-        assert_eq!(result.unwrap_err().to_string(), "Title: why (status 400, invalid_parameter, request r1)");
+        assert_eq!(
+            notes,
+            format!(
+                "hearth: lost connection to {endpoint}: the stream ended; trying another node\n"
+            )
+        );
+        assert_eq!(
+            result.unwrap_err().to_string(),
+            "Title: why (status 400, invalid_parameter, request r1)"
+        );
     }
 }

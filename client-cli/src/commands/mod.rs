@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
-
 use connection::ConnectionArgs;
 use failure::Failure;
 use output::{Format, Output};
@@ -22,14 +21,14 @@ pub mod cpu;
 pub mod diagnose;
 mod duration;
 pub mod elect;
-pub mod ending;
+pub mod exit_report;
 pub mod failure;
 pub mod health;
 mod hearthd;
-mod holding;
 pub mod kv;
 pub mod local_program;
 pub mod lock;
+mod locked_command;
 pub mod logs;
 pub mod man;
 pub mod output;
@@ -43,13 +42,22 @@ mod text;
 pub mod token;
 pub mod usage;
 
-/// Default timeout for membership changes, which may have to wait for a previous change and for a new leader. A change can still be applied after the client has timed out.
+/// Default timeout for membership changes, which may have to wait for a previous change and for a
+/// new leader. A change can still be applied after the client has timed out.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Command-line client for a Hearth cluster
 #[derive(Debug, Parser)]
 #[command(name = "hearth", version, max_term_width = 100)]
-#[command(after_help = "Every write is sent with an idempotency key, so it is retried if its response is lost and is applied only once.\nExit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have been applied.\nWith -o json, an error is one line of JSON on stderr: {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\"retryable\"}. Fields that do not apply are omitted.")]
+#[command(
+    after_help = "Every write is sent with an idempotency key, so it is retried if its response \
+        is lost and is applied only once.\n\
+        Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have \
+        been applied.\n\
+        With -o json, an error is one line of JSON on stderr: \
+        {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\"retryable\"}. \
+        Fields that do not apply are omitted."
+)]
 pub struct Cli {
     /// Connection options.
     #[command(flatten)]
@@ -132,7 +140,8 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
     if matches!(&cli.command, Command::Cluster(command) if command.is_write()) {
         connection.timeout.get_or_insert(CHANGE_TIMEOUT);
     }
-    // Create a client only for commands that need one, so that the others work without a reachable cluster.
+    // Create a client only for commands that need one, so that the others work without a reachable
+    // cluster.
     match cli.command {
         Command::Status(command) => command.run(&connection.client(output)?, output).await,
         Command::Health(command) => command.run(&connection.client(output)?, output).await,
@@ -159,12 +168,16 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
 }
 
 impl Command {
-    /// Returns whether the command may modify the cluster, in which case a lost response leaves the outcome unknown.
+    /// Returns whether the command may modify the cluster, in which case a lost response leaves the
+    /// outcome unknown.
     fn is_write(&self) -> bool {
         match self {
             Self::Cluster(command) => command.is_write(),
             Self::Kv(kv) => {
-                matches!(kv, kv::Kv::Put(_) | kv::Kv::Delete(_) | kv::Kv::Txn(_) | kv::Kv::Import(_))
+                matches!(
+                    kv,
+                    kv::Kv::Put(_) | kv::Kv::Delete(_) | kv::Kv::Txn(_) | kv::Kv::Import(_)
+                )
             }
             Self::Age(age) => matches!(age, age::Age::Put(_) | age::Age::Delete(_)),
             Self::Session(session) => matches!(session, session::Session::End(_)),

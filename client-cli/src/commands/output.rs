@@ -35,7 +35,8 @@ pub(crate) enum Colour {
 pub struct Output<'a> {
     /// The requested format.
     pub format: Format,
-    /// Whether the output is a terminal. If so, a missing final newline is added and control characters are never printed.
+    /// Whether the output is a terminal. If so, a missing final newline is added and control
+    /// characters are never printed.
     terminal: bool,
     /// Whether colours are enabled.
     coloured: bool,
@@ -44,7 +45,8 @@ pub struct Output<'a> {
     notes: Box<dyn Write + 'a>,
 }
 
-/// A table that is written incrementally, with columns that only ever grow. Implemented by hand because table libraries need all rows in advance.
+/// A table that is written incrementally, with columns that only ever grow. Implemented by hand
+/// because table libraries need all rows in advance.
 pub struct Columns<const N: usize> {
     header: [&'static str; N],
     /// Column widths, in characters.
@@ -60,15 +62,33 @@ impl Output<'_> {
         let stdout = io::stdout();
         let sink = Box::new(BufWriter::new(io::stdout()));
         let coloured = colours_enabled(&stdout);
-        Output { format, terminal: stdout.is_terminal(), coloured, sink, notes: Box::new(io::stderr()) }
+        Output {
+            format,
+            terminal: stdout.is_terminal(),
+            coloured,
+            sink,
+            notes: Box::new(io::stderr()),
+        }
     }
 
-    /// Creates an output that writes results to `sink` and diagnostics to `notes`. Neither is treated as a terminal.
-    pub fn to_writers<'a>(format: Format, sink: impl Write + 'a, notes: impl Write + 'a) -> Output<'a> {
-        Output { format, terminal: false, coloured: false, sink: Box::new(sink), notes: Box::new(notes) }
+    /// Creates an output that writes results to `sink` and diagnostics to `notes`. Neither is
+    /// treated as a terminal.
+    pub fn to_writers<'a>(
+        format: Format,
+        sink: impl Write + 'a,
+        notes: impl Write + 'a,
+    ) -> Output<'a> {
+        Output {
+            format,
+            terminal: false,
+            coloured: false,
+            sink: Box::new(sink),
+            notes: Box::new(notes),
+        }
     }
 
-    /// Prints a diagnostic line to stderr. Call [`Output::finish`] first if earlier results must appear before it.
+    /// Prints a diagnostic line to stderr. Call [`Output::finish`] first if earlier results must
+    /// appear before it.
     pub fn note(&mut self, text: &str) {
         // If stderr is closed, there is nowhere to report the error.
         let _ = writeln!(self.notes, "hearth: {}", printable(text));
@@ -82,16 +102,21 @@ impl Output<'_> {
 
     /// Writes a value as one line of JSON.
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
-        // serde_json wraps I/O errors in its own error type. Serialize first, so that a broken pipe is still recognized.
-        let text = serde_json::to_string(value)
-            .map_err(|error| Failure::Failed(format!("cannot encode the result as JSON: {error}")))?;
+        // serde_json wraps I/O errors in its own error type. Serialize first, so that a broken pipe
+        // is still recognized.
+        let text = serde_json::to_string(value).map_err(|error| {
+            Failure::Failed(format!("cannot encode the result as JSON: {error}"))
+        })?;
         self.line(&text)
     }
 
-    /// Writes a value verbatim. On a terminal, adds a missing final newline and rejects anything but plain text, which could contain escape sequences.
+    /// Writes a value verbatim. On a terminal, adds a missing final newline and rejects anything
+    /// but plain text, which could contain escape sequences.
     pub fn value(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         if self.terminal && !is_plain_text(bytes) {
-            return Err(Failure::NotText { bytes: bytes.len() as u64 });
+            return Err(Failure::NotText {
+                bytes: bytes.len() as u64,
+            });
         }
         self.bytes(bytes)?;
         if self.terminal && !bytes.ends_with(b"\n") {
@@ -107,15 +132,24 @@ impl Output<'_> {
 
     /// Writes a key on its own line. Control characters are escaped only on a terminal.
     pub fn key(&mut self, key: &str) -> Result<(), Failure> {
-        if self.terminal { self.line(&printable(key)) } else { self.line(key) }
+        if self.terminal {
+            self.line(&printable(key))
+        } else {
+            self.line(key)
+        }
     }
 
     /// Returns `text` in the given colour, if colours are enabled.
     pub(crate) fn paint(&self, colour: Colour, text: &str) -> String {
-        if self.coloured { colourize(colour, text) } else { text.to_owned() }
+        if self.coloured {
+            colourize(colour, text)
+        } else {
+            text.to_owned()
+        }
     }
 
-    /// Writes a complete table. Cells are never wrapped, even if a line gets too long, so that addresses can be copied.
+    /// Writes a complete table. Cells are never wrapped, even if a line gets too long, so that
+    /// addresses can be copied.
     pub fn table<const N: usize>(
         &mut self,
         header: [&'static str; N],
@@ -133,7 +167,12 @@ impl Output<'_> {
 impl<const N: usize> Columns<N> {
     /// Creates a table whose columns are initially as wide as their headers.
     pub fn new(header: [&'static str; N]) -> Self {
-        Self { header, widths: header.map(str::len), visible: N, header_written: false }
+        Self {
+            header,
+            widths: header.map(str::len),
+            visible: N,
+            header_written: false,
+        }
     }
 
     /// Sets minimum column widths, for rows that arrive one at a time.
@@ -150,8 +189,15 @@ impl<const N: usize> Columns<N> {
     }
 
     /// Writes rows, preceded by the header on the first call. Columns are separated by two spaces.
-    pub fn write(&mut self, rows: Vec<[String; N]>, output: &mut Output<'_>) -> Result<(), Failure> {
-        let rows: Vec<_> = rows.into_iter().map(|row| row.map(|cell| printable(&cell))).collect();
+    pub fn write(
+        &mut self,
+        rows: Vec<[String; N]>,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
+        let rows: Vec<_> = rows
+            .into_iter()
+            .map(|row| row.map(|cell| printable(&cell)))
+            .collect();
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = (*width).max(cell.chars().count());
@@ -161,16 +207,21 @@ impl<const N: usize> Columns<N> {
             self.header_written = true;
             output.line(&self.line(self.header.iter().copied()))?;
         }
-        rows.iter().try_for_each(|row| output.line(&self.line(row.iter().map(String::as_str))))
+        rows.iter()
+            .try_for_each(|row| output.line(&self.line(row.iter().map(String::as_str))))
     }
 
     fn line<'a>(&self, cells: impl Iterator<Item = &'a str>) -> String {
-        let padded = cells.zip(self.widths).take(self.visible).map(|(cell, width)| format!("{cell:width$}  "));
+        let padded = cells
+            .zip(self.widths)
+            .take(self.visible)
+            .map(|(cell, width)| format!("{cell:width$}  "));
         padded.collect::<String>().trim_end().to_owned()
     }
 }
 
-/// Returns whether to use colours: `stream` is a terminal that supports them, and `NO_COLOR` is not set.
+/// Returns whether to use colours: `stream` is a terminal that supports them, and `NO_COLOR` is not
+/// set.
 pub(crate) fn colours_enabled(stream: &impl IsTerminal) -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     stream.is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
@@ -180,7 +231,8 @@ pub(crate) fn colourize(colour: Colour, text: &str) -> String {
     format!("\x1b[{}m{text}\x1b[0m", colour as u8)
 }
 
-/// Returns whether `bytes` is UTF-8 text without control characters that a terminal would interpret.
+/// Returns whether `bytes` is UTF-8 text without control characters that a terminal would
+/// interpret.
 fn is_plain_text(bytes: &[u8]) -> bool {
     let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
     std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_plain))
@@ -194,7 +246,10 @@ mod tests {
     fn tables_are_aligned_without_trailing_spaces() {
         let mut written = Vec::new();
         let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-        let rows = vec![["n1".to_owned(), "leader".to_owned()], ["long\nname".to_owned(), String::new()]];
+        let rows = vec![
+            ["n1".to_owned(), "leader".to_owned()],
+            ["long\nname".to_owned(), String::new()],
+        ];
         output.table(["NODE", "STATE"], rows).unwrap();
         drop(output);
         assert_eq!(
@@ -217,7 +272,10 @@ mod tests {
             output.terminal = true;
             assert_eq!(output.value(bytes).is_ok(), expected.is_some(), "{bytes:?}");
             drop(output);
-            assert_eq!(String::from_utf8(written).unwrap(), expected.unwrap_or_default());
+            assert_eq!(
+                String::from_utf8(written).unwrap(),
+                expected.unwrap_or_default()
+            );
         }
         let mut output = Output::to_writers(Format::Table, std::io::sink(), std::io::sink());
         assert_eq!(output.paint(Colour::Red, "x"), "x");
@@ -231,10 +289,19 @@ mod tests {
         let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
         let mut columns = Columns::new(["A", "KEY", "VALUE"]);
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
-        columns.write(vec![row(["1", "long key", "x"]), row(["é2", "k", ""])], &mut output).unwrap();
-        columns.write(vec![row(["3", "k", "a\n\x1bb"])], &mut output).unwrap();
+        columns
+            .write(
+                vec![row(["1", "long key", "x"]), row(["é2", "k", ""])],
+                &mut output,
+            )
+            .unwrap();
+        columns
+            .write(vec![row(["3", "k", "a\n\x1bb"])], &mut output)
+            .unwrap();
         columns.hide_last();
-        columns.write(vec![row(["4", "k", "x"])], &mut output).unwrap();
+        columns
+            .write(vec![row(["4", "k", "x"])], &mut output)
+            .unwrap();
         drop(output);
         let expected = "A   KEY       VALUE\n1   long key  x\né2  k\n3   k         a\\n�b\n4   k\n";
         assert_eq!(String::from_utf8(written).unwrap(), expected);

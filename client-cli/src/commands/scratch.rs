@@ -1,17 +1,17 @@
-//! Helpers for commands that write temporary data: finding reachable endpoints, choosing a unique key prefix, and cleaning up.
+//! Helpers for commands that write temporary data: finding reachable endpoints, choosing a unique
+//! key prefix, and cleaning up.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::client::{Call, Client};
-use crate::endpoint::Endpoint;
-use crate::error::{Error, EndpointFailure};
-use crate::idempotency::IdempotencyKey;
-use crate::retry::RequestKind;
-
 use super::failure::Failure;
 use super::output::Output;
+use crate::client::{Call, Client};
+use crate::endpoint::Endpoint;
+use crate::error::{EndpointFailure, Error};
+use crate::idempotency::IdempotencyKey;
+use crate::retry::RequestKind;
 
 /// Timeout of a liveness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,14 +20,24 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEY_ALPHABET: &str = "0123456789/abcdefghijklmnopqrstuvwxyz";
 
 /// Returns the reachable endpoints, and prints a note for each unreachable one.
-pub(super) async fn reachable_endpoints(client: &Client, output: &mut Output<'_>) -> Result<Vec<Endpoint>, Failure> {
+pub(super) async fn reachable_endpoints(
+    client: &Client,
+    output: &mut Output<'_>,
+) -> Result<Vec<Endpoint>, Failure> {
     let (mut endpoints, mut last_error) = (Vec::new(), None);
     for endpoint in client.endpoints() {
         let call = Call::get(RequestKind::Read, "/livez");
-        let result = timeout(PROBE_TIMEOUT, client.send_to(endpoint, &call)).await.unwrap_or_else(|_| {
-            let reason = "the liveness probe timed out".to_owned();
-            Err(Error::Unreachable { tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }] })
-        });
+        let result = timeout(PROBE_TIMEOUT, client.send_to(endpoint, &call))
+            .await
+            .unwrap_or_else(|_| {
+                let reason = "the liveness probe timed out".to_owned();
+                Err(Error::Unreachable {
+                    tried: vec![EndpointFailure {
+                        endpoint: endpoint.clone(),
+                        reason,
+                    }],
+                })
+            });
         match result {
             Ok(_) => endpoints.push(endpoint.clone()),
             Err(error) => {
@@ -51,14 +61,23 @@ pub(super) fn unique_prefix(prefix: &str) -> String {
 pub(super) async fn remove(client: &Client, prefix: &str) -> Result<(), Failure> {
     let mut pending = vec![prefix.to_owned()];
     while let Some(subprefix) = pending.pop() {
-        match client.kv_delete_prefix(&subprefix, Some(&IdempotencyKey::random())).await {
+        match client
+            .kv_delete_prefix(&subprefix, Some(&IdempotencyKey::random()))
+            .await
+        {
             Ok(_) => {}
             // A node limits the number of keys deleted at once, so split the prefix.
             Err(error) if error.has_code("prefix_too_large") => {
-                pending.extend(KEY_ALPHABET.chars().map(|next| format!("{subprefix}{next}")));
+                pending.extend(
+                    KEY_ALPHABET
+                        .chars()
+                        .map(|next| format!("{subprefix}{next}")),
+                );
             }
             Err(error) => {
-                return Err(Failure::Failed(format!("cannot delete the temporary keys under {prefix}: {error}")));
+                return Err(Failure::Failed(format!(
+                    "cannot delete the temporary keys under {prefix}: {error}"
+                )));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::failure::Failure;
 use super::health::compare_clusters;
 use super::output::{Colour, Format, Output};
-use super::text::{printable, format_size};
+use super::text::{format_size, printable};
 use crate::client::Client;
 use crate::cluster::{ClusterStatus, Member, Role, State};
 
@@ -16,7 +16,23 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Prints a table with one row per member and a summary, or the server's JSON response.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: replicates all data but does not vote\n       standby: a learner that is promoted once that gives an odd number of voters\nSTATE  leader, follower, learner, or candidate (campaigning for leadership)\n       unreachable: the queried node cannot reach the member\n       reserved: the member was added but has not joined yet\nHTTP   client address\nLAG    number of log entries that the member has yet to apply\n\n--wide adds more columns, including PEER (peer address), LOG (last log index) and APPLIED (last applied index).\nThe level is the feature level that all members support. Raise it with `hearth cluster upgrade` after an upgrade.\n\nExits with code 1 if there is no quorum, the node was removed, or the endpoints belong to different clusters.\nWith -o json: the response of GET /v1/cluster.")]
+#[command(
+    after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: \
+        replicates all data but does not vote\n       standby: a learner that is promoted once \
+        that gives an odd number of voters\n\
+        STATE  leader, follower, learner, or candidate (campaigning for leadership)\n       \
+        unreachable: the queried node cannot reach the member\n       reserved: the member was \
+        added but has not joined yet\n\
+        HTTP   client address\n\
+        LAG    number of log entries that the member has yet to apply\n\n\
+        --wide adds more columns, including PEER (peer address), LOG (last log index) and APPLIED \
+        (last applied index).\n\
+        The level is the feature level that all members support. Raise it with `hearth cluster \
+        upgrade` after an upgrade.\n\n\
+        Exits with code 1 if there is no quorum, the node was removed, or the endpoints belong to \
+        different clusters.\n\
+        With -o json: the response of GET /v1/cluster."
+)]
 pub struct Status {
     /// Show all available columns
     #[arg(long)]
@@ -33,8 +49,13 @@ impl Status {
         }
         output.finish()?;
         compare_clusters(client, COMPARE_TIMEOUT).await?;
-        let is_available = cluster.removed.is_none() && cluster.voters_reachable() >= cluster.quorum();
-        if is_available { Ok(()) } else { Err(Failure::Reported) }
+        let is_available =
+            cluster.removed.is_none() && cluster.voters_reachable() >= cluster.quorum();
+        if is_available {
+            Ok(())
+        } else {
+            Err(Failure::Reported)
+        }
     }
 
     fn print_table(&self, cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -54,7 +75,11 @@ impl Status {
             return output.line(&(output.paint(Colour::Red, &heading) + &printable(reason)));
         }
         let is_lost = cluster.voters_reachable() < cluster.quorum();
-        let lost = if is_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
+        let lost = if is_lost {
+            output.paint(Colour::Red, "QUORUM LOST: ")
+        } else {
+            String::new()
+        };
         output.line(&(lost + &summary(cluster)))?;
         if cluster.changing {
             output.line("a change to the voter set is in progress")?;
@@ -86,7 +111,12 @@ fn row(member: &Member) -> [String; 5] {
     [
         member.name.clone(),
         role(member),
-        if member.awaited { "reserved" } else { state(member.state) }.to_owned(),
+        if member.awaited {
+            "reserved"
+        } else {
+            state(member.state)
+        }
+        .to_owned(),
         member.http.clone().unwrap_or_else(unknown),
         number(member.lag),
     ]
@@ -120,15 +150,19 @@ fn unknown() -> String {
     "-".to_owned()
 }
 
-/// Formats a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error 111)` as `n4 is unreachable at 127.0.0.1:7083: Connection refused`.
+/// Formats a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error
+/// 111)` as `n4 is unreachable at 127.0.0.1:7083: Connection refused`.
 fn unreachable_line(member: &Member, error: &str) -> String {
     let Member { name, peer, .. } = member;
-    let cause = error.trim_start_matches("not sent: ").trim_start_matches(&format!("{peer}: "));
+    let cause = error
+        .trim_start_matches("not sent: ")
+        .trim_start_matches(&format!("{peer}: "));
     let cause = cause.split(" (os error ").next().unwrap_or(cause);
     format!("{name} is unreachable at {peer}: {cause}")
 }
 
-/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and another voter is useful.
+/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and
+/// another voter is useful.
 fn role(member: &Member) -> String {
     let role = match (member.role, member.wanted_role) {
         (Role::Voter, _) => "voter",
@@ -153,13 +187,21 @@ fn state(state: State) -> &'static str {
     }
 }
 
-/// Formats a line such as `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123; level 4 (as seen by n1)`.
+/// Formats a line such as `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123;
+/// level 4 (as seen by n1)`.
 fn summary(cluster: &ClusterStatus) -> String {
-    let (voters, reachable, quorum) = (cluster.voters(), cluster.voters_reachable(), cluster.quorum());
-    let leader =
-        cluster.leader.as_deref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
+    let (voters, reachable, quorum) = (
+        cluster.voters(),
+        cluster.voters_reachable(),
+        cluster.quorum(),
+    );
+    let leader = cluster
+        .leader
+        .as_deref()
+        .map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
     printable(&format!(
-        "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision {}; level {} (as seen by {})",
+        "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision \
+         {}; level {} (as seen by {})",
         if reachable == 1 { "" } else { "s" },
         cluster.term,
         cluster.revision,

@@ -6,9 +6,10 @@
 //!    └─ command          in the caller's process group, so terminals and job control work as with flock
 //! ```
 //!
-//! `hearth` sends new deadlines after each renewal. The supervisor stops the command and its descendants when
-//! a deadline passes or the socket closes, so safety does not depend on `hearth` being alive or scheduled. It
-//! reports only after the last descendant has exited. If the supervisor dies, `hearth` kills the descendants.
+//! `hearth` sends new deadlines after each renewal. The supervisor stops the command and its
+//! descendants when a deadline passes or the socket closes, so safety does not depend on `hearth`
+//! being alive or scheduled. It reports only after the last descendant has exited. If the
+//! supervisor dies, `hearth` kills the descendants.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -27,8 +28,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::sys::process::{
-    ADOPTS_ORPHANS, Descendants, inherited_socket, monotonic_time, reexecute, send_signal, set_name,
-    spawn_and_detach,
+    ADOPTS_ORPHANS, Descendants, inherited_socket, monotonic_time, reexecute, send_signal,
+    set_name, spawn_and_detach,
 };
 use crate::sys::signals::Received;
 
@@ -41,7 +42,8 @@ const KILL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum interval between checks of the deadlines and, where necessary, scans for descendants.
 const TICK: Duration = Duration::from_millis(500);
 
-/// When to stop the command, as readings of the monotonic clock. Delayed delivery cannot extend them.
+/// When to stop the command, as readings of the monotonic clock. Delayed delivery cannot extend
+/// them.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Deadlines {
     pub(super) terminate: Duration,
@@ -125,9 +127,17 @@ impl Supervisor {
         let descendants = Descendants::track()?;
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         let (mut channel, descriptor) = (Channel::new(ours)?, theirs.as_raw_fd().to_string());
-        let child = reexecute(theirs)?.arg0(NAME).args([MODE, &descriptor]).envs(environment).spawn()?;
+        let child = reexecute(theirs)?
+            .arg0(NAME)
+            .args([MODE, &descriptor])
+            .envs(environment)
+            .spawn()?;
         channel.send(job).await?;
-        Ok(Self { pid: Pid::from_child(&child), channel, descendants })
+        Ok(Self {
+            pid: Pid::from_child(&child),
+            channel,
+            descendants,
+        })
     }
 
     pub(super) async fn send(&mut self, request: Request) -> io::Result<()> {
@@ -145,16 +155,23 @@ impl Supervisor {
     pub(super) async fn finish(mut self, report: Option<&Report>) -> io::Result<()> {
         send_signal(self.pid, Signal::KILL)?;
         waitpid(Some(self.pid), WaitOptions::empty())?;
-        if report.is_some() { Ok(()) } else { kill_all(&mut self.descendants).await }
+        if report.is_some() {
+            Ok(())
+        } else {
+            kill_all(&mut self.descendants).await
+        }
     }
 }
 
-/// Runs the supervisor if this process was started as one. `main` must call this before it parses arguments.
+/// Runs the supervisor if this process was started as one. `main` must call this before it parses
+/// arguments.
 pub async fn run_if_requested() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
     arguments.next().filter(|first| first == MODE)?;
     let descriptor = arguments.next()?.to_str()?.parse().ok()?;
-    let Err(error) = run(descriptor).await else { return Some(ExitCode::SUCCESS) };
+    let Err(error) = run(descriptor).await else {
+        return Some(ExitCode::SUCCESS);
+    };
     // If stderr is closed, there is nowhere to report the error.
     let _ = writeln!(io::stderr(), "hearth: {NAME} failed: {error}");
     Some(ExitCode::FAILURE)
@@ -163,7 +180,9 @@ pub async fn run_if_requested() -> Option<ExitCode> {
 async fn run(descriptor: RawFd) -> io::Result<()> {
     set_name(NAME)?;
     let mut channel = Channel::new(inherited_socket(descriptor)?)?;
-    let Some(job) = channel.receive().await? else { return Ok(()) };
+    let Some(job) = channel.receive().await? else {
+        return Ok(());
+    };
     let mut descendants = Descendants::track()?;
     match supervise(job, &mut channel, &mut descendants).await {
         Ok(report) => channel.send(&report).await,
@@ -172,8 +191,17 @@ async fn run(descriptor: RawFd) -> io::Result<()> {
 }
 
 /// Runs the job until its last process has exited.
-async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendants) -> io::Result<Report> {
-    let Job { program, arguments, mut deadlines, grace } = job;
+async fn supervise(
+    job: Job,
+    channel: &mut Channel,
+    descendants: &mut Descendants,
+) -> io::Result<Report> {
+    let Job {
+        program,
+        arguments,
+        mut deadlines,
+        grace,
+    } = job;
     let mut child_exited = signal(SignalKind::child())?;
     if monotonic_time() >= deadlines.terminate {
         return Ok(Report::Expired);
@@ -181,10 +209,18 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
     let (mut command, group) = (Command::new(program), getpgrp());
     command.args(arguments);
     let mut tree = match spawn_and_detach(command) {
-        Ok(command) => ProcessTree { descendants, command, group, terminated_group: None },
+        Ok(command) => ProcessTree {
+            descendants,
+            command,
+            group,
+            terminated_group: None,
+        },
         Err(error) => {
             let not_found = error.kind() == io::ErrorKind::NotFound;
-            return Ok(Report::NotStarted { not_found, reason: error.to_string() });
+            return Ok(Report::NotStarted {
+                not_found,
+                reason: error.to_string(),
+            });
         }
     };
     let (mut report, mut connected, mut grace_deadline) = (None, true, Duration::MAX);
@@ -192,16 +228,20 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
         (Duration::MAX, false, false, false);
     loop {
         let (mut status, now) = (None, monotonic_time());
-        let has_children = reap(|pid, raw| status = status.or((pid == tree.command).then_some(raw)))?;
+        let has_children =
+            reap(|pid, raw| status = status.or((pid == tree.command).then_some(raw)))?;
         let has_orphans = !ADOPTS_ORPHANS && !tree.descendants.scan()?.is_empty();
         if let Some(status) = status.filter(|_| report.is_none()) {
             report = Some(Report::Exited(status));
-            // A descendant may still be flushing the command's output, as in `command > >(gzip >file)`.
+            // A descendant may still be flushing the command's output, as in
+            // `command > >(gzip >file)`.
             terminate_at = now + grace;
         }
         let has_descendants = has_children || has_orphans;
         if !terminated
-            && (!connected || signalled && report.is_some() || now >= terminate_at.min(deadlines.terminate))
+            && (!connected
+                || signalled && report.is_some()
+                || now >= terminate_at.min(deadlines.terminate))
         {
             (terminated, left_behind) = (true, has_descendants && now >= terminate_at);
             report.get_or_insert(Report::Expired);
@@ -210,10 +250,12 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
         }
         if let Some(report) = report.take_if(|_| !has_descendants) {
             if left_behind {
-                // Printed last, because a write to stderr may block. A write error cannot be reported.
+                // Printed last, because a write to stderr may block. A write error cannot be
+                // reported.
                 let _ = writeln!(
                     io::stderr(),
-                    "hearth: stopped processes that outlived the command by {grace:?}; wait for them or raise --grace"
+                    "hearth: stopped processes that outlived the command by {grace:?}; wait for \
+                     them or raise --grace"
                 );
             }
             return Ok(report);
@@ -223,7 +265,11 @@ async fn supervise(job: Job, channel: &mut Channel, descendants: &mut Descendant
             tree.signal(Signal::KILL, |_| true)?;
             (now - kill_at).max(KILL_INTERVAL)
         } else {
-            let next = if terminated { kill_at } else { kill_at.min(terminate_at).min(deadlines.terminate) };
+            let next = if terminated {
+                kill_at
+            } else {
+                kill_at.min(terminate_at).min(deadlines.terminate)
+            };
             next.saturating_sub(monotonic_time())
         };
         tokio::select! {
@@ -257,7 +303,12 @@ struct ProcessTree<'a> {
 
 impl ProcessTree<'_> {
     fn signal(&mut self, signal: Signal, selected: impl Fn(Pid) -> bool) -> io::Result<()> {
-        for pid in self.descendants.scan()?.into_iter().filter(|pid| selected(*pid)) {
+        for pid in self
+            .descendants
+            .scan()?
+            .into_iter()
+            .filter(|pid| selected(*pid))
+        {
             send_signal(pid, signal)?;
             if signal == Signal::TERM {
                 // A stopped process cannot handle the signal.
@@ -269,11 +320,20 @@ impl ProcessTree<'_> {
 
     fn terminate(&mut self) -> io::Result<()> {
         let skipped = self.terminated_group;
-        self.signal(Signal::TERM, |pid| skipped.is_none_or(|group| getpgid(Some(pid)) != Ok(group)))
+        self.signal(Signal::TERM, |pid| {
+            skipped.is_none_or(|group| getpgid(Some(pid)) != Ok(group))
+        })
     }
 
-    /// Like `timeout`, sends termination signals to the command's process group: a shell does not pass them on.
-    fn forward(&mut self, Received { signal, from_keyboard }: Received) -> io::Result<()> {
+    /// Like `timeout`, sends termination signals to the command's process group: a shell does not
+    /// pass them on.
+    fn forward(
+        &mut self,
+        Received {
+            signal,
+            from_keyboard,
+        }: Received,
+    ) -> io::Result<()> {
         let command = self.command;
         let group = getpgid(Some(command)).unwrap_or(self.group);
         if from_keyboard && group == self.group {
@@ -283,7 +343,9 @@ impl ProcessTree<'_> {
             self.terminated_group = Some(group);
         }
         let to_group = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal);
-        self.signal(signal, |pid| pid == command || to_group && getpgid(Some(pid)) == Ok(group))
+        self.signal(signal, |pid| {
+            pid == command || to_group && getpgid(Some(pid)) == Ok(group)
+        })
     }
 }
 
@@ -307,7 +369,9 @@ async fn kill_all(descendants: &mut Descendants) -> io::Result<()> {
         if remaining.is_empty() {
             return Ok(());
         }
-        remaining.into_iter().try_for_each(|pid| send_signal(pid, Signal::KILL))?;
+        remaining
+            .into_iter()
+            .try_for_each(|pid| send_signal(pid, Signal::KILL))?;
         sleep(pause).await;
         pause = TICK.min(pause * 2);
     }

@@ -5,15 +5,21 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
 
-use super::ending::ExitReport;
+use super::exit_report::ExitReport;
+use super::failure::Failure;
 use super::output::{Format, Output};
 use super::usage::parse;
-use super::{Cli, failure::Failure, run};
-use crate::responder::{Reply, MockServer, text_reply, closed_endpoint, json};
+use super::{Cli, run};
+use crate::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout, stderr and the result.
-pub(super) async fn hearth_with_stderr(endpoints: &str, args: &[&str]) -> (String, String, Result<(), Failure>) {
-    let args = ["hearth", "--endpoints", endpoints].into_iter().chain(args.iter().copied());
+pub(super) async fn hearth_with_stderr(
+    endpoints: &str,
+    args: &[&str],
+) -> (String, String, Result<(), Failure>) {
+    let args = ["hearth", "--endpoints", endpoints]
+        .into_iter()
+        .chain(args.iter().copied());
     run_parsed(parse(without_environment(), args).unwrap()).await
 }
 
@@ -28,7 +34,11 @@ pub(super) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>
     let mut output = Output::to_writers(cli.output, &mut written, &mut notes);
     let result = run(cli, &mut output).await;
     drop(output);
-    (String::from_utf8(written).unwrap(), String::from_utf8(notes).unwrap(), result)
+    (
+        String::from_utf8(written).unwrap(),
+        String::from_utf8(notes).unwrap(),
+        result,
+    )
 }
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout and the result.
@@ -37,7 +47,8 @@ pub(super) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<()
     (written, result)
 }
 
-/// Runs a command against a server that sends `reply`, asserts that it succeeds, and returns stdout.
+/// Runs a command against a server that sends `reply`, asserts that it succeeds, and returns
+/// stdout.
 pub(super) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
     let server = MockServer::start(vec![reply]).await;
     let (text, result) = hearth(&server.endpoint.to_string(), args).await;
@@ -65,11 +76,17 @@ impl Transcript {
         let args = ["hearth"].into_iter().chain(line.split(' '));
         let mut entry = format!("$ hearth {line}\n");
         // Use a fixed width and hide environment values, so that the output is the same everywhere.
-        let command = Cli::command().term_width(100).mut_args(|arg| arg.hide_env_values(true));
+        let command = Cli::command()
+            .term_width(100)
+            .mut_args(|arg| arg.hide_env_values(true));
         match parse(without_environment(), args.clone()) {
-            Err(usage) if usage.use_stderr() => entry.push_str(&without_connection(&usage.to_string())),
+            Err(usage) if usage.use_stderr() => {
+                entry.push_str(&without_connection(&usage.to_string()))
+            }
             // The help lists the variables, so it needs the complete parser.
-            Err(_) => entry.push_str(&without_connection(&parse(command, args).unwrap_err().to_string())),
+            Err(_) => entry.push_str(&without_connection(
+                &parse(command, args).unwrap_err().to_string(),
+            )),
             Ok(mut cli) => {
                 if cli.connection.endpoints.is_empty() && self.contexts.is_none() {
                     cli.connection.endpoints = vec![server.endpoint.clone()];
@@ -78,7 +95,13 @@ impl Transcript {
                 let report = ExitReport::new(&cli);
                 let (stdout, notes, result) = run_parsed(cli).await;
                 for request in server.requests() {
-                    writeln!(entry, "> {} {}", request.line, String::from_utf8_lossy(&request.body)).unwrap();
+                    writeln!(
+                        entry,
+                        "> {} {}",
+                        request.line,
+                        String::from_utf8_lossy(&request.body)
+                    )
+                    .unwrap();
                 }
                 entry.push_str(&stdout);
                 entry.push_str(&notes);
@@ -88,14 +111,27 @@ impl Transcript {
                 }
             }
         }
-        let redactions = self.redactions.iter().map(|(text, placeholder)| (text, *placeholder)).chain([(&endpoint, "HOST")]);
-        self.text.push_str(&redactions.fold(entry, |entry, (text, placeholder)| entry.replace(text, placeholder)));
+        let redactions = self
+            .redactions
+            .iter()
+            .map(|(text, placeholder)| (text, *placeholder))
+            .chain([(&endpoint, "HOST")]);
+        self.text
+            .push_str(&redactions.fold(entry, |entry, (text, placeholder)| {
+                entry.replace(text, placeholder)
+            }));
         self.text.push('\n');
     }
 
     /// Compares the transcript with `expected`, the contents of the file `path` in this directory.
     pub(super) fn compare(self, path: &str, expected: &str) {
-        let actual = self.text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n") + "\n";
+        let actual = self
+            .text
+            .lines()
+            .map(str::trim_end)
+            .collect::<Vec<_>>()
+            .join("\n")
+            + "\n";
         if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") {
             let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/");
             std::fs::write(dir.to_owned() + path, &actual).unwrap();
@@ -107,8 +143,13 @@ impl Transcript {
 
 /// Removes the global connection options from a help text.
 fn without_connection(help: &str) -> String {
-    let Some((before, rest)) = help.split_once("\nConnection:\n") else { return help.to_owned() };
-    format!("{before}\n{}", rest.split_once("\n\n").map_or("", |(_, after)| after))
+    let Some((before, rest)) = help.split_once("\nConnection:\n") else {
+        return help.to_owned();
+    };
+    format!(
+        "{before}\n{}",
+        rest.split_once("\n\n").map_or("", |(_, after)| after)
+    )
 }
 
 #[test]
@@ -121,14 +162,28 @@ fn cli_definition_is_valid() {
 fn no_argument_id_collides_with_a_global_option() {
     fn check(command: &clap::Command, taken: &[&str]) {
         for subcommand in command.get_subcommands() {
-            let mut arguments = subcommand.get_arguments().map(|argument| argument.get_id().as_str());
-            assert_eq!(arguments.find(|id| taken.contains(id)), None, "hearth … {}", subcommand.get_name());
+            let mut arguments = subcommand
+                .get_arguments()
+                .map(|argument| argument.get_id().as_str());
+            assert_eq!(
+                arguments.find(|id| taken.contains(id)),
+                None,
+                "hearth … {}",
+                subcommand.get_name()
+            );
             check(subcommand, taken);
         }
     }
     let hearth = Cli::command();
-    let global = hearth.get_arguments().filter(|argument| argument.is_global_set());
-    check(&hearth, &global.map(|argument| argument.get_id().as_str()).collect::<Vec<_>>());
+    let global = hearth
+        .get_arguments()
+        .filter(|argument| argument.is_global_set());
+    check(
+        &hearth,
+        &global
+            .map(|argument| argument.get_id().as_str())
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
@@ -142,7 +197,15 @@ fn rejects_invalid_arguments() {
         &["status", "-o", "xml"],
         &["status", "--endpoints", "localhost"],
         &["kv", "get", "k", "--consistency", "eventual"],
-        &["kv", "get", "k", "--consistency", "local", "--max-staleness", "1s"],
+        &[
+            "kv",
+            "get",
+            "k",
+            "--consistency",
+            "local",
+            "--max-staleness",
+            "1s",
+        ],
         &["kv", "put", "k", "v", "--if-absent", "--if-match", "7"],
         &["kv", "put", "k", "v", "--if-match", "x"],
         &["kv", "put", "k", "v", "--ttl", "0s"],
@@ -166,7 +229,10 @@ fn global_options_may_follow_command_and_token_is_redacted() {
     let line = "hearth kv get k --endpoints a:1,[::1]:2 -o json --timeout 500ms --token s3cret";
     let cli = Cli::try_parse_from(line.split(' ')).unwrap();
     assert_eq!(cli.connection.endpoints.len(), 2);
-    assert_eq!(cli.connection.timeout, Some(std::time::Duration::from_millis(500)));
+    assert_eq!(
+        cli.connection.timeout,
+        Some(std::time::Duration::from_millis(500))
+    );
     assert_eq!(cli.output, Format::Json);
     assert!(!format!("{cli:?}").contains("s3cret"));
 }
@@ -185,7 +251,10 @@ n2    voter    leader       127.0.0.1:8081  -
 n3    voter    unreachable  -               -
 n4    learner  learner      127.0.0.1:8083  1
 ";
-    assert_eq!(stdout_of(json(CLUSTER), &["status"]).await, format!("{table}{footer}"));
+    assert_eq!(
+        stdout_of(json(CLUSTER), &["status"]).await,
+        format!("{table}{footer}")
+    );
     let wide = "\
 NODE  ID  ROLE     STATE        HTTP            PEER            VERSION  TERM  LOG  APPLIED  LAG  KEYS  DATA     DISK FREE
 n1    1   voter    follower     127.0.0.1:8080  127.0.0.1:7080  0.1.0    3     9    9        0    3     1.5 KiB  40.0 GiB
@@ -193,7 +262,10 @@ n2    2   voter    leader       127.0.0.1:8081  127.0.0.1:7081  0.1.0    3     9
 n3    3   voter    unreachable  -               127.0.0.1:7082  -        -     -    -        -    -     -        -
 n4    4   learner  learner      127.0.0.1:8083  127.0.0.1:7083  0.1.0    3     8    8        1    3     1.5 KiB  40.0 GiB
 ";
-    assert_eq!(stdout_of(json(CLUSTER), &["status", "--wide"]).await, format!("{wide}{footer}"));
+    assert_eq!(
+        stdout_of(json(CLUSTER), &["status", "--wide"]).await,
+        format!("{wide}{footer}")
+    );
 }
 
 /// Runs `hearth status` with this response, asserts that it fails, and returns the output.
@@ -213,7 +285,8 @@ async fn status_reports_lost_quorum() {
     let text = failed_status(alone).await;
     assert_eq!(
         text.lines().last().unwrap(),
-        "QUORUM LOST: quorum 2 of 3, 1 voter reachable; no leader; term 4; revision 9; level 4 (as seen by n1)"
+        "QUORUM LOST: quorum 2 of 3, 1 voter reachable; no leader; term 4; revision 9; level 4 \
+         (as seen by n1)"
     );
 }
 
@@ -226,10 +299,20 @@ async fn status_shows_joining_and_removed_members() {
         {"id":112,"name":"n3","role":"learner","wanted_role":"voter","replaces":"n1","awaited":false,"state":"learner","peer":"c:1"}]}"#;
     let text = stdout_of(json(joining), &["cluster", "status"]).await;
     let cells = |line: &str| {
-        line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).take(3).collect::<Vec<_>>().join("|")
+        line.split("  ")
+            .map(str::trim)
+            .filter(|cell| !cell.is_empty())
+            .take(3)
+            .collect::<Vec<_>>()
+            .join("|")
     };
     let rows: Vec<String> = text.lines().take(4).map(cells).collect();
-    let expected = ["NODE|ROLE|STATE", "n1|voter|leader", "n2|standby|reserved", "n3|standby, replacing n1|learner"];
+    let expected = [
+        "NODE|ROLE|STATE",
+        "n1|voter|leader",
+        "n2|standby|reserved",
+        "n3|standby, replacing n1|learner",
+    ];
     assert_eq!(rows, expected, "{text}");
     // A reserved member is expected to be unreachable, so no error is shown.
     assert!(!text.contains("refused"), "{text}");
@@ -237,7 +320,10 @@ async fn status_shows_joining_and_removed_members() {
     let removed = r#"{"cluster_id":"ab","node":"n3","leader":null,"term":4,"revision":9,"level":4,"changing":false,
         "removed":"removed at log index 7","members":[]}"#;
     let text = failed_status(removed).await;
-    assert_eq!(text.lines().last(), Some("n3 IS NO LONGER A MEMBER: removed at log index 7"));
+    assert_eq!(
+        text.lines().last(),
+        Some("n3 IS NO LONGER A MEMBER: removed at log index 7")
+    );
 }
 
 #[tokio::test]
@@ -251,16 +337,28 @@ async fn status_json_matches_server_response() {
 async fn status_lists_unreachable_endpoints() {
     let (first, second) = (closed_endpoint().await, closed_endpoint().await);
     let (text, result) = hearth(&format!("{first},{second}"), &["status"]).await;
-    let expected =
-        format!("no endpoint is reachable: {first} (connection refused), {second} (connection refused)");
-    assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", expected));
+    let expected = format!(
+        "no endpoint is reachable: {first} (connection refused), {second} (connection refused)"
+    );
+    assert_eq!(
+        (text.as_str(), result.unwrap_err().to_string()),
+        ("", expected)
+    );
 }
 
 #[tokio::test]
 async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let ready = || text_reply("200 OK", "text/plain", "[+]storage ok\n[+]leader ok\n");
-    let failing = || text_reply("503 Service Unavailable", "text/plain", "[-]leader failed: none for 2 s\n");
-    let good = MockServer::start(vec![ready(), ready(), ready()]).await.endpoint;
+    let failing = || {
+        text_reply(
+            "503 Service Unavailable",
+            "text/plain",
+            "[-]leader failed: none for 2 s\n",
+        )
+    };
+    let good = MockServer::start(vec![ready(), ready(), ready()])
+        .await
+        .endpoint;
     let bad = MockServer::start(vec![failing(), failing()]).await.endpoint;
     let down = closed_endpoint().await;
     let all = format!("{good},{bad},{down}");
@@ -268,16 +366,35 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let (text, result) = hearth(&all, &["health"]).await;
     assert!(matches!(result, Err(Failure::Reported)));
     let lines: Vec<&str> = text.lines().collect();
-    assert!(lines[0].starts_with(&format!("{good} is healthy (")), "{text}");
-    assert!(lines[1].starts_with(&format!("{bad} is unhealthy: leader: none for 2 s (")), "{text}");
-    assert_eq!(lines[2], format!("{down} is unreachable: connection refused"));
+    assert!(
+        lines[0].starts_with(&format!("{good} is healthy (")),
+        "{text}"
+    );
+    assert!(
+        lines[1].starts_with(&format!("{bad} is unhealthy: leader: none for 2 s (")),
+        "{text}"
+    );
+    assert_eq!(
+        lines[2],
+        format!("{down} is unreachable: connection refused")
+    );
     assert!(lines[0].ends_with(" ms)"), "{text}");
 
     let (text, result) = hearth(&all, &["health", "-o", "json"]).await;
     assert!(matches!(result, Err(Failure::Reported)));
     let mut list: serde_json::Value = serde_json::from_str(&text).unwrap();
-    assert!(list[0].as_object_mut().unwrap().remove("took_ms").unwrap().is_f64());
-    assert_eq!(list[0], serde_json::json!({"endpoint": good.to_string(), "healthy": true, "failing": []}));
+    assert!(
+        list[0]
+            .as_object_mut()
+            .unwrap()
+            .remove("took_ms")
+            .unwrap()
+            .is_f64()
+    );
+    assert_eq!(
+        list[0],
+        serde_json::json!({"endpoint": good.to_string(), "healthy": true, "failing": []})
+    );
     assert_eq!(
         list[2],
         serde_json::json!({"endpoint": down.to_string(), "healthy": false,
@@ -292,19 +409,35 @@ async fn prints_ages_and_numbers() {
     let no_content = || Reply::Response("204 No Content", vec![], vec![]);
     let list = r#"[["Ann",41],["Ann",42]]"#;
     for (reply, line, expected) in [
-        (json(r#"{"name":"Ann","age":41,"revision":9}"#), "age put Ann 41", "added, revision 9\n"),
+        (
+            json(r#"{"name":"Ann","age":41,"revision":9}"#),
+            "age put Ann 41",
+            "added, revision 9\n",
+        ),
         (
             json(r#"{"name":"Ann","age":41,"revision":9}"#),
             "age put Ann 41 -o json",
             "{\"name\":\"Ann\",\"age\":41,\"revision\":9}\n",
         ),
         (json(list), "age get Ann", "NAME  AGE\nAnn   41\nAnn   42\n"),
-        (json(list), "age get Ann -o json", "[[\"Ann\",41],[\"Ann\",42]]\n"),
+        (
+            json(list),
+            "age get Ann -o json",
+            "[[\"Ann\",41],[\"Ann\",42]]\n",
+        ),
         (json("[]"), "age get Ann", "no ages for \"Ann\"\n"),
         (no_content(), "age delete Ann", "deleted\n"),
-        (no_content(), "age delete Ann -o json", "{\"name\":\"Ann\",\"deleted\":true}\n"),
+        (
+            no_content(),
+            "age delete Ann -o json",
+            "{\"name\":\"Ann\",\"deleted\":true}\n",
+        ),
         (no_content(), "kv delete k", "deleted\n"),
-        (no_content(), "kv delete k -o json", "{\"key\":\"k\",\"deleted\":true}\n"),
+        (
+            no_content(),
+            "kv delete k -o json",
+            "{\"key\":\"k\",\"deleted\":true}\n",
+        ),
         (json("5000123"), "cpu", "5000123\n"),
         (json("[1,2]"), "cpu --count 2", "1\n2\n"),
         (json("[1,2]"), "cpu --count 2 -o json", "[1,2]\n"),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Escapes characters that would break a line or control a terminal. Line breaks and tabs become `\n`, `\r` and `\t`, and other control characters become `�`.
+/// Escapes characters that would break a line or control a terminal. Line breaks and tabs become
+/// `\n`, `\r` and `\t`, and other control characters become `�`.
 pub(crate) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -30,7 +31,12 @@ pub(crate) fn format_size(bytes: u64) -> String {
         name = Some(larger);
         tenths /= 1024;
     }
-    format!("{}.{} {}", tenths / 10, tenths % 10, name.copied().unwrap_or_default())
+    format!(
+        "{}.{} {}",
+        tenths / 10,
+        tenths % 10,
+        name.copied().unwrap_or_default()
+    )
 }
 
 /// Formats a TTL in a suitable unit: `29.5 s`, `60 min`, `7 d`. Returns an empty string for `None`.
@@ -60,7 +66,7 @@ pub(crate) fn shell_quote(text: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{shell_quote, format_size, format_ttl};
+    use super::{format_size, format_ttl, shell_quote};
 
     #[test]
     fn formats_ttl_in_suitable_unit() {
@@ -73,7 +79,11 @@ mod tests {
             (86_399_900, "24 h"),
             (604_799_900, "7 d"),
         ] {
-            assert_eq!(format_ttl(Some(Duration::from_millis(ms))), expected, "{ms}");
+            assert_eq!(
+                format_ttl(Some(Duration::from_millis(ms))),
+                expected,
+                "{ms}"
+            );
         }
         assert_eq!(format_ttl(None), "");
     }

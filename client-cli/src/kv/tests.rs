@@ -2,15 +2,19 @@
 
 use std::time::Duration;
 
-use super::{Condition, Consistency, Delete, DeletePrefixResult, Put, Value, PutResult};
+use super::{Condition, Consistency, Delete, DeletePrefixResult, Put, PutResult, Value};
 use crate::age::AgeWritten;
 use crate::error::Error;
-use crate::responder::{Reply, MockServer, text_reply, json, problem};
+use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
 
 const JSON: &str = "content-type: application/json";
 
 fn value(etag: &str) -> Reply {
-    Reply::Response("200 OK", vec![format!("ETag: {etag}"), "Content-Type: image/png".into()], vec![0, 255])
+    Reply::Response(
+        "200 OK",
+        vec![format!("ETag: {etag}"), "Content-Type: image/png".into()],
+        vec![0, 255],
+    )
 }
 
 fn not_found() -> Reply {
@@ -27,43 +31,101 @@ async fn get_returns_content_type_and_revision() {
         revision: 12,
         expires_in: None,
     };
-    assert_eq!(client.kv_get("k", Consistency::Linearizable).await.unwrap(), Some(expected));
-    assert_eq!(client.kv_get("k", Consistency::Linearizable).await.unwrap(), None);
-    let error = client.kv_get("k", Consistency::Linearizable).await.unwrap_err();
+    assert_eq!(
+        client.kv_get("k", Consistency::Linearizable).await.unwrap(),
+        Some(expected)
+    );
+    assert_eq!(
+        client.kv_get("k", Consistency::Linearizable).await.unwrap(),
+        None
+    );
+    let error = client
+        .kv_get("k", Consistency::Linearizable)
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Protocol { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn other_404_is_not_a_missing_key() {
-    let server = MockServer::start(vec![problem("404 Not Found", "no_route", false, "not_applied")]).await;
-    let error = server.client().kv_get("k", Consistency::Linearizable).await.unwrap_err();
+    let server = MockServer::start(vec![problem(
+        "404 Not Found",
+        "no_route",
+        false,
+        "not_applied",
+    )])
+    .await;
+    let error = server
+        .client()
+        .kv_get("k", Consistency::Linearizable)
+        .await
+        .unwrap_err();
     assert!(error.has_code("no_route"), "{error:?}");
 }
 
 #[tokio::test]
 async fn put_sends_value_verbatim() {
     let server = MockServer::start(vec![
-        text_reply("201 Created", "application/json", r#"{"key":"k","revision":7,"created":true,"new":1}"#),
+        text_reply(
+            "201 Created",
+            "application/json",
+            r#"{"key":"k","revision":7,"created":true,"new":1}"#,
+        ),
         json(r#"{"key":"k","revision":8,"created":false}"#),
         Reply::Response("204 No Content", vec![], vec![]),
         not_found(),
     ])
     .await;
     let client = server.client();
-    let image = Put { content_type: Some("image/png".into()), ..Put::default() };
-    let written = client.kv_put("k", vec![0, 13, 10, 255], &image).await.unwrap();
-    assert_eq!(written, PutResult { revision: 7, created: true, replayed: false });
+    let image = Put {
+        content_type: Some("image/png".into()),
+        ..Put::default()
+    };
+    let written = client
+        .kv_put("k", vec![0, 13, 10, 255], &image)
+        .await
+        .unwrap();
+    assert_eq!(
+        written,
+        PutResult {
+            revision: 7,
+            created: true,
+            replayed: false
+        }
+    );
     let written = client.kv_put("k", "", &Put::default()).await.unwrap();
-    assert_eq!(written, PutResult { revision: 8, created: false, replayed: false });
+    assert_eq!(
+        written,
+        PutResult {
+            revision: 8,
+            created: false,
+            replayed: false
+        }
+    );
     assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
     assert!(!client.kv_delete("k", &Delete::default()).await.unwrap());
 
     let requests = server.requests();
     assert_eq!(requests[0].body, [0, 13, 10, 255]);
-    assert!(requests[0].headers.contains(&"content-type: image/png".to_owned()));
+    assert!(
+        requests[0]
+            .headers
+            .contains(&"content-type: image/png".to_owned())
+    );
     assert!(requests[1].body.is_empty());
-    assert!(requests[1].headers.contains(&"content-length: 0".to_owned()), "{:?}", requests[1]);
-    assert!(!requests[1].headers.iter().any(|header| header.starts_with("content-type")));
+    assert!(
+        requests[1]
+            .headers
+            .contains(&"content-length: 0".to_owned()),
+        "{:?}",
+        requests[1]
+    );
+    assert!(
+        !requests[1]
+            .headers
+            .iter()
+            .any(|header| header.starts_with("content-type"))
+    );
     assert_eq!(requests[2].line, "DELETE /v1/kv/k");
 }
 
@@ -76,7 +138,10 @@ async fn dots_and_slashes_in_keys_are_percent_encoded() {
         client.kv_get(key, Consistency::Linearizable).await.unwrap();
     }
     let paths = ["%2E", "%2E%2E", "%2F", "a%2F%2Fb", "a%2F%2E%2E%2Fb"];
-    assert_eq!(server.lines(), paths.map(|path| format!("GET /v1/kv/{path}")));
+    assert_eq!(
+        server.lines(),
+        paths.map(|path| format!("GET /v1/kv/{path}"))
+    );
 }
 
 #[tokio::test]
@@ -89,12 +154,29 @@ async fn ages_are_json() {
     .await;
     let client = server.client();
     let written = client.age_put("O'Brien", 41, None).await.unwrap();
-    assert_eq!(written, AgeWritten { name: "O'Brien".into(), age: 41, revision: 9, replayed: false });
-    let ages = client.age_get("O'Brien", Consistency::Linearizable).await.unwrap();
-    assert_eq!(ages, [("O'Brien".to_owned(), 41), ("O'Brien".to_owned(), 42)]);
+    assert_eq!(
+        written,
+        AgeWritten {
+            name: "O'Brien".into(),
+            age: 41,
+            revision: 9,
+            replayed: false
+        }
+    );
+    let ages = client
+        .age_get("O'Brien", Consistency::Linearizable)
+        .await
+        .unwrap();
+    assert_eq!(
+        ages,
+        [("O'Brien".to_owned(), 41), ("O'Brien".to_owned(), 42)]
+    );
     client.age_delete("O'Brien", None).await.unwrap();
 
-    assert_eq!(server.lines(), ["PUT /age", "GET /age/O%27Brien", "DELETE /age/O%27Brien"]);
+    assert_eq!(
+        server.lines(),
+        ["PUT /age", "GET /age/O%27Brien", "DELETE /age/O%27Brien"]
+    );
     assert_eq!(server.requests()[0].body, br#"{"name":"O'Brien","age":41}"#);
     assert!(server.requests()[0].headers.contains(&JSON.to_owned()));
 }
@@ -108,7 +190,10 @@ async fn compute_responses_are_numbers() {
     assert_eq!(client.cpu_sums(2).await.unwrap(), [1, 2]);
     assert_eq!(server.lines(), ["GET /cpu", "GET /cpu?count=2"]);
     assert_eq!(client.local_program().await.unwrap(), 99);
-    assert!(matches!(client.local_program().await, Err(Error::Protocol { .. })));
+    assert!(matches!(
+        client.local_program().await,
+        Err(Error::Protocol { .. })
+    ));
 }
 
 #[tokio::test]
@@ -119,37 +204,69 @@ async fn encodes_preconditions_and_ttl() {
         (Condition::Exists, "if-match: *"),
         (Condition::Revision(7), "if-match: \"7\""),
     ] {
-        let server = MockServer::start(vec![written(), Reply::Response("204 No Content", vec![], vec![])]).await;
+        let server = MockServer::start(vec![
+            written(),
+            Reply::Response("204 No Content", vec![], vec![]),
+        ])
+        .await;
         let client = server.client();
         let ttl = Some(Duration::from_micros(1_500_500));
-        let options = Put { only_if: Some(only_if), ttl, ..Put::default() };
+        let options = Put {
+            only_if: Some(only_if),
+            ttl,
+            ..Put::default()
+        };
         client.kv_put("k", "v", &options).await.unwrap();
-        let options = Delete { only_if: Some(only_if), idempotency_key: Some("d-1".parse().unwrap()) };
+        let options = Delete {
+            only_if: Some(only_if),
+            idempotency_key: Some("d-1".parse().unwrap()),
+        };
         client.kv_delete("k", &options).await.unwrap();
-        assert_eq!(server.lines(), ["PUT /v1/kv/k?ttl=1501ms", "DELETE /v1/kv/k"]);
+        assert_eq!(
+            server.lines(),
+            ["PUT /v1/kv/k?ttl=1501ms", "DELETE /v1/kv/k"]
+        );
         let received = server.requests();
-        assert!(received.iter().all(|received| received.headers.contains(&header.to_owned())), "{received:?}");
-        assert!(received[1].headers.contains(&"idempotency-key: d-1".to_owned()), "{received:?}");
+        assert!(
+            received
+                .iter()
+                .all(|received| received.headers.contains(&header.to_owned())),
+            "{received:?}"
+        );
+        assert!(
+            received[1]
+                .headers
+                .contains(&"idempotency-key: d-1".to_owned()),
+            "{received:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn failed_precondition_reports_current_revision() {
-    let rejection =
-        |etag: &[&str]| match problem("412 Precondition Failed", "precondition_failed", false, "not_applied")
-        {
-            Reply::Response(status, mut headers, body) => {
-                headers.extend(etag.iter().map(|etag| format!("ETag: {etag}")));
-                Reply::Response(status, headers, body)
-            }
-            other => other,
-        };
+    let rejection = |etag: &[&str]| match problem(
+        "412 Precondition Failed",
+        "precondition_failed",
+        false,
+        "not_applied",
+    ) {
+        Reply::Response(status, mut headers, body) => {
+            headers.extend(etag.iter().map(|etag| format!("ETag: {etag}")));
+            Reply::Response(status, headers, body)
+        }
+        other => other,
+    };
     let server = MockServer::start(vec![rejection(&["\"9\""]), rejection(&[])]).await;
     let client = server.client();
     for expected in [Some(9), None] {
         let error = client.kv_delete("k", &Delete::default()).await.unwrap_err();
-        let Error::Api(problem) = error else { panic!("{error:?}") };
-        assert_eq!((problem.code.as_str(), problem.current_revision), ("precondition_failed", expected));
+        let Error::Api(problem) = error else {
+            panic!("{error:?}")
+        };
+        assert_eq!(
+            (problem.code.as_str(), problem.current_revision),
+            ("precondition_failed", expected)
+        );
     }
 }
 
@@ -157,21 +274,39 @@ async fn failed_precondition_reports_current_revision() {
 async fn delete_prefix_rejects_empty_prefix() {
     let server = MockServer::start(vec![json(r#"{"deleted":3,"revision":9}"#)]).await;
     let client = server.client();
-    assert!(matches!(client.kv_delete_prefix("", None).await, Err(Error::Usage(_))));
+    assert!(matches!(
+        client.kv_delete_prefix("", None).await,
+        Err(Error::Usage(_))
+    ));
     let result = client.kv_delete_prefix("a/b c", None).await.unwrap();
-    assert_eq!(result, DeletePrefixResult { deleted: 3, revision: 9 });
+    assert_eq!(
+        result,
+        DeletePrefixResult {
+            deleted: 3,
+            revision: 9
+        }
+    );
     assert_eq!(server.lines(), ["DELETE /v1/kv?prefix=a%2Fb%20c"]);
 }
 
 #[tokio::test]
 async fn reads_send_max_staleness_and_return_ttl() {
-    let reply =
-        Reply::Response("200 OK", vec!["ETag: \"1\"".into(), "Hearth-Expires-In: 1500ms".into()], vec![]);
+    let reply = Reply::Response(
+        "200 OK",
+        vec!["ETag: \"1\"".into(), "Hearth-Expires-In: 1500ms".into()],
+        vec![],
+    );
     let server = MockServer::start(vec![reply, json("[]")]).await;
     let client = server.client();
     let consistency = Consistency::MaxStaleness(Duration::from_millis(500));
     let found = client.kv_get("k", consistency).await.unwrap().unwrap();
     assert_eq!(found.expires_in, Some(Duration::from_millis(1500)));
     client.age_get("n", consistency).await.unwrap();
-    assert_eq!(server.lines(), ["GET /v1/kv/k?max_staleness=500ms", "GET /age/n?max_staleness=500ms"]);
+    assert_eq!(
+        server.lines(),
+        [
+            "GET /v1/kv/k?max_staleness=500ms",
+            "GET /age/n?max_staleness=500ms"
+        ]
+    );
 }

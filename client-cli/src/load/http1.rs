@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.1 client with one request in flight. Parses only what a benchmark needs from a response.
+//! A minimal HTTP/1.1 client with one request in flight. Parses only what a benchmark needs from a
+//! response.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +25,8 @@ pub fn get(path: &str) -> Vec<u8> {
 /// Encodes a `PUT` request with `body`.
 pub fn put(path: &str, body: &str) -> Vec<u8> {
     let length = body.len();
-    format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
+    format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}")
+        .into_bytes()
 }
 
 enum Stream {
@@ -47,7 +49,13 @@ pub struct Connection {
 impl Connection {
     /// Creates a connection that is opened on the first request, over TLS if `connector` is given.
     pub fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
-        Self { endpoint, connector, stream: None, response: Vec::with_capacity(RESPONSE_BUFFER_BYTES), body_offset: 0 }
+        Self {
+            endpoint,
+            connector,
+            stream: None,
+            response: Vec::with_capacity(RESPONSE_BUFFER_BYTES),
+            body_offset: 0,
+        }
     }
 
     /// Connects to a node immediately, without TLS.
@@ -63,7 +71,8 @@ impl Connection {
     /// Sends an encoded `request` and waits for the complete response.
     ///
     /// # Errors
-    /// Fails if the connection cannot be established or breaks, or if the response is not HTTP with a known length.
+    /// Fails if the connection cannot be established or breaks, or if the response is not HTTP with
+    /// a known length.
     pub async fn send(&mut self, request: &[u8]) -> io::Result<ResponseHead> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
@@ -93,7 +102,9 @@ impl Connection {
                 Stream::Tls(stream) => stream.read_buf(&mut self.response).await?,
             };
             if read == 0 {
-                return Err(io::Error::other("the connection closed before a response arrived"));
+                return Err(io::Error::other(
+                    "the connection closed before a response arrived",
+                ));
             }
             if head.is_none() {
                 head = ResponseHead::parse(&self.response)?;
@@ -109,7 +120,9 @@ impl Connection {
                 }
             }
             if self.response.len() > RESPONSE_BYTES_MAX {
-                return Err(io::Error::other(format!("the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes")));
+                return Err(io::Error::other(format!(
+                    "the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes"
+                )));
             }
         }
     }
@@ -148,9 +161,11 @@ pub struct ResponseHead {
 }
 
 impl ResponseHead {
-    /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length` unless the status is 204 or 304.
+    /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length`
+    /// unless the status is 204 or 304.
     fn parse(response: &[u8]) -> io::Result<Option<Self>> {
-        let (mut bytes, mut status, mut length, mut retry_after, mut closes) = (0, None, None, None, false);
+        let (mut bytes, mut status, mut length, mut retry_after, mut closes) =
+            (0, None, None, None, false);
         while let Some(end) = response[bytes..].iter().position(|byte| *byte == b'\n') {
             let line = &response[bytes..bytes + end];
             let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -164,21 +179,33 @@ impl ResponseHead {
                     (Some(length), _) => length,
                     (None, 204 | 304) => 0,
                     (None, _) => {
-                        return Err(io::Error::other(format!("status {status} without Content-Length")));
+                        return Err(io::Error::other(format!(
+                            "status {status} without Content-Length"
+                        )));
                     }
                 };
-                return Ok(Some(Self { status, body_bytes, retry_after, closes, bytes }));
+                return Ok(Some(Self {
+                    status,
+                    body_bytes,
+                    retry_after,
+                    closes,
+                    bytes,
+                }));
             }
             if let Some(value) = header_value(line, b"content-length:") {
                 length = parse_number(value).filter(|length| *length <= RESPONSE_BYTES_MAX);
                 if length.is_none() {
                     let value = String::from_utf8_lossy(value);
-                    return Err(io::Error::other(format!("invalid Content-Length {value:?}")));
+                    return Err(io::Error::other(format!(
+                        "invalid Content-Length {value:?}"
+                    )));
                 }
             }
-            closes |= header_value(line, b"connection:").is_some_and(|value| value.trim_ascii() == b"close");
+            closes |= header_value(line, b"connection:")
+                .is_some_and(|value| value.trim_ascii() == b"close");
             if let Some(value) = header_value(line, b"retry-after:") {
-                retry_after = parse_number(value).map(|seconds| Duration::from_secs(seconds as u64));
+                retry_after =
+                    parse_number(value).map(|seconds| Duration::from_secs(seconds as u64));
             }
         }
         Ok(None)
@@ -188,13 +215,20 @@ impl ResponseHead {
 fn parse_status(line: &[u8]) -> io::Result<u16> {
     let digits = line.strip_prefix(b"HTTP/1.1 ").and_then(|rest| {
         let ends = matches!(rest.get(3), None | Some(b' '));
-        rest.get(..3).filter(|digits| ends && digits.iter().all(u8::is_ascii_digit))
+        rest.get(..3)
+            .filter(|digits| ends && digits.iter().all(u8::is_ascii_digit))
     });
     let status = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-    status.ok_or_else(|| io::Error::other(format!("not a status line: {:?}", String::from_utf8_lossy(line))))
+    status.ok_or_else(|| {
+        io::Error::other(format!(
+            "not a status line: {:?}",
+            String::from_utf8_lossy(line)
+        ))
+    })
 }
 
-/// Returns the header value if `line` starts with `name`, which must be lowercase and end with a colon.
+/// Returns the header value if `line` starts with `name`, which must be lowercase and end with a
+/// colon.
 fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then_some(value)
@@ -208,35 +242,66 @@ fn parse_number(text: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    const RESPONSE: &[u8] = b"HTTP/1.1 201 Created\r\netag: \"7\"\r\ncontent-LENGTH: 12\r\nx: y\r\n\r\n";
+    const RESPONSE: &[u8] =
+        b"HTTP/1.1 201 Created\r\netag: \"7\"\r\ncontent-LENGTH: 12\r\nx: y\r\n\r\n";
 
     #[test]
     fn parses_headers_only_when_complete() {
-        let expected =
-            ResponseHead { status: 201, bytes: RESPONSE.len(), body_bytes: 12, retry_after: None, closes: false };
+        let expected = ResponseHead {
+            status: 201,
+            bytes: RESPONSE.len(),
+            body_bytes: 12,
+            retry_after: None,
+            closes: false,
+        };
         for length in 0..RESPONSE.len() {
-            assert_eq!(ResponseHead::parse(&RESPONSE[..length]).unwrap(), None, "{length} bytes");
+            assert_eq!(
+                ResponseHead::parse(&RESPONSE[..length]).unwrap(),
+                None,
+                "{length} bytes"
+            );
         }
         assert_eq!(ResponseHead::parse(RESPONSE).unwrap(), Some(expected));
-        assert_eq!(ResponseHead::parse(&[RESPONSE, b"hello world!"].concat()).unwrap(), Some(expected));
+        assert_eq!(
+            ResponseHead::parse(&[RESPONSE, b"hello world!"].concat()).unwrap(),
+            Some(expected)
+        );
     }
 
     #[test]
     fn parses_responses_without_body() {
         for (response, status, closes) in [
-            ("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n", 204, true),
+            (
+                "HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n",
+                204,
+                true,
+            ),
             ("HTTP/1.1 200\r\ncontent-length: 0\r\n\r\n", 200, false),
         ] {
-            let head = ResponseHead { status, bytes: response.len(), body_bytes: 0, retry_after: None, closes };
-            assert_eq!(ResponseHead::parse(response.as_bytes()).unwrap(), Some(head), "{response:?}");
+            let head = ResponseHead {
+                status,
+                bytes: response.len(),
+                body_bytes: 0,
+                retry_after: None,
+                closes,
+            };
+            assert_eq!(
+                ResponseHead::parse(response.as_bytes()).unwrap(),
+                Some(head),
+                "{response:?}"
+            );
         }
     }
 
     #[test]
     fn parses_retry_after() {
-        let response = b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
+        let response =
+            b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
         let head = ResponseHead::parse(response).unwrap().unwrap();
-        assert_eq!((head.status, head.retry_after), (429, Some(Duration::from_secs(3))));
+        assert_eq!(
+            (head.status, head.retry_after),
+            (429, Some(Duration::from_secs(3)))
+        );
     }
 
     #[test]
@@ -251,7 +316,10 @@ mod tests {
             "HTTP/1.1 200 OK\r\ncontent-length: many\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n",
         ] {
-            assert!(ResponseHead::parse(response.as_bytes()).is_err(), "{response:?}");
+            assert!(
+                ResponseHead::parse(response.as_bytes()).is_err(),
+                "{response:?}"
+            );
         }
     }
 }

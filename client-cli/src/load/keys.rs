@@ -9,12 +9,14 @@ use rand_distr::{Distribution, Zipf};
 pub enum KeyDistribution {
     /// All keys are equally likely.
     Uniform(u32),
-    /// Key k has a probability proportional to (k + 1) raised to the negative exponent, so a few keys get most requests.
+    /// Key k has a probability proportional to (k + 1) raised to the negative exponent, so a few
+    /// keys get most requests.
     Zipf(Zipf<f64>),
 }
 
 impl KeyDistribution {
-    /// Creates a Zipf distribution over `count` keys. Returns `None` if `count` is zero or the exponent is negative or NaN.
+    /// Creates a Zipf distribution over `count` keys. Returns `None` if `count` is zero or the
+    /// exponent is negative or NaN.
     pub fn zipf(count: u32, exponent: f64) -> Option<Self> {
         Zipf::new(f64::from(count), exponent).ok().map(Self::Zipf)
     }
@@ -49,14 +51,23 @@ mod tests {
     #[test]
     fn uniform_samples_keys_evenly() {
         // Expected 10,000, standard deviation 95.
-        assert!(sample_counts(KeyDistribution::Uniform(10), 10).iter().all(|count| (9500..10_500).contains(count)));
+        assert!(
+            sample_counts(KeyDistribution::Uniform(10), 10)
+                .iter()
+                .all(|count| (9500..10_500).contains(count))
+        );
     }
 
     #[test]
     fn zipf_favours_first_keys() {
         let counts = sample_counts(KeyDistribution::zipf(1000, 1.0).unwrap(), 1000);
-        // The sum of 1/k up to 1000 is 7.49, so the first key has probability 0.134 and the second half of that.
-        assert!((12_900..13_800).contains(&counts[0]) && (6300..7100).contains(&counts[1]), "{:?}", &counts[..3]);
+        // The sum of 1/k up to 1000 is 7.49, so the first key has probability 0.134 and the second
+        // half of that.
+        assert!(
+            (12_900..13_800).contains(&counts[0]) && (6300..7100).contains(&counts[1]),
+            "{:?}",
+            &counts[..3]
+        );
         assert!(
             KeyDistribution::zipf(0, 1.0).is_none()
                 && KeyDistribution::zipf(10, -1.0).is_none()

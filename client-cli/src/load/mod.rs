@@ -1,49 +1,60 @@
 //! A load generator, used by `hearth bench` and by the tools that compare servers.
 //!
-//! **Design.** A [`Requester`] is one connection with one request in flight. [`drive`] sends requests on it at a [`Pace`] until its [`Plan`] ends, and reports each result to a [`Recorder`]. [`LoadRunner`] does this for many connections on dedicated threads. Requests are encoded once in advance ([`request`]) and responses are parsed minimally ([`http1`]), because the servers often share the machine and compete with the generator for CPU.
+//! **Design.** A [`Requester`] is one connection with one request in flight. [`drive`] sends
+//! requests on it at a [`Pace`] until its [`Plan`] ends, and reports each result to a [`Recorder`].
+//! [`LoadRunner`] does this for many connections on dedicated threads. Requests are encoded once in
+//! advance ([`request`]) and responses are parsed minimally ([`http1`]), because the servers often
+//! share the machine and compete with the generator for CPU.
 //!
-//! **Accounting.** Only an expected response counts as a success. Anything else is an error, recorded with its reason. Requests still in flight at the end are awaited and their latencies recorded, because otherwise the slowest requests would be missing.
+//! **Accounting.** Only an expected response counts as a success. Anything else is an error,
+//! recorded with its reason. Requests still in flight at the end are awaited and their latencies
+//! recorded, because otherwise the slowest requests would be missing.
 //!
 //! Pipelining is deliberately unsupported. Open more connections for more concurrency.
 
-pub mod each;
 pub mod http1;
 pub mod keys;
 pub mod pace;
+pub mod per_key;
 pub mod recorder;
 pub mod request;
-pub mod running;
+pub mod runner;
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rand::RngExt;
-use rand::rngs::StdRng;
-use tokio::time::{Sleep, sleep};
-
-pub use each::send_per_key;
 pub use keys::KeyDistribution;
 pub use pace::Pace;
+pub use per_key::send_per_key;
+use rand::RngExt;
+use rand::rngs::StdRng;
 pub use recorder::{Recorder, Samples};
-pub use running::LoadRunner;
+pub use runner::LoadRunner;
+use tokio::time::{Sleep, sleep};
 
 /// A connection with one request in flight. Reconnects automatically.
 pub trait Requester {
     /// Pause after a failed request, so that a server that is down is not retried in a tight loop.
     const FAILURE_PAUSE: Duration = Duration::from_millis(10);
 
-    /// Lets a client with its own schedule delay the request that became due at `due`. Returns the time from which
-    /// latency is measured, or `None` to end [`drive`]. The default does not wait.
+    /// Lets a client with its own schedule delay the request that became due at `due`. Returns the
+    /// time from which latency is measured, or `None` to end [`drive`]. The default does not wait.
     fn ready(&mut self, due: Instant) -> impl Future<Output = Option<Instant>> + Send {
         std::future::ready(Some(due))
     }
 
-    /// Sends a request of type `operation` for `key` and waits for the complete response. If the future is cancelled, the next call uses a new connection.
+    /// Sends a request of type `operation` for `key` and waits for the complete response. If the
+    /// future is cancelled, the next call uses a new connection.
     ///
     /// # Errors
-    /// Returns the reason for the failure. The text must be identical for all errors of the same kind.
-    fn ask(&mut self, operation: usize, key: u32) -> impl Future<Output = Result<(), String>> + Send;
+    /// Returns the reason for the failure. The text must be identical for all errors of the same
+    /// kind.
+    fn ask(
+        &mut self,
+        operation: usize,
+        key: u32,
+    ) -> impl Future<Output = Result<(), String>> + Send;
 }
 
 /// The settings shared by all connections of a run.
@@ -72,7 +83,10 @@ impl Plan {
             remaining = remaining.saturating_sub(*weight);
             found
         };
-        self.weights.iter().position(is_selected).unwrap_or_default()
+        self.weights
+            .iter()
+            .position(is_selected)
+            .unwrap_or_default()
     }
 }
 
@@ -84,7 +98,10 @@ pub async fn drive<R: Requester>(
     mut rng: StdRng,
     recorder: Arc<Recorder>,
 ) {
-    let mut limit = RequestTimer { timeout: plan.timeout, timer: Box::pin(sleep(plan.timeout)) };
+    let mut limit = RequestTimer {
+        timeout: plan.timeout,
+        timer: Box::pin(sleep(plan.timeout)),
+    };
     let mut now = Instant::now();
     while let Some(due) = pace.next(now, plan.end).await
         && let Some(due) = requester.ready(due).await
@@ -95,7 +112,9 @@ pub async fn drive<R: Requester>(
         now = Instant::now();
         let is_measured = now >= plan.begin;
         match result {
-            Some(Ok(())) if is_measured => recorder.record_success(operation, now - due, now >= plan.end),
+            Some(Ok(())) if is_measured => {
+                recorder.record_success(operation, now - due, now >= plan.end)
+            }
             Some(Ok(())) => {}
             failed => {
                 if is_measured {
@@ -111,7 +130,8 @@ pub async fn drive<R: Requester>(
     }
 }
 
-/// A timeout for a sequence of requests. Reuses one timer, because creating one per request would cost about as much as a system call.
+/// A timeout for a sequence of requests. Reuses one timer, because creating one per request would
+/// cost about as much as a system call.
 struct RequestTimer {
     timeout: Duration,
     timer: Pin<Box<Sleep>>,

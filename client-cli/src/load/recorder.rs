@@ -21,7 +21,8 @@ const OTHER_ERRORS: &str = "other errors";
 pub struct Samples {
     /// Latencies of successful requests, per request type, in nanoseconds.
     pub latency: Vec<Histogram<u64>>,
-    /// Number of responses per request type that arrived after the run ended. They count toward latency but not throughput.
+    /// Number of responses per request type that arrived after the run ended. They count toward
+    /// latency but not throughput.
     pub late: Vec<u64>,
     /// Number of failed requests, by reason.
     pub errors: BTreeMap<String, u64>,
@@ -30,7 +31,11 @@ pub struct Samples {
 impl Samples {
     /// Creates empty samples for `operations` request types.
     pub fn new(operations: usize) -> Self {
-        Self { latency: vec![histogram(); operations], late: vec![0; operations], errors: BTreeMap::new() }
+        Self {
+            latency: vec![histogram(); operations],
+            late: vec![0; operations],
+            errors: BTreeMap::new(),
+        }
     }
 
     /// Merges samples of the same request types from another interval or thread.
@@ -39,13 +44,21 @@ impl Samples {
             // All histograms have the same bounds.
             *sum += latency;
         }
-        self.late.iter_mut().zip(&other.late).for_each(|(sum, late)| *sum += late);
-        other.errors.iter().for_each(|(reason, count)| self.add_errors(reason, *count));
+        self.late
+            .iter_mut()
+            .zip(&other.late)
+            .for_each(|(sum, late)| *sum += late);
+        other
+            .errors
+            .iter()
+            .for_each(|(reason, count)| self.add_errors(reason, *count));
     }
 
     /// Returns the number of successful requests that completed before the run ended.
     pub fn successes(&self) -> u64 {
-        (0..self.latency.len()).map(|operation| self.successes_of(operation)).sum()
+        (0..self.latency.len())
+            .map(|operation| self.successes_of(operation))
+            .sum()
     }
 
     /// Returns the number of successful requests of one type that completed before the run ended.
@@ -71,7 +84,11 @@ impl Samples {
             *known += count;
             return;
         }
-        let reason = if self.errors.len() < ERRORS_MAX { reason } else { OTHER_ERRORS };
+        let reason = if self.errors.len() < ERRORS_MAX {
+            reason
+        } else {
+            OTHER_ERRORS
+        };
         *self.errors.entry(reason.to_owned()).or_default() += count;
     }
 }
@@ -87,15 +104,20 @@ pub struct Recorder {
 impl Recorder {
     /// Creates a recorder for `operations` request types.
     pub fn new(operations: usize) -> Self {
-        Self { operations, samples: Mutex::new(Samples::new(operations)) }
+        Self {
+            operations,
+            samples: Mutex::new(Samples::new(operations)),
+        }
     }
 
-    /// Records a successful request of type `operation`. `is_late` means that it completed after the run ended.
+    /// Records a successful request of type `operation`. `is_late` means that it completed after
+    /// the run ended.
     pub fn record_success(&self, operation: usize, elapsed: Duration, is_late: bool) {
         self.with(|samples| {
-            if let (Some(latency), Some(late)) =
-                (samples.latency.get_mut(operation), samples.late.get_mut(operation))
-            {
+            if let (Some(latency), Some(late)) = (
+                samples.latency.get_mut(operation),
+                samples.late.get_mut(operation),
+            ) {
                 latency.saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
                 *late += u64::from(is_late);
             }
@@ -120,9 +142,13 @@ impl Recorder {
 }
 
 /// Creates an empty latency histogram, in nanoseconds. All histograms have the same bounds.
-#[allow(clippy::expect_used, reason = "the bounds are constants, exercised by every test in this file")]
+#[allow(
+    clippy::expect_used,
+    reason = "the bounds are constants, exercised by every test in this file"
+)]
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(LATENCY_NS.0, LATENCY_NS.1, LATENCY_DIGITS).expect("the histogram bounds are valid")
+    Histogram::new_with_bounds(LATENCY_NS.0, LATENCY_NS.1, LATENCY_DIGITS)
+        .expect("the histogram bounds are valid")
 }
 
 #[cfg(test)]
@@ -140,7 +166,10 @@ mod tests {
         recorder.record_failure("no");
         all.add(&recorder.take());
         all.add(&recorder.take());
-        assert_eq!((all.successes(), all.successes_of(1), all.failures()), (2, 1, 2));
+        assert_eq!(
+            (all.successes(), all.successes_of(1), all.failures()),
+            (2, 1, 2)
+        );
         assert_eq!(all.errors, BTreeMap::from([("no".to_owned(), 2)]));
         assert_eq!(all.latency[1].len(), 2);
         let longest = all.all_latencies().max();
@@ -152,6 +181,13 @@ mod tests {
         let recorder = Recorder::new(0);
         (0..100).for_each(|number| recorder.record_failure(&number.to_string()));
         let samples = recorder.take();
-        assert_eq!((samples.errors.len(), samples.errors[OTHER_ERRORS], samples.failures()), (ERRORS_MAX + 1, 80, 100));
+        assert_eq!(
+            (
+                samples.errors.len(),
+                samples.errors[OTHER_ERRORS],
+                samples.failures()
+            ),
+            (ERRORS_MAX + 1, 80, 100)
+        );
     }
 }

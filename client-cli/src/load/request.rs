@@ -1,4 +1,5 @@
-//! Prepared requests. A request is serialized once, and only the digits of the key change between sends.
+//! Prepared requests. A request is serialized once, and only the digits of the key change between
+//! sends.
 
 use serde::Deserialize;
 
@@ -8,7 +9,8 @@ use crate::load::http1::{Connection, ResponseHead};
 
 /// Number of digits in a key, after its leading letter.
 const KEY_DIGITS: usize = 8;
-/// Placeholder for the key in a serialized request. None of its characters needs percent-encoding in a path.
+/// Placeholder for the key in a serialized request. None of its characters needs percent-encoding
+/// in a path.
 pub const KEY_PLACEHOLDER: &str = "k--------";
 /// Maximum number of distinct keys, determined by the number of digits.
 pub const KEYS_MAX: u32 = 100_000_000;
@@ -22,12 +24,16 @@ pub struct Template {
 }
 
 impl Template {
-    /// Creates a template that substitutes the key for every [`KEY_PLACEHOLDER`] in `bytes`. There may be none.
+    /// Creates a template that substitutes the key for every [`KEY_PLACEHOLDER`] in `bytes`. There
+    /// may be none.
     pub fn new(bytes: Vec<u8>) -> Self {
         let placeholders = bytes.windows(KEY_PLACEHOLDER.len()).enumerate();
         let placeholders = placeholders.filter(|(_, window)| *window == KEY_PLACEHOLDER.as_bytes());
         let digits_at = placeholders.map(|(offset, _)| offset + 1).collect();
-        Self { bytes, digit_offsets: digits_at }
+        Self {
+            bytes,
+            digit_offsets: digits_at,
+        }
     }
 
     /// Returns the request for key number `key`, which must be less than [`KEYS_MAX`].
@@ -54,28 +60,45 @@ pub struct Request {
 }
 
 impl Request {
-    /// Creates a request that succeeds if the response has status 200, 201 or 204 and, if `body_bytes` is given, a body of that length.
+    /// Creates a request that succeeds if the response has status 200, 201 or 204 and, if
+    /// `body_bytes` is given, a body of that length.
     pub fn new(bytes: Vec<u8>, body_bytes: Option<usize>) -> Self {
-        Self { template: Template::new(bytes), body_bytes, forbidden_text: None }
+        Self {
+            template: Template::new(bytes),
+            body_bytes,
+            forbidden_text: None,
+        }
     }
 
     /// Additionally requires that the response body does not contain `text`.
     #[must_use]
     pub fn with_forbidden_text(self, text: Option<&'static str>) -> Self {
-        Self { forbidden_text: text, ..self }
+        Self {
+            forbidden_text: text,
+            ..self
+        }
     }
 
     /// Sends the request for `key` and waits for the complete response.
     ///
     /// # Errors
-    /// Returns a description of the unexpected response or I/O error. Failures of the same kind have the same description.
+    /// Returns a description of the unexpected response or I/O error. Failures of the same kind
+    /// have the same description.
     pub async fn send(&mut self, connection: &mut Connection, key: u32) -> Result<(), String> {
         let response = connection.send(self.template.for_key(key)).await;
         let head = response.map_err(|error| describe_io_error(&error))?;
         let is_success = matches!(head.status, 200 | 201 | 204)
-            && self.body_bytes.is_none_or(|body_bytes| body_bytes == head.body_bytes)
-            && self.forbidden_text.is_none_or(|text| !contains(connection.body(), text.as_bytes()));
-        if is_success { Ok(()) } else { Err(describe_failure(&head, connection.body())) }
+            && self
+                .body_bytes
+                .is_none_or(|body_bytes| body_bytes == head.body_bytes)
+            && self
+                .forbidden_text
+                .is_none_or(|text| !contains(connection.body(), text.as_bytes()));
+        if is_success {
+            Ok(())
+        } else {
+            Err(describe_failure(&head, connection.body()))
+        }
     }
 }
 
@@ -118,7 +141,8 @@ mod tests {
 
     #[test]
     fn substitutes_key_for_every_placeholder() {
-        let mut template = Template::new(format!("GET /{KEY_PLACEHOLDER} x {KEY_PLACEHOLDER}").into_bytes());
+        let mut template =
+            Template::new(format!("GET /{KEY_PLACEHOLDER} x {KEY_PLACEHOLDER}").into_bytes());
         for (key, expected) in [
             (0, "GET /k00000000 x k00000000"),
             (99_999, "GET /k00099999 x k00099999"),

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::RetryDecision::{Retry, Failover, Stop};
-use super::{FailureKind, RequestKind, EndpointBackoff, backoff_delay};
+use super::RetryDecision::{Failover, Retry, Stop};
+use super::{EndpointBackoff, FailureKind, RequestKind, backoff_delay};
 use crate::error::{Outcome, Problem};
 
 const SECOND: Option<Duration> = Some(Duration::from_secs(1));
 
-/// All API error codes, as listed under `x-codes` in `/openapi.json`. `cluster/testing/tests/integration/error_codes.rs` checks that they match.
+/// All API error codes, as listed under `x-codes` in `/openapi.json`.
+/// `cluster/testing/tests/integration/error_codes.rs` checks that they match.
 const CODES: &str = include_str!("codes.json");
 
 #[derive(serde::Deserialize)]
@@ -25,17 +26,35 @@ struct CodeSpec {
 /// Returns a problem for each API error code, plus one that a proxy may return.
 fn problems() -> Vec<Problem> {
     let mut codes: BTreeMap<String, CodeSpec> = serde_json::from_str(CODES).unwrap();
-    let unauthorized =
-        CodeSpec { status: 401, retryable: false, outcome: Outcome::NotApplied, retry_after: false };
+    let unauthorized = CodeSpec {
+        status: 401,
+        retryable: false,
+        outcome: Outcome::NotApplied,
+        retry_after: false,
+    };
     codes.insert("unauthorized".to_owned(), unauthorized);
     assert!(codes.len() > 25);
     codes
         .iter()
-        .map(|(code, spec)| problem(spec.status, code, spec.retryable, spec.outcome, spec.retry_after))
+        .map(|(code, spec)| {
+            problem(
+                spec.status,
+                code,
+                spec.retryable,
+                spec.outcome,
+                spec.retry_after,
+            )
+        })
         .collect()
 }
 
-fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome, retry_after: bool) -> Problem {
+fn problem(
+    status: u16,
+    code: &str,
+    retryable: bool,
+    outcome: Outcome,
+    retry_after: bool,
+) -> Problem {
     Problem {
         status,
         title: "Title".into(),
@@ -74,16 +93,31 @@ fn retry_decision_for_every_code_and_request_kind() {
             "wait_interrupted" => (Retry(SECOND), Stop, Retry(SECOND)),
             _ => (Stop, Stop, Stop),
         };
-        let actual = [RequestKind::Read, RequestKind::Compute, RequestKind::Write, RequestKind::IdempotentWrite].map(next);
+        let actual = [
+            RequestKind::Read,
+            RequestKind::Compute,
+            RequestKind::Write,
+            RequestKind::IdempotentWrite,
+        ]
+        .map(next);
         assert_eq!(actual, [read, read, write, idempotent], "{problem:?}");
         assert_eq!(next(RequestKind::AcquireLock), idempotent, "{problem:?}");
         // A rejection by the leader is final, even if it is marked as retryable.
-        let change = if problem.code == "no_leader" { Retry(SECOND) } else { Stop };
-        assert_eq!([RequestKind::MembershipChange, RequestKind::DryRun].map(next), [change, change], "{problem:?}");
+        let change = if problem.code == "no_leader" {
+            Retry(SECOND)
+        } else {
+            Stop
+        };
+        assert_eq!(
+            [RequestKind::MembershipChange, RequestKind::DryRun].map(next),
+            [change, change],
+            "{problem:?}"
+        );
     }
 }
 
-/// Some error codes determine the outcome of a write after a lost attempt, and the others do not. A new code must be added to one of the two lists.
+/// Some error codes determine the outcome of a write after a lost attempt, and the others do not. A
+/// new code must be added to one of the two lists.
 #[test]
 fn every_code_is_classified_as_conclusive_or_not() {
     let expected_conclusive = [
@@ -153,8 +187,14 @@ fn every_code_is_classified_as_conclusive_or_not() {
         "unknown_transfer_coding",
         "wait_interrupted",
     ];
-    let (conclusive, inconclusive): (Vec<Problem>, Vec<Problem>) = problems().into_iter().partition(Problem::is_definitive);
-    let codes = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>();
+    let (conclusive, inconclusive): (Vec<Problem>, Vec<Problem>) =
+        problems().into_iter().partition(Problem::is_definitive);
+    let codes = |problems: Vec<Problem>| {
+        problems
+            .into_iter()
+            .map(|problem| problem.code)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(codes(conclusive), expected_conclusive);
     assert_eq!(codes(inconclusive), expected_inconclusive);
 }
@@ -179,7 +219,11 @@ fn retry_without_response_depends_on_whether_request_was_sent() {
         (RequestKind::MembershipChange, Stop),
         (RequestKind::DryRun, Retry(None)),
     ] {
-        assert_eq!(kind.retry_decision(&FailureKind::NotSent), Retry(None), "{kind:?}");
+        assert_eq!(
+            kind.retry_decision(&FailureKind::NotSent),
+            Retry(None),
+            "{kind:?}"
+        );
         assert_eq!(kind.retry_decision(&FailureKind::Lost), lost, "{kind:?}");
     }
 }
@@ -187,7 +231,10 @@ fn retry_without_response_depends_on_whether_request_was_sent() {
 #[test]
 fn backoff_doubles_up_to_one_second_with_jitter() {
     let ms = |failures, jitter| backoff_delay(failures, jitter).as_millis();
-    assert_eq!([1, 2, 3, 4, 5, 6, 40].map(|n| ms(n, 1.0)), [50, 100, 200, 400, 800, 1000, 1000]);
+    assert_eq!(
+        [1, 2, 3, 4, 5, 6, 40].map(|n| ms(n, 1.0)),
+        [50, 100, 200, 400, 800, 1000, 1000]
+    );
     assert_eq!([1, 5, 6].map(|n| ms(n, 0.0)), [25, 400, 500]);
     assert_eq!(ms(2, 0.5), 75);
 }
@@ -200,7 +247,11 @@ fn tries_each_endpoint_immediately_then_after_backoff() {
         assert!(!backoff.all_tried());
         assert_eq!(backoff.next(), Some((expected, now)));
         // `Retry-After` overrides the backoff only if it is longer.
-        let retry_after = [Some(Duration::from_secs(2)), None, Some(Duration::from_millis(1))];
+        let retry_after = [
+            Some(Duration::from_secs(2)),
+            None,
+            Some(Duration::from_millis(1)),
+        ];
         backoff.schedule_retry(expected, now, retry_after[step], 1.0);
     }
     assert!(backoff.all_tried());
@@ -229,28 +280,60 @@ fn abandonable_attempt_gets_fraction_of_remaining_time() {
     let now = Instant::now();
     let after = |ms| now + Duration::from_millis(ms);
     for kind in [RequestKind::Read, RequestKind::IdempotentWrite] {
-        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 3), after(5500));
-        assert_eq!(kind.deadline_for_attempt(now, after(60_000), 3), after(6000));
-        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 1), after(10_000));
+        assert_eq!(
+            kind.deadline_for_attempt(now, after(10_000), 3),
+            after(5500)
+        );
+        assert_eq!(
+            kind.deadline_for_attempt(now, after(60_000), 3),
+            after(6000)
+        );
+        assert_eq!(
+            kind.deadline_for_attempt(now, after(10_000), 1),
+            after(10_000)
+        );
         assert_eq!(kind.deadline_for_attempt(now, after(150), 3), after(100));
         assert_eq!(kind.deadline_for_attempt(now, after(5), 3), after(5));
         assert_eq!(kind.deadline_for_attempt(after(10), after(5), 3), after(5));
     }
-    assert_eq!(RequestKind::DryRun.deadline_for_attempt(now, after(30_000), 3), after(12_000));
-    for kind in [RequestKind::Compute, RequestKind::Write, RequestKind::MembershipChange] {
+    assert_eq!(
+        RequestKind::DryRun.deadline_for_attempt(now, after(30_000), 3),
+        after(12_000)
+    );
+    for kind in [
+        RequestKind::Compute,
+        RequestKind::Write,
+        RequestKind::MembershipChange,
+    ] {
         assert_eq!(kind.deadline_for_attempt(now, after(9000), 3), after(9000));
     }
 }
 
-/// A node reports after 10 s that there is no leader. If the last attempt timed out before that, the outcome of the change would be unknown.
+/// A node reports after 10 s that there is no leader. If the last attempt timed out before that,
+/// the outcome of the change would be unknown.
 #[test]
 fn membership_change_is_retried_only_with_time_for_response() {
     let now = Instant::now();
     let after = |seconds| now + Duration::from_secs(seconds);
     let previous_duration = Duration::from_secs(10);
-    assert_eq!(RequestKind::MembershipChange.latest_retry_time(after(30), previous_duration), after(15));
-    assert_eq!(RequestKind::MembershipChange.latest_retry_time(after(30), Duration::ZERO), after(30));
-    for kind in [RequestKind::Read, RequestKind::Compute, RequestKind::Write, RequestKind::IdempotentWrite, RequestKind::DryRun] {
-        assert_eq!(kind.latest_retry_time(after(30), previous_duration), after(30));
+    assert_eq!(
+        RequestKind::MembershipChange.latest_retry_time(after(30), previous_duration),
+        after(15)
+    );
+    assert_eq!(
+        RequestKind::MembershipChange.latest_retry_time(after(30), Duration::ZERO),
+        after(30)
+    );
+    for kind in [
+        RequestKind::Read,
+        RequestKind::Compute,
+        RequestKind::Write,
+        RequestKind::IdempotentWrite,
+        RequestKind::DryRun,
+    ] {
+        assert_eq!(
+            kind.latest_retry_time(after(30), previous_duration),
+            after(30)
+        );
     }
 }

@@ -18,44 +18,73 @@ use super::signals::ignore_forwarded;
 #[cfg(target_os = "linux")]
 pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<Pid>> {
     let arguments = format!("\0{}\0", arguments.join("\0"));
-    let children = parents()?.into_iter().filter(|(_, actual)| actual.as_raw_pid().unsigned_abs() == parent);
+    let children = parents()?
+        .into_iter()
+        .filter(|(_, actual)| actual.as_raw_pid().unsigned_abs() == parent);
     // A process can exit during the scan.
-    let command_line = |pid: &Pid| std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_pid()));
-    Ok(children.map(|(pid, _)| pid).find(|pid| command_line(pid).is_ok_and(|line| line.contains(&arguments))))
+    let command_line =
+        |pid: &Pid| std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_pid()));
+    Ok(children
+        .map(|(pid, _)| pid)
+        .find(|pid| command_line(pid).is_ok_and(|line| line.contains(&arguments))))
 }
 
 /// Finds the child of process `parent` whose command line contains `arguments` consecutively.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<Pid>> {
     let mut ps = Command::new("/bin/ps");
-    let output = ps.args(["-Aww", "-o", "pid=", "-o", "ppid=", "-o", "args="]).output()?;
+    let output = ps
+        .args(["-Aww", "-o", "pid=", "-o", "ppid=", "-o", "args="])
+        .output()?;
     if !output.status.success() {
-        return Err(io::Error::other(format!("cannot list processes: ps failed with {}", output.status)));
+        return Err(io::Error::other(format!(
+            "cannot list processes: ps failed with {}",
+            output.status
+        )));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [pid, actual_parent, command @ ..] = &words[..] else { return None };
-        let matches = actual_parent.parse() == Ok(parent)
-            && command.windows(arguments.len()).any(|window| window == arguments);
-        Pid::from_raw(pid.parse().ok()?).filter(|_| matches)
-    }))
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .find_map(|line| {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            let [pid, actual_parent, command @ ..] = &words[..] else {
+                return None;
+            };
+            let matches = actual_parent.parse() == Ok(parent)
+                && command
+                    .windows(arguments.len())
+                    .any(|window| window == arguments);
+            Pid::from_raw(pid.parse().ok()?).filter(|_| matches)
+        }))
 }
 
 /// Returns every process and its parent, including zombies, which can still have running threads.
 #[cfg(target_os = "linux")]
 fn parents() -> io::Result<Vec<(Pid, Pid)>> {
-    if std::fs::read_link("/proc/self")?.to_str().and_then(parse_pid) != Some(getpid()) {
-        return Err(io::Error::other("/proc belongs to another PID namespace; mount a new /proc"));
+    if std::fs::read_link("/proc/self")?
+        .to_str()
+        .and_then(parse_pid)
+        != Some(getpid())
+    {
+        return Err(io::Error::other(
+            "/proc belongs to another PID namespace; mount a new /proc",
+        ));
     }
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let entry = entry?;
-        let Some(pid) = entry.file_name().to_str().and_then(parse_pid) else { continue };
+        let Some(pid) = entry.file_name().to_str().and_then(parse_pid) else {
+            continue;
+        };
         // A process can exit during the scan.
-        let Ok(stat) = std::fs::read(entry.path().join("stat")) else { continue };
+        let Ok(stat) = std::fs::read(entry.path().join("stat")) else {
+            continue;
+        };
         // The format is "pid (name) state parent ...", and the name can contain any byte.
         let stat = String::from_utf8_lossy(&stat);
-        let parent = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1));
+        let parent = stat
+            .rsplit(')')
+            .next()
+            .and_then(|rest| rest.split_whitespace().nth(1));
         found.extend(parent.and_then(parse_pid).map(|parent| (pid, parent)));
     }
     Ok(found)
@@ -65,11 +94,17 @@ fn parents() -> io::Result<Vec<(Pid, Pid)>> {
 #[cfg(not(target_os = "linux"))]
 fn parents() -> io::Result<Vec<(Pid, Pid)>> {
     let mut ps = Command::new("/bin/ps");
-    let ps = ps.args(["-A", "-o", "pid=", "-o", "ppid="]).stdout(std::process::Stdio::piped()).spawn()?;
+    let ps = ps
+        .args(["-A", "-o", "pid=", "-o", "ppid="])
+        .stdout(std::process::Stdio::piped())
+        .spawn()?;
     let ps_pid = Pid::from_child(&ps);
     let output = ps.wait_with_output()?;
     if !output.status.success() {
-        return Err(io::Error::other(format!("cannot list processes: ps failed with {}", output.status)));
+        return Err(io::Error::other(format!(
+            "cannot list processes: ps failed with {}",
+            output.status
+        )));
     }
     let parse = |line: &str| {
         let mut pids = line.split_whitespace().map(parse_pid);
@@ -86,7 +121,8 @@ fn parse_pid(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok()?)
 }
 
-/// Whether orphaned descendants become children of this process. If not, only regular scans keep track of them.
+/// Whether orphaned descendants become children of this process. If not, only regular scans keep
+/// track of them.
 pub(crate) const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
 
 /// The descendants of this process, whatever their process group or session.
@@ -102,16 +138,33 @@ impl Descendants {
     pub(crate) fn track() -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
-        let unrelated = Self { unrelated: Vec::new(), known: Vec::new() }.scan()?;
-        Ok(Self { unrelated, known: Vec::new() })
+        let unrelated = Self {
+            unrelated: Vec::new(),
+            known: Vec::new(),
+        }
+        .scan()?;
+        Ok(Self {
+            unrelated,
+            known: Vec::new(),
+        })
     }
 
     /// Returns the current descendants, parents first.
     pub(crate) fn scan(&mut self) -> io::Result<Vec<Pid>> {
         let root = getpid();
         let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
-        for (pid, parent) in parents()?.into_iter().filter(|(pid, _)| !self.unrelated.contains(pid)) {
-            children.entry(if self.known.contains(&pid) { root } else { parent }).or_default().push(pid);
+        for (pid, parent) in parents()?
+            .into_iter()
+            .filter(|(pid, _)| !self.unrelated.contains(pid))
+        {
+            children
+                .entry(if self.known.contains(&pid) {
+                    root
+                } else {
+                    parent
+                })
+                .or_default()
+                .push(pid);
         }
         let mut found = children.remove(&root).unwrap_or_default();
         let mut next = 0;
@@ -126,7 +179,8 @@ impl Descendants {
     }
 }
 
-/// Sends a signal. A process that has exited or belongs to another user is skipped: callers wait for it instead.
+/// Sends a signal. A process that has exited or belongs to another user is skipped: callers wait
+/// for it instead.
 pub(crate) fn send_signal(pid: Pid, signal: Signal) -> io::Result<()> {
     match kill_process(pid, signal) {
         Ok(()) | Err(Errno::SRCH | Errno::PERM) => Ok(()),
@@ -134,11 +188,16 @@ pub(crate) fn send_signal(pid: Pid, signal: Signal) -> io::Result<()> {
     }
 }
 
-/// Returns a command that runs this executable and inherits `socket` under its current descriptor number.
+/// Returns a command that runs this executable and inherits `socket` under its current descriptor
+/// number.
 #[allow(unsafe_code, reason = "only the child may inherit the descriptor")]
 pub(crate) fn reexecute(socket: UnixStream) -> io::Result<Command> {
     // The link still works after an upgrade has replaced the file.
-    let path = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
+    let path = if cfg!(target_os = "linux") {
+        "/proc/self/exe".into()
+    } else {
+        std::env::current_exe()?
+    };
     let mut command = Command::new(path);
     // SAFETY: the closure makes one async-signal-safe system call.
     unsafe { command.pre_exec(move || Ok(fcntl_setfd(&socket, FdFlags::empty())?)) };
@@ -148,7 +207,10 @@ pub(crate) fn reexecute(socket: UnixStream) -> io::Result<Command> {
 /// Sets the name that `ps` shows on Linux, which is "exe" after [`reexecute`].
 #[allow(unsafe_code, reason = "prctl has no safe wrapper")]
 pub(crate) fn set_name(name: &str) -> io::Result<()> {
-    #[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "other systems show argv[0]"))]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        allow(unused_variables, reason = "other systems show argv[0]")
+    )]
     let name = std::ffi::CString::new(name)?;
     // SAFETY: `name` is NUL-terminated and outlives the call.
     #[cfg(target_os = "linux")]
@@ -159,9 +221,13 @@ pub(crate) fn set_name(name: &str) -> io::Result<()> {
 }
 
 /// Takes ownership of the socket passed by [`reexecute`]. Must be called at most once.
-#[allow(unsafe_code, reason = "an inherited descriptor is only known by its number")]
+#[allow(
+    unsafe_code,
+    reason = "an inherited descriptor is only known by its number"
+)]
 pub(crate) fn inherited_socket(descriptor: RawFd) -> io::Result<UnixStream> {
-    // SAFETY: `fcntl` rejects a descriptor that is not open, and nothing else owns an inherited one.
+    // SAFETY: `fcntl` rejects a descriptor that is not open, and nothing else owns an inherited
+    // one.
     unsafe {
         if libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) != 0 {
             return Err(io::Error::last_os_error());
@@ -170,15 +236,15 @@ pub(crate) fn inherited_socket(descriptor: RawFd) -> io::Result<UnixStream> {
     }
 }
 
-/// Starts `command` in the current process group and moves this process to a new session, out of reach of the
-/// terminal and of signals to the group. The command executes only after that move. On Linux, it is killed when
-/// the calling thread exits.
+/// Starts `command` in the current process group and moves this process to a new session, out of
+/// reach of the terminal and of signals to the group. The command executes only after that move. On
+/// Linux, it is killed when the calling thread exits.
 #[allow(unsafe_code, reason = "the child has to wait between fork and exec")]
 pub(crate) fn spawn_and_detach(mut command: Command) -> io::Result<Pid> {
     let (mut parent_end, mut child_end) = UnixStream::pair()?;
     let parent_descriptor = parent_end.as_raw_fd();
-    // SAFETY: the closure only makes async-signal-safe system calls. It closes the child's unused copy of
-    // `parent_end`, so that the read fails if the parent dies.
+    // SAFETY: the closure only makes async-signal-safe system calls. It closes the child's unused
+    // copy of `parent_end`, so that the read fails if the parent dies.
     unsafe {
         command.pre_exec(move || {
             libc::close(parent_descriptor);
@@ -196,12 +262,15 @@ pub(crate) fn spawn_and_detach(mut command: Command) -> io::Result<Pid> {
         parent_end.write_all(&[0])
     })?;
     let pid = Pid::from_child(&command.spawn()?);
-    detach.join().map_err(|_| io::Error::other("the thread that calls setsid panicked"))??;
+    detach
+        .join()
+        .map_err(|_| io::Error::other("the thread that calls setsid panicked"))??;
     Ok(pid)
 }
 
 /// Reads the monotonic clock. Unlike an `Instant`, the reading can be sent to another process.
 pub(crate) fn monotonic_time() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
-    Duration::from_secs(now.tv_sec.unsigned_abs()) + Duration::from_nanos(now.tv_nsec.unsigned_abs())
+    Duration::from_secs(now.tv_sec.unsigned_abs())
+        + Duration::from_nanos(now.tv_nsec.unsigned_abs())
 }

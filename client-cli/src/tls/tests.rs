@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -18,8 +20,8 @@ use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome};
 use crate::kv::Put;
+use crate::mock_server::{MockServer, json};
 use crate::options::Options;
-use crate::responder::{MockServer, json};
 
 const WRITTEN: &str = r#"{"key":"k","revision":7,"created":true}"#;
 
@@ -44,17 +46,24 @@ impl Ca {
         self.dir.path().join("ca.crt")
     }
 
-    /// Returns a certificate for `name` and its key. It is valid until the end of 2099, or of 2020 if `is_expired` is set.
+    /// Returns a certificate for `name` and its key. It is valid until the end of 2099, or of 2020
+    /// if `is_expired` is set.
     fn sign(&self, name: &str, is_expired: bool) -> (String, String) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.not_after = date_time_ymd(if is_expired { 2021 } else { 2100 }, 1, 1);
         let key = KeyPair::generate().unwrap();
-        (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
+        (
+            params.signed_by(&key, &self.issuer).unwrap().pem(),
+            key.serialize_pem(),
+        )
     }
 
     /// Writes a client certificate and its key to files.
     fn identity(&self) -> Identity {
-        let (cert, key) = (self.dir.path().join("me.crt"), self.dir.path().join("me.key"));
+        let (cert, key) = (
+            self.dir.path().join("me.crt"),
+            self.dir.path().join("me.key"),
+        );
         let (certificate, secret) = self.sign("me", false);
         std::fs::write(&cert, certificate).unwrap();
         std::fs::write(&key, secret).unwrap();
@@ -62,7 +71,8 @@ impl Ca {
     }
 }
 
-/// Returns the configuration of a server that presents the given certificate and, if `client_ca` is set, requires a client certificate from that CA.
+/// Returns the configuration of a server that presents the given certificate and, if `client_ca` is
+/// set, requires a client certificate from that CA.
 fn server(
     (certificate, key): (String, String),
     client_ca: Option<&Ca>,
@@ -70,8 +80,9 @@ fn server(
 ) -> ServerConfig {
     #[allow(deprecated, reason = "must match the client's provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[version]).unwrap();
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[version])
+        .unwrap();
     let builder = match client_ca {
         None => builder.with_no_client_auth(),
         Some(ca) => {
@@ -82,13 +93,28 @@ fn server(
         }
     };
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()];
-    builder.with_single_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap()).unwrap()
+    builder
+        .with_single_cert(
+            chain,
+            PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
+        )
+        .unwrap()
 }
 
 fn client(endpoints: Vec<Endpoint>, ca: &Path, identity: Option<Identity>) -> Client {
-    let tls = Tls { ca: Some(ca.to_owned()), identity };
-    Client::new(endpoints, Options { tls, token: Some("s3cret".parse().unwrap()), ..Options::default() })
-        .unwrap()
+    let tls = Tls {
+        ca: Some(ca.to_owned()),
+        identity,
+    };
+    Client::new(
+        endpoints,
+        Options {
+            tls,
+            token: Some("s3cret".parse().unwrap()),
+            ..Options::default()
+        },
+    )
+    .unwrap()
 }
 
 #[tokio::test]
@@ -103,18 +129,35 @@ async fn reuses_one_connection_to_trusted_server() {
     for request in node.requests() {
         assert_eq!(request.connection, 0);
         assert!(request.headers.contains(&host), "{request:?}");
-        assert!(request.headers.contains(&"authorization: Bearer s3cret".to_owned()), "{request:?}");
+        assert!(
+            request
+                .headers
+                .contains(&"authorization: Bearer s3cret".to_owned()),
+            "{request:?}"
+        );
     }
-    assert!(client.ready(&node.endpoint).await.is_err(), "no third reply was scripted");
+    assert!(
+        client.ready(&node.endpoint).await.is_err(),
+        "no third reply was scripted"
+    );
 }
 
 /// Attempts a write that must fail without reaching `node`, and returns the reason.
-async fn write_failure_reason(node: &MockServer, endpoint: &Endpoint, ca: &Path, identity: Option<Identity>) -> String {
-    let error =
-        client(vec![endpoint.clone()], ca, identity).kv_put("k", "v", &Put::default()).await.unwrap_err();
+async fn write_failure_reason(
+    node: &MockServer,
+    endpoint: &Endpoint,
+    ca: &Path,
+    identity: Option<Identity>,
+) -> String {
+    let error = client(vec![endpoint.clone()], ca, identity)
+        .kv_put("k", "v", &Put::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
     assert!(node.requests().is_empty() && !error.to_string().contains("s3cret"));
-    let Error::Unreachable { tried } = error else { panic!("{error:?}") };
+    let Error::Unreachable { tried } = error else {
+        panic!("{error:?}")
+    };
     tried.into_iter().map(|tried| tried.reason).collect()
 }
 
@@ -124,19 +167,26 @@ async fn reports_invalid_server_certificate_without_sending_request() {
     for (certificate, expected) in [
         (
             other.sign("127.0.0.1", false),
-            "the server certificate was issued by an untrusted CA: specify the cluster's CA with --ca FILE",
+            "the server certificate was issued by an untrusted CA: specify the cluster's CA with \
+             --ca FILE",
         ),
         (
             ca.sign("n1.example", false),
-            "the server certificate is not valid for 127.0.0.1: connect with https:// to one of n1.example",
+            "the server certificate is not valid for 127.0.0.1: connect with https:// to one of \
+             n1.example",
         ),
         (
             ca.sign("127.0.0.1", true),
-            "the server certificate expired at 2021-01-01T00:00:00Z: issue a new one with `hearth security issue`",
+            "the server certificate expired at 2021-01-01T00:00:00Z: issue a new one with `hearth \
+             security issue`",
         ),
     ] {
-        let node = MockServer::start_tls(server(certificate, None, &TLS13), vec![json(WRITTEN)]).await;
-        assert_eq!(write_failure_reason(&node, &node.endpoint, &ca.file(), None).await, expected);
+        let node =
+            MockServer::start_tls(server(certificate, None, &TLS13), vec![json(WRITTEN)]).await;
+        assert_eq!(
+            write_failure_reason(&node, &node.endpoint, &ca.file(), None).await,
+            expected
+        );
     }
 }
 
@@ -147,9 +197,16 @@ async fn server_can_require_client_certificate() {
         let config = || server(ca.sign("127.0.0.1", false), Some(&ca), version);
         let node = MockServer::start_tls(config(), vec![json("5")]).await;
         let reason = write_failure_reason(&node, &node.endpoint, &ca.file(), None).await;
-        assert_eq!(reason, "the server requires a client certificate: specify --cert FILE --key FILE", "{version:?}");
-        let reason = write_failure_reason(&node, &node.endpoint, &ca.file(), Some(other.identity())).await;
-        assert!(reason.starts_with("the server rejected the client certificate ("), "{version:?}: {reason}");
+        assert_eq!(
+            reason, "the server requires a client certificate: specify --cert FILE --key FILE",
+            "{version:?}"
+        );
+        let reason =
+            write_failure_reason(&node, &node.endpoint, &ca.file(), Some(other.identity())).await;
+        assert!(
+            reason.starts_with("the server rejected the client certificate ("),
+            "{version:?}: {reason}"
+        );
         let client = client(vec![node.endpoint.clone()], &ca.file(), Some(ca.identity()));
         assert_eq!(client.cpu().await.unwrap(), 5, "{version:?}");
     }
@@ -164,27 +221,55 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
-        stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n").await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
+            .await
+            .unwrap();
     });
-    let client = client(vec![format!("https://{plain}").parse().unwrap()], &ca.file(), None);
+    let client = client(
+        vec![format!("https://{plain}").parse().unwrap()],
+        &ca.file(),
+        None,
+    );
     let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let expected = format!("no endpoint is reachable: https://{plain} (the server does not use TLS: use http://{plain})");
+    let expected = format!(
+        "no endpoint is reachable: https://{plain} (the server does not use TLS: use \
+         http://{plain})"
+    );
     assert_eq!(error.to_string(), expected);
 
-    let node = MockServer::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
+    let node = MockServer::start_tls(
+        server(ca.sign("127.0.0.1", false), None, &TLS13),
+        Vec::new(),
+    )
+    .await;
     let authority = node.endpoint.authority();
     let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca.file(), None).await;
-    assert_eq!(reason, format!("the endpoint requires TLS: use https://{authority}"));
+    assert_eq!(
+        reason,
+        format!("the endpoint requires TLS: use https://{authority}")
+    );
 }
 
 #[tokio::test]
 async fn fails_over_from_untrusted_server() {
     let (ca, other) = (Ca::new(), Ca::new());
-    let bad = MockServer::start_tls(server(other.sign("127.0.0.1", false), None, &TLS13), Vec::new()).await;
-    let good =
-        MockServer::start_tls(server(ca.sign("127.0.0.1", false), None, &TLS13), vec![json(WRITTEN)]).await;
-    let client = client(vec![bad.endpoint.clone(), good.endpoint.clone()], &ca.file(), None);
+    let bad = MockServer::start_tls(
+        server(other.sign("127.0.0.1", false), None, &TLS13),
+        Vec::new(),
+    )
+    .await;
+    let good = MockServer::start_tls(
+        server(ca.sign("127.0.0.1", false), None, &TLS13),
+        vec![json(WRITTEN)],
+    )
+    .await;
+    let client = client(
+        vec![bad.endpoint.clone(), good.endpoint.clone()],
+        &ca.file(),
+        None,
+    );
     client.kv_put("k", "v", &Put::default()).await.unwrap();
     assert!(bad.requests().is_empty());
 }
@@ -197,28 +282,64 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
     let (ca_file, missing) = (ca.file(), ca.dir.path().join("missing"));
     let path_text = |path: &Path| path.display().to_string();
     for (ca, identity, expected) in [
-        (&missing, None, format!("cannot read {}: No such file or directory (os error 2)", path_text(&missing))),
-        (&identity.key, None, format!("{} contains no certificate", path_text(&identity.key))),
         (
-            &ca_file,
-            Some(Identity { key: ca_file.clone(), ..identity.clone() }),
-            format!("{} contains no unencrypted private key", path_text(&ca_file)),
+            &missing,
+            None,
+            format!(
+                "cannot read {}: No such file or directory (os error 2)",
+                path_text(&missing)
+            ),
+        ),
+        (
+            &identity.key,
+            None,
+            format!("{} contains no certificate", path_text(&identity.key)),
         ),
         (
             &ca_file,
-            Some(Identity { cert: identity.cert.clone(), key: key.clone() }),
-            format!("certificate {} does not match private key {}: ", path_text(&identity.cert), path_text(&key)),
+            Some(Identity {
+                key: ca_file.clone(),
+                ..identity.clone()
+            }),
+            format!(
+                "{} contains no unencrypted private key",
+                path_text(&ca_file)
+            ),
+        ),
+        (
+            &ca_file,
+            Some(Identity {
+                cert: identity.cert.clone(),
+                key: key.clone(),
+            }),
+            format!(
+                "certificate {} does not match private key {}: ",
+                path_text(&identity.cert),
+                path_text(&key)
+            ),
         ),
         (&ca_file, Some(Identity { cert, key }), String::new()),
     ] {
         let new_client = |endpoint: &str| {
-            let tls = Tls { ca: Some(ca.clone()), identity: identity.clone() };
-            Client::new(vec![endpoint.parse().unwrap()], Options { tls, ..Options::default() })
+            let tls = Tls {
+                ca: Some(ca.clone()),
+                identity: identity.clone(),
+            };
+            Client::new(
+                vec![endpoint.parse().unwrap()],
+                Options {
+                    tls,
+                    ..Options::default()
+                },
+            )
         };
         assert!(new_client("localhost:1").is_ok());
         match new_client("https://localhost:1") {
             Ok(_) => assert_eq!(expected, ""),
-            Err(Error::Usage(text)) => assert!(!expected.is_empty() && text.starts_with(&expected), "{text}"),
+            Err(Error::Usage(text)) => assert!(
+                !expected.is_empty() && text.starts_with(&expected),
+                "{text}"
+            ),
             Err(other) => panic!("{other:?}"),
         }
     }

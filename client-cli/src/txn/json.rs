@@ -70,12 +70,16 @@ fn one() -> i64 {
 }
 
 impl Txn {
-    /// Parses a transaction. Syntax errors include the line and column, and other errors include the element's path, such as `then[2]: …`. Sizes and durations are validated by the server.
+    /// Parses a transaction. Syntax errors include the line and column, and other errors include
+    /// the element's path, such as `then[2]: …`. Sizes and durations are validated by the server.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let value: Value =
-            serde_json::from_slice(bytes).map_err(|error| format!("the transaction is not valid JSON: {error}"))?;
+        let value: Value = serde_json::from_slice(bytes)
+            .map_err(|error| format!("the transaction is not valid JSON: {error}"))?;
         let Value::Object(fields) = value else {
-            return Err("the transaction must be a JSON object with the fields if, then and else".to_owned());
+            return Err(
+                "the transaction must be a JSON object with the fields if, then and else"
+                    .to_owned(),
+            );
         };
         let mut txn = Self::default();
         for (name, value) in fields {
@@ -97,12 +101,22 @@ impl Txn {
 impl Condition {
     /// Creates a condition on `key` with no comparison set.
     pub(super) fn new(key: String) -> Self {
-        Self { key, exists: None, revision: None, value: None, text: None }
+        Self {
+            key,
+            exists: None,
+            revision: None,
+            value: None,
+            text: None,
+        }
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        let present =
-            [self.exists.is_some(), self.revision.is_some(), self.value.is_some(), self.text.is_some()];
+        let present = [
+            self.exists.is_some(),
+            self.revision.is_some(),
+            self.value.is_some(),
+            self.text.is_some(),
+        ];
         match present.into_iter().filter(|present| *present).count() {
             1 => Ok(()),
             _ => Err("specify exactly one of exists, revision, value, text"),
@@ -119,7 +133,14 @@ impl Op {
         session: Option<u64>,
     ) -> Self {
         let (value, ttl) = (Some(Base64(value)), ttl.map(format_ms));
-        Self::Put { key, value, text: None, content_type, ttl, session }
+        Self::Put {
+            key,
+            value,
+            text: None,
+            content_type,
+            ttl,
+            session,
+        }
     }
 
     fn check(&self) -> Result<(), &'static str> {
@@ -127,7 +148,11 @@ impl Op {
             Self::Put { value, text, .. } if value.is_some() == text.is_some() => {
                 Err("specify exactly one of value, text")
             }
-            Self::Put { ttl: Some(_), session: Some(_), .. } => Err("specify at most one of ttl, session"),
+            Self::Put {
+                ttl: Some(_),
+                session: Some(_),
+                ..
+            } => Err("specify at most one of ttl, session"),
             _ => Ok(()),
         }
     }
@@ -139,12 +164,14 @@ fn parse_array<T: DeserializeOwned>(
     value: Value,
     check: impl Fn(&T) -> Result<(), &'static str>,
 ) -> Result<Vec<T>, String> {
-    let Value::Array(elements) = value else { return Err(format!("{name}: expected an array")) };
+    let Value::Array(elements) = value else {
+        return Err(format!("{name}: expected an array"));
+    };
     let numbered = elements.into_iter().enumerate();
     numbered
         .map(|(index, element)| {
-            let element =
-                serde_json::from_value(element).map_err(|error| format!("{name}[{index}]: {error}"))?;
+            let element = serde_json::from_value(element)
+                .map_err(|error| format!("{name}[{index}]: {error}"))?;
             check(&element).map_err(|error| format!("{name}[{index}]: {error}"))?;
             Ok(element)
         })
@@ -158,29 +185,50 @@ mod tests {
     #[test]
     fn errors_identify_the_invalid_element() {
         for (text, expected) in [
-            ("", "the transaction is not valid JSON: EOF while parsing a value at line 1 column 0"),
-            ("{\n\"then\": [}", "the transaction is not valid JSON: expected value at line 2 column 10"),
-            ("[]", "the transaction must be a JSON object with the fields if, then and else"),
-            (r#"{"els":[]}"#, r#"the transaction has an unknown field "els": expected if, then or else"#),
+            (
+                "",
+                "the transaction is not valid JSON: EOF while parsing a value at line 1 column 0",
+            ),
+            (
+                "{\n\"then\": [}",
+                "the transaction is not valid JSON: expected value at line 2 column 10",
+            ),
+            (
+                "[]",
+                "the transaction must be a JSON object with the fields if, then and else",
+            ),
+            (
+                r#"{"els":[]}"#,
+                r#"the transaction has an unknown field "els": expected if, then or else"#,
+            ),
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","ttl":"1s","session":7}]}"#,
                 "then[0]: specify at most one of ttl, session",
             ),
             (r#"{"if":{}}"#, "if: expected an array"),
             (r#"{"if":[{"exists":true}]}"#, "if[0]: missing field `key`"),
-            (r#"{"if":[{"key":"a"}]}"#, "if[0]: specify exactly one of exists, revision, value, text"),
+            (
+                r#"{"if":[{"key":"a"}]}"#,
+                "if[0]: specify exactly one of exists, revision, value, text",
+            ),
             (
                 r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#,
                 "if[0]: specify exactly one of exists, revision, value, text",
             ),
-            (r#"{"if":[{"key":"a","revision":-1}]}"#, "if[0]: invalid value: integer `-1`, expected u64"),
+            (
+                r#"{"if":[{"key":"a","revision":-1}]}"#,
+                "if[0]: invalid value: integer `-1`, expected u64",
+            ),
             (
                 r#"{"then":[{"op":"get","key":"a"},{"op":"cas","key":"a"}]}"#,
                 "then[1]: unknown variant `cas`, expected one of `put`, `delete`, `get`, `add`",
             ),
             (r#"{"then":[{"op":"get"}]}"#, "then[0]: missing field `key`"),
             (r#"{"else":[{"key":"a"}]}"#, "else[0]: missing field `op`"),
-            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: specify exactly one of value, text"),
+            (
+                r#"{"else":[{"op":"put","key":"a"}]}"#,
+                "else[0]: specify exactly one of value, text",
+            ),
             (
                 r#"{"else":[{"op":"put","key":"a","text":"","value":""}]}"#,
                 "else[0]: specify exactly one of value, text",

@@ -2,14 +2,14 @@
 
 use hyper::header::ACCEPT;
 
-use super::stream::{EVENT_BYTES_MAX, RECONNECT_TIMEOUT, ReadOutcome, IDLE_TIMEOUT, EventStream};
+use super::stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::locks::Contender;
-use crate::opening::StreamOpener;
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
+use crate::stream_opener::StreamOpener;
 
 /// An update from an [`ElectionWatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,21 +53,33 @@ impl ElectionWatch {
     pub async fn next(&mut self) -> Result<ElectionUpdate, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
-                let path = Query::new(resource_path("/v1/elections", "election", &self.name)?).with("watch", "true");
-                let call = Call::get(RequestKind::Read, path.finish()).header(ACCEPT, "text/event-stream")?;
-                let (index, endpoint, _, body) =
-                    self.opener.open(&self.client, &call, RECONNECT_TIMEOUT).await?;
-                self.stream = Some(Box::new(EventStream::new(index, endpoint, body, EVENT_BYTES_MAX)));
+                let path = Query::new(resource_path("/v1/elections", "election", &self.name)?)
+                    .with("watch", "true");
+                let call = Call::get(RequestKind::Read, path.finish())
+                    .header(ACCEPT, "text/event-stream")?;
+                let (index, endpoint, _, body) = self
+                    .opener
+                    .open(&self.client, &call, RECONNECT_TIMEOUT)
+                    .await?;
+                self.stream = Some(Box::new(EventStream::new(
+                    index,
+                    endpoint,
+                    body,
+                    EVENT_BYTES_MAX,
+                )));
                 continue;
             };
             let endpoint = stream.endpoint.clone();
             let result = match stream.read(IDLE_TIMEOUT).await {
                 ReadOutcome::Leader(leader) => return Ok(ElectionUpdate::Leader(leader)),
                 ReadOutcome::Event(_) | ReadOutcome::Skipped => continue,
-                ReadOutcome::End(reason) | ReadOutcome::Overflow(reason) => Ok(ElectionUpdate::Disconnected { endpoint, reason }),
+                ReadOutcome::End(reason) | ReadOutcome::Overflow(reason) => {
+                    Ok(ElectionUpdate::Disconnected { endpoint, reason })
+                }
                 ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
             };
-            self.opener.resume(stream.index, stream.quality(), RECONNECT_TIMEOUT);
+            self.opener
+                .resume(stream.index, stream.quality(), RECONNECT_TIMEOUT);
             self.stream = None;
             return result;
         }

@@ -116,7 +116,9 @@ impl Message {
             "vacant" => Ok(Self::Leader(None)),
             "overflow" => {
                 let ErrorData { detail, .. } = parse_data(message)?;
-                Ok(Self::Overflow(format!("the client could not keep up: {detail}")))
+                Ok(Self::Overflow(format!(
+                    "the client could not keep up: {detail}"
+                )))
             }
             "error" => {
                 let ErrorData { code, detail } = parse_data(message)?;
@@ -128,9 +130,19 @@ impl Message {
 }
 
 impl Event {
-    fn new(message: &MessageEvent, key: String, revision: u64, change: Change) -> Result<Self, String> {
+    fn new(
+        message: &MessageEvent,
+        key: String,
+        revision: u64,
+        change: Change,
+    ) -> Result<Self, String> {
         let id = message.last_event_id.as_deref().ok_or("event has no ID")?;
-        Ok(Self { id: id.to_owned(), key, revision, change })
+        Ok(Self {
+            id: id.to_owned(),
+            key,
+            revision,
+            change,
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use super::event::{Event, Message};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::locks::Contender;
-use crate::opening;
+use crate::stream_opener;
 
 /// Default maximum size of an event.
 pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((4 << 20) - 1);
@@ -77,10 +77,15 @@ impl EventStream {
     pub(super) async fn read(&mut self, idle_timeout: Duration) -> ReadOutcome {
         loop {
             match self.decoder.next(&mut self.bytes) {
-                Some(Ok(SseEvent::Message(message))) => return self.handle_message(Message::parse(&message)),
+                Some(Ok(SseEvent::Message(message))) => {
+                    return self.handle_message(Message::parse(&message));
+                }
                 Some(Ok(SseEvent::Retry(_))) => {}
                 Some(Err(_)) => {
-                    return ReadOutcome::Malformed(format!("event exceeds the limit of {} bytes", self.event_bytes_max));
+                    return ReadOutcome::Malformed(format!(
+                        "event exceeds the limit of {} bytes",
+                        self.event_bytes_max
+                    ));
                 }
                 None => match self.body.next(idle_timeout).await {
                     Ok(Some(bytes)) => self.bytes = bytes,
@@ -94,9 +99,10 @@ impl EventStream {
     fn handle_message(&mut self, message: Result<Message, String>) -> ReadOutcome {
         match message {
             Ok(Message::Event(event)) => match self.revision.replace(event.revision) {
-                Some(previous) if previous > event.revision => {
-                    ReadOutcome::Malformed(format!("event out of order: revision {} arrived after revision {previous}", event.revision))
-                }
+                Some(previous) if previous > event.revision => ReadOutcome::Malformed(format!(
+                    "event out of order: revision {} arrived after revision {previous}",
+                    event.revision
+                )),
                 _ => ReadOutcome::Event(event),
             },
             Ok(Message::Leader(leader)) => ReadOutcome::Leader(leader),
@@ -107,13 +113,14 @@ impl EventStream {
         }
     }
 
-    /// Returns the last ID received, with or without an event. An ID takes effect only once its block is complete.
+    /// Returns the last ID received, with or without an event. An ID takes effect only once its
+    /// block is complete.
     pub(super) fn last_id(&self) -> Option<String> {
         self.decoder.last_event_id().map(|id| id.to_string())
     }
 
     /// Classifies the stream, which determines whether the next attempt needs a backoff.
-    pub(super) fn quality(&self) -> opening::StreamQuality {
-        opening::StreamQuality::classify(self.opened, self.revision.is_some())
+    pub(super) fn quality(&self) -> stream_opener::StreamQuality {
+        stream_opener::StreamQuality::classify(self.opened, self.revision.is_some())
     }
 }

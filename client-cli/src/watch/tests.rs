@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::{Change, ElectionUpdate, Event, PutEvent, WatchUpdate, WatchOptions};
+use super::{Change, ElectionUpdate, Event, PutEvent, WatchOptions, WatchUpdate};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
+use crate::mock_server::{MockServer, Reply, StreamEnd, closed_endpoint, problem_with_retry_after};
 use crate::options::Options;
-use crate::responder::{StreamEnd, Reply, MockServer, closed_endpoint, problem_with_retry_after};
 
 /// Returns the end of the response headers, with the revision after which the stream starts.
 fn revision_header(revision: u64) -> String {
@@ -17,8 +17,11 @@ fn revision_header(revision: u64) -> String {
 fn put(id: &str, key: &str) -> String {
     let revision = id.split('.').next().unwrap();
     format!(
-        "event: put\nid: {id}\ndata: {{\"key\":\"{key}\",\"revision\":{revision},\"created_revision\":2,\
-         \"created\":false,\"content_type\":null,\"size\":2,\"value\":\"AP8=\"}}\n\n"
+        "event: put\n\
+         id: {id}\n\
+         data: \
+         {{\"key\":\"{key}\",\"revision\":{revision},\"created_revision\":2,\"created\":false,\"content_type\":null,\"size\":2,\"value\":\"AP8=\"}}\n\n\
+         "
     )
 }
 
@@ -27,7 +30,10 @@ fn removal(event: &str, id: &str, key: &str) -> String {
 }
 
 fn stream(parts: &[&str], stream_end: StreamEnd) -> Reply {
-    Reply::Stream(parts.iter().map(|part| (*part).to_owned()).collect(), stream_end)
+    Reply::Stream(
+        parts.iter().map(|part| (*part).to_owned()).collect(),
+        stream_end,
+    )
 }
 
 fn compacted(oldest: u64) -> Reply {
@@ -42,12 +48,25 @@ fn compacted(oldest: u64) -> Reply {
 }
 
 fn client(endpoints: &[&Endpoint]) -> Client {
-    let endpoints = endpoints.iter().map(|endpoint| (*endpoint).clone()).collect();
-    Client::new(endpoints, Options { request_timeout: Duration::from_secs(2), ..Options::default() }).unwrap()
+    let endpoints = endpoints
+        .iter()
+        .map(|endpoint| (*endpoint).clone())
+        .collect();
+    Client::new(
+        endpoints,
+        Options {
+            request_timeout: Duration::from_secs(2),
+            ..Options::default()
+        },
+    )
+    .unwrap()
 }
 
 fn after(id: &str) -> WatchOptions {
-    WatchOptions { after: Some(id.to_owned()), ..WatchOptions::default() }
+    WatchOptions {
+        after: Some(id.to_owned()),
+        ..WatchOptions::default()
+    }
 }
 
 /// Returns the IDs and keys of the next `count` events.
@@ -62,22 +81,43 @@ async fn next_events(watch: &mut super::Watch, count: usize) -> Vec<(String, Str
 
 fn resumed_after(server: &MockServer) -> Vec<Option<String>> {
     let header = |line: &String| line.strip_prefix("last-event-id: ").map(str::to_owned);
-    server.requests().iter().map(|request| request.headers.iter().find_map(header)).collect()
+    server
+        .requests()
+        .iter()
+        .map(|request| request.headers.iter().find_map(header))
+        .collect()
 }
 
 #[tokio::test]
 async fn decodes_events_in_order() {
-    let set = "event: put\nid: 7\ndata: {\"key\":\"a\\nb\",\"revision\":7,\"created_revision\":7,\"created\":true,\
-               \"content_type\":\"text/plain\",\"size\":5,\"expires_in_ms\":1500}\n\n";
-    let all = [&revision_header(5), ": hello\n\n", set, &removal("delete", "8", "k"), &removal("expire", "9", "l")].concat();
+    let set = "event: put\n\
+        id: 7\n\
+        data: \
+        {\"key\":\"a\\nb\",\"revision\":7,\"created_revision\":7,\"created\":true,\"content_type\":\"text/plain\",\"size\":5,\"expires_in_ms\":1500}\n\n\
+        ";
+    let all = [
+        &revision_header(5),
+        ": hello\n\n",
+        set,
+        &removal("delete", "8", "k"),
+        &removal("expire", "9", "l"),
+    ]
+    .concat();
     // Send the stream both in one chunk and byte by byte.
     let bytes: Vec<String> = all.chars().map(String::from).collect();
     for parts in [vec![all], bytes] {
         let server = MockServer::start(vec![Reply::Stream(parts, StreamEnd::Hang)]).await;
-        let options = WatchOptions { prefix: "a/b c".into(), values: false, ..WatchOptions::default() };
+        let options = WatchOptions {
+            prefix: "a/b c".into(),
+            values: false,
+            ..WatchOptions::default()
+        };
         let mut watch = server.client().watch(options);
         assert_eq!(watch.last_id(), None);
-        let opened = WatchUpdate::Opened { endpoint: server.endpoint.clone(), revision: Some(5) };
+        let opened = WatchUpdate::Opened {
+            endpoint: server.endpoint.clone(),
+            revision: Some(5),
+        };
         assert_eq!(watch.next().await.unwrap(), opened);
         assert_eq!(watch.last_id(), Some("5"));
         let set = PutEvent {
@@ -88,15 +128,25 @@ async fn decodes_events_in_order() {
             expires_in: Some(Duration::from_millis(1500)),
             value: None,
         };
-        for (id, key, change) in
-            [("7", "a\nb", Change::Put(set)), ("8", "k", Change::Delete), ("9", "l", Change::Expire)]
-        {
+        for (id, key, change) in [
+            ("7", "a\nb", Change::Put(set)),
+            ("8", "k", Change::Delete),
+            ("9", "l", Change::Expire),
+        ] {
             let revision = id.parse().unwrap();
-            let event = Event { id: id.into(), key: key.into(), revision, change };
+            let event = Event {
+                id: id.into(),
+                key: key.into(),
+                revision,
+                change,
+            };
             assert_eq!(watch.next().await.unwrap(), WatchUpdate::Event(event));
             assert_eq!(watch.last_id(), Some(id));
         }
-        assert_eq!(server.lines(), ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]);
+        assert_eq!(
+            server.lines(),
+            ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]
+        );
         assert_eq!(resumed_after(&server), [None]);
     }
 }
@@ -106,30 +156,62 @@ async fn resumes_on_another_node_after_last_event() {
     // The third event of the first stream is truncated, so its ID must be ignored.
     let truncated = put("8", "c");
     let truncated = truncated.split_at(truncated.len() - 1).0;
-    let first = stream(&[&revision_header(5), &put("6.1", "a"), &put("6", "b"), truncated], StreamEnd::Close);
+    let first = stream(
+        &[
+            &revision_header(5),
+            &put("6.1", "a"),
+            &put("6", "b"),
+            truncated,
+        ],
+        StreamEnd::Close,
+    );
     let second = stream(&[&revision_header(6), &put("8", "c")], StreamEnd::Hang);
-    let (first_server, second_server) = (MockServer::start(vec![first]).await, MockServer::start(vec![second]).await);
-    let mut watch = client(&[&first_server.endpoint, &second_server.endpoint]).watch(WatchOptions::default());
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
+    let (first_server, second_server) = (
+        MockServer::start(vec![first]).await,
+        MockServer::start(vec![second]).await,
+    );
+    let mut watch =
+        client(&[&first_server.endpoint, &second_server.endpoint]).watch(WatchOptions::default());
+    assert!(matches!(
+        watch.next().await.unwrap(),
+        WatchUpdate::Opened { .. }
+    ));
     for id in ["6.1", "6"] {
-        let WatchUpdate::Event(event) = watch.next().await.unwrap() else { panic!("expected an event") };
+        let WatchUpdate::Event(event) = watch.next().await.unwrap() else {
+            panic!("expected an event")
+        };
         assert_eq!(event.id, id);
     }
-    let disconnected = WatchUpdate::Disconnected { endpoint: first_server.endpoint.clone(), reason: "the stream ended".into() };
+    let disconnected = WatchUpdate::Disconnected {
+        endpoint: first_server.endpoint.clone(),
+        reason: "the stream ended".into(),
+    };
     assert_eq!(watch.next().await.unwrap(), disconnected);
-    let reopened = WatchUpdate::Opened { endpoint: second_server.endpoint.clone(), revision: Some(6) };
+    let reopened = WatchUpdate::Opened {
+        endpoint: second_server.endpoint.clone(),
+        revision: Some(6),
+    };
     assert_eq!(watch.next().await.unwrap(), reopened);
     assert_eq!(watch.next_event().await.unwrap().id, "8");
-    assert_eq!((resumed_after(&first_server), resumed_after(&second_server)), (vec![None], vec![Some("6".to_owned())]));
+    assert_eq!(
+        (resumed_after(&first_server), resumed_after(&second_server)),
+        (vec![None], vec![Some("6".to_owned())])
+    );
 }
 
 #[tokio::test]
 async fn heartbeat_advances_resume_position() {
-    let first = stream(&[&revision_header(5), ": heartbeat\nid: 17\n\n"], StreamEnd::Close);
+    let first = stream(
+        &[&revision_header(5), ": heartbeat\nid: 17\n\n"],
+        StreamEnd::Close,
+    );
     let second = stream(&[&revision_header(17), &put("20", "a")], StreamEnd::Hang);
     let server = MockServer::start(vec![first, second]).await;
     let mut watch = server.client().watch(after("4.2"));
-    assert_eq!(next_events(&mut watch, 1).await, [("20".to_owned(), "a".to_owned())]);
+    assert_eq!(
+        next_events(&mut watch, 1).await,
+        [("20".to_owned(), "a".to_owned())]
+    );
     let line = "GET /v1/watch?prefix=&after=4.2";
     assert_eq!(server.lines(), [line, line]);
     assert_eq!(resumed_after(&server), [None, Some("17".to_owned())]);
@@ -137,63 +219,131 @@ async fn heartbeat_advances_resume_position() {
 
 #[tokio::test]
 async fn abandons_idle_stream() {
-    let silent = MockServer::start(vec![stream(&[&revision_header(5), &put("6", "a")], StreamEnd::Hang)]).await;
-    let other = MockServer::start(vec![stream(&[&revision_header(6), &put("7", "b")], StreamEnd::Hang)]).await;
-    let options = WatchOptions { idle_timeout: Duration::from_millis(200), ..WatchOptions::default() };
+    let silent = MockServer::start(vec![stream(
+        &[&revision_header(5), &put("6", "a")],
+        StreamEnd::Hang,
+    )])
+    .await;
+    let other = MockServer::start(vec![stream(
+        &[&revision_header(6), &put("7", "b")],
+        StreamEnd::Hang,
+    )])
+    .await;
+    let options = WatchOptions {
+        idle_timeout: Duration::from_millis(200),
+        ..WatchOptions::default()
+    };
     let mut watch = client(&[&silent.endpoint, &other.endpoint]).watch(options);
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
-    let disconnected = WatchUpdate::Disconnected { endpoint: silent.endpoint.clone(), reason: "no data received for 200 ms".into() };
+    let disconnected = WatchUpdate::Disconnected {
+        endpoint: silent.endpoint.clone(),
+        reason: "no data received for 200 ms".into(),
+    };
     assert_eq!(watch.next().await.unwrap(), disconnected);
-    assert_eq!(next_events(&mut watch, 1).await, [("7".to_owned(), "b".to_owned())]);
+    assert_eq!(
+        next_events(&mut watch, 1).await,
+        [("7".to_owned(), "b".to_owned())]
+    );
 }
 
 #[tokio::test]
 async fn comments_keep_a_stream_alive() {
-    let parts: Vec<String> = [revision_header(5)].into_iter().chain((0..2000).map(|_| ":\n\n".to_owned())).collect();
+    let parts: Vec<String> = [revision_header(5)]
+        .into_iter()
+        .chain((0..2000).map(|_| ":\n\n".to_owned()))
+        .collect();
     let server = MockServer::start(vec![Reply::Stream(parts, StreamEnd::Hang)]).await;
-    let options = WatchOptions { idle_timeout: Duration::from_millis(300), ..WatchOptions::default() };
+    let options = WatchOptions {
+        idle_timeout: Duration::from_millis(300),
+        ..WatchOptions::default()
+    };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
-    let WatchUpdate::Disconnected { reason, .. } = watch.next().await.unwrap() else { panic!("expected a disconnect") };
+    let WatchUpdate::Disconnected { reason, .. } = watch.next().await.unwrap() else {
+        panic!("expected a disconnect")
+    };
     assert_eq!(reason, "no data received for 300 ms");
 }
 
 #[tokio::test]
 async fn slow_reader_resumes_after_last_received_event() {
-    let overflow = "event: overflow\nid: 99\ndata: {\"code\":\"overflow\",\"detail\":\"too slow\",\"resume_after\":\"99\"}\n\n";
-    let first = stream(&[&revision_header(5), &put("6", "a"), overflow], StreamEnd::Close);
-    let server = MockServer::start(vec![first, stream(&[&revision_header(6), &put("7", "b")], StreamEnd::Hang)]).await;
+    let overflow = "event: overflow\n\
+        id: 99\n\
+        data: {\"code\":\"overflow\",\"detail\":\"too slow\",\"resume_after\":\"99\"}\n\n";
+    let first = stream(
+        &[&revision_header(5), &put("6", "a"), overflow],
+        StreamEnd::Close,
+    );
+    let server = MockServer::start(vec![
+        first,
+        stream(&[&revision_header(6), &put("7", "b")], StreamEnd::Hang),
+    ])
+    .await;
     let mut watch = server.client().watch(WatchOptions::default());
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
     let reason = "the client could not keep up: too slow".to_owned();
-    assert_eq!(watch.next().await.unwrap(), WatchUpdate::Disconnected { endpoint: server.endpoint.clone(), reason });
+    assert_eq!(
+        watch.next().await.unwrap(),
+        WatchUpdate::Disconnected {
+            endpoint: server.endpoint.clone(),
+            reason
+        }
+    );
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
     assert_eq!(resumed_after(&server), [None, Some("6".to_owned())]);
 }
 
 #[tokio::test]
 async fn tries_every_node_once_after_compaction() {
-    let (first, second) =
-        (MockServer::start(vec![compacted(70)]).await, MockServer::start(vec![compacted(50)]).await);
-    let longer = MockServer::start(vec![stream(&[&revision_header(5), &put("6", "a")], StreamEnd::Hang)]).await;
-    let mut watch = client(&[&first.endpoint, &second.endpoint, &longer.endpoint]).watch(after("5"));
+    let (first, second) = (
+        MockServer::start(vec![compacted(70)]).await,
+        MockServer::start(vec![compacted(50)]).await,
+    );
+    let longer = MockServer::start(vec![stream(
+        &[&revision_header(5), &put("6", "a")],
+        StreamEnd::Hang,
+    )])
+    .await;
+    let mut watch =
+        client(&[&first.endpoint, &second.endpoint, &longer.endpoint]).watch(after("5"));
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
 
     let start_compacted = || async { MockServer::start(vec![compacted(70)]).await };
-    let (first, second, down) =
-        (start_compacted().await, MockServer::start(vec![compacted(50)]).await, closed_endpoint().await);
+    let (first, second, down) = (
+        start_compacted().await,
+        MockServer::start(vec![compacted(50)]).await,
+        closed_endpoint().await,
+    );
     let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(after("5"));
     let error = watch.next().await.unwrap_err();
-    assert!(matches!(&error, Error::Compacted { oldest: Some(50), .. }), "{error:?}");
+    assert!(
+        matches!(
+            &error,
+            Error::Compacted {
+                oldest: Some(50),
+                ..
+            }
+        ),
+        "{error:?}"
+    );
     assert_eq!(error.to_string(), "events were missed: oldest is 50");
     assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
 }
 
 #[tokio::test]
 async fn fails_over_from_overloaded_or_unreachable_node() {
-    let busy = MockServer::start(vec![problem_with_retry_after("429 Too Many Requests", "overloaded", 60)]).await;
+    let busy = MockServer::start(vec![problem_with_retry_after(
+        "429 Too Many Requests",
+        "overloaded",
+        60,
+    )])
+    .await;
     let down = closed_endpoint().await;
-    let good = MockServer::start(vec![stream(&[&revision_header(5), &put("6", "a")], StreamEnd::Hang)]).await;
+    let good = MockServer::start(vec![stream(
+        &[&revision_header(5), &put("6", "a")],
+        StreamEnd::Hang,
+    )])
+    .await;
     let mut watch = client(&[&busy.endpoint, &down, &good.endpoint]).watch(WatchOptions::default());
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
 }
@@ -201,22 +351,37 @@ async fn fails_over_from_overloaded_or_unreachable_node() {
 #[tokio::test]
 async fn fails_immediately_if_unreachable_and_after_reconnect_timeout() {
     let down = closed_endpoint().await;
-    let error = client(&[&down]).watch(WatchOptions::default()).next().await.unwrap_err();
+    let error = client(&[&down])
+        .watch(WatchOptions::default())
+        .next()
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 
-    let server =
-        MockServer::start(vec![stream(&[&revision_header(5)], StreamEnd::Close), Reply::Close, Reply::Close]).await;
-    let options = WatchOptions { reconnect_timeout: Duration::from_millis(100), ..WatchOptions::default() };
+    let server = MockServer::start(vec![
+        stream(&[&revision_header(5)], StreamEnd::Close),
+        Reply::Close,
+        Reply::Close,
+    ])
+    .await;
+    let options = WatchOptions {
+        reconnect_timeout: Duration::from_millis(100),
+        ..WatchOptions::default()
+    };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Disconnected { .. }));
+    assert!(matches!(
+        watch.next().await.unwrap(),
+        WatchUpdate::Disconnected { .. }
+    ));
     let error = watch.next().await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn backs_off_after_short_lived_streams() {
-    let server = MockServer::start(vec![stream(&[&revision_header(5)], StreamEnd::Close); 100]).await;
+    let server =
+        MockServer::start(vec![stream(&[&revision_header(5)], StreamEnd::Close); 100]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     let steps = async {
         loop {
@@ -226,23 +391,40 @@ async fn backs_off_after_short_lived_streams() {
     let result: Result<(), _> = tokio::time::timeout(Duration::from_millis(500), steps).await;
     assert!(result.is_err());
     // One immediate attempt, then backoffs of at least 25, 50, 100 and 200 ms.
-    assert!((2..=6).contains(&server.lines().len()), "{:?}", server.lines());
+    assert!(
+        (2..=6).contains(&server.lines().len()),
+        "{:?}",
+        server.lines()
+    );
 }
 
 #[tokio::test]
 async fn malformed_stream_error_names_the_node() {
     let large = format!("event: put\nid: 6\ndata: {}\n\n", "x".repeat(200));
     for (events, expected) in [
-        (format!("{}{}", put("7", "a"), put("6", "b")), "event out of order: revision 6 arrived after revision 7"),
+        (
+            format!("{}{}", put("7", "a"), put("6", "b")),
+            "event out of order: revision 6 arrived after revision 7",
+        ),
         (
             "event: put\nid: 6\ndata: {}\n\n".to_owned(),
             "invalid data in \"put\" event: missing",
         ),
-        ("event: delete\ndata: {\"key\":\"k\",\"revision\":6}\n\n".to_owned(), "event has no ID"),
+        (
+            "event: delete\ndata: {\"key\":\"k\",\"revision\":6}\n\n".to_owned(),
+            "event has no ID",
+        ),
         (large, "event exceeds the limit of 150 bytes"),
     ] {
-        let server = MockServer::start(vec![stream(&[&revision_header(5), &events], StreamEnd::Hang)]).await;
-        let options = WatchOptions { event_bytes_max: 150.try_into().unwrap(), ..WatchOptions::default() };
+        let server = MockServer::start(vec![stream(
+            &[&revision_header(5), &events],
+            StreamEnd::Hang,
+        )])
+        .await;
+        let options = WatchOptions {
+            event_bytes_max: 150.try_into().unwrap(),
+            ..WatchOptions::default()
+        };
         let mut watch = server.client().watch(options);
         let error = loop {
             match watch.next().await {
@@ -251,7 +433,10 @@ async fn malformed_stream_error_names_the_node() {
             }
         };
         assert!(
-            error.starts_with(&format!("unexpected response from {}: {expected}", server.endpoint)),
+            error.starts_with(&format!(
+                "unexpected response from {}: {expected}",
+                server.endpoint
+            )),
             "{error}"
         );
     }
@@ -259,17 +444,31 @@ async fn malformed_stream_error_names_the_node() {
 
 #[tokio::test]
 async fn skips_unknown_event_types() {
-    let events = format!("event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}", put("7", "a"));
-    let server = MockServer::start(vec![stream(&[&revision_header(5), &events], StreamEnd::Hang)]).await;
+    let events = format!(
+        "event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}",
+        put("7", "a")
+    );
+    let server = MockServer::start(vec![stream(
+        &[&revision_header(5), &events],
+        StreamEnd::Hang,
+    )])
+    .await;
     let mut watch = server.client().watch(WatchOptions::default());
-    assert_eq!(next_events(&mut watch, 1).await, [("7".to_owned(), "a".to_owned())]);
+    assert_eq!(
+        next_events(&mut watch, 1).await,
+        [("7".to_owned(), "a".to_owned())]
+    );
 }
 
 #[tokio::test]
 async fn next_event_is_cancel_safe() {
     let (first, rest) = (put("6", "a"), put("7", "b"));
     let (start, end) = rest.split_at(20);
-    let server = MockServer::start(vec![stream(&[&revision_header(5), &first, start, end], StreamEnd::Hang)]).await;
+    let server = MockServer::start(vec![stream(
+        &[&revision_header(5), &first, start, end],
+        StreamEnd::Hang,
+    )])
+    .await;
     let mut watch = server.client().watch(WatchOptions::default());
     watch.next().await.unwrap();
     let mut ids = Vec::new();
@@ -290,26 +489,56 @@ const STALE: &str =
 
 #[tokio::test]
 async fn watch_reports_error_event_and_resumes_on_another_node() {
-    let stale = MockServer::start(vec![stream(&[&revision_header(4), "id: 6\n\n", STALE], StreamEnd::Hang)]).await;
-    let current = MockServer::start(vec![stream(&[&revision_header(6), &put("7", "k")], StreamEnd::Hang)]).await;
+    let stale = MockServer::start(vec![stream(
+        &[&revision_header(4), "id: 6\n\n", STALE],
+        StreamEnd::Hang,
+    )])
+    .await;
+    let current = MockServer::start(vec![stream(
+        &[&revision_header(6), &put("7", "k")],
+        StreamEnd::Hang,
+    )])
+    .await;
     let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch(WatchOptions::default());
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
-    let disconnected = WatchUpdate::Disconnected { endpoint: stale.endpoint.clone(), reason: "stale (no_leader)".to_owned() };
+    assert!(matches!(
+        watch.next().await.unwrap(),
+        WatchUpdate::Opened { .. }
+    ));
+    let disconnected = WatchUpdate::Disconnected {
+        endpoint: stale.endpoint.clone(),
+        reason: "stale (no_leader)".to_owned(),
+    };
     assert_eq!(watch.next().await.unwrap(), disconnected);
     assert_eq!(watch.next_event().await.unwrap().id, "7");
-    assert!(current.requests()[0].headers.contains(&"last-event-id: 6".to_owned()));
+    assert!(
+        current.requests()[0]
+            .headers
+            .contains(&"last-event-id: 6".to_owned())
+    );
 }
 
 #[tokio::test]
 async fn election_stream_reports_error_event_and_resumes_on_another_node() {
-    let leader = "event: leader\ndata: {\"name\":\"e\",\"session\":2,\"token\":3,\"value\":\"v\"}\n\n";
-    let stale = MockServer::start(vec![stream(&[&revision_header(4), leader, STALE], StreamEnd::Hang)]).await;
-    let current =
-        MockServer::start(vec![stream(&[&revision_header(6), "event: vacant\ndata: {}\n\n"], StreamEnd::Hang)]).await;
+    let leader =
+        "event: leader\ndata: {\"name\":\"e\",\"session\":2,\"token\":3,\"value\":\"v\"}\n\n";
+    let stale = MockServer::start(vec![stream(
+        &[&revision_header(4), leader, STALE],
+        StreamEnd::Hang,
+    )])
+    .await;
+    let current = MockServer::start(vec![stream(
+        &[&revision_header(6), "event: vacant\ndata: {}\n\n"],
+        StreamEnd::Hang,
+    )])
+    .await;
     let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch_election("e");
-    assert!(matches!(watch.next().await.unwrap(), ElectionUpdate::Leader(Some(leader)) if leader.token == 3));
-    let disconnected =
-        ElectionUpdate::Disconnected { endpoint: stale.endpoint.clone(), reason: "stale (no_leader)".to_owned() };
+    assert!(
+        matches!(watch.next().await.unwrap(), ElectionUpdate::Leader(Some(leader)) if leader.token == 3)
+    );
+    let disconnected = ElectionUpdate::Disconnected {
+        endpoint: stale.endpoint.clone(),
+        reason: "stale (no_leader)".to_owned(),
+    };
     assert_eq!(watch.next().await.unwrap(), disconnected);
     assert_eq!(watch.next().await.unwrap(), ElectionUpdate::Leader(None));
 }

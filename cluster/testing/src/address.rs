@@ -32,14 +32,20 @@ pub fn free_address() -> Result<SocketAddr> {
     // Processes that share a loopback address start at different ports.
     let start = std::process::id().wrapping_mul(997);
     for _ in PORTS {
-        let offset = start.wrapping_add(ISSUED.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
+        let offset =
+            start.wrapping_add(ISSUED.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
         let address = SocketAddr::new(own_loopback(), u16::try_from(PORTS.start + offset)?);
-        // The probe never listens: a child forked by another thread holds a copy until it calls exec.
+        // The probe never listens: a child forked by another thread holds a copy until it calls
+        // exec.
         let probe = TcpSocket::new_v4()?;
         probe.set_reuseaddr(true)?;
         match probe.bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-            result => return result.map(|()| address).with_context(|| format!("bind {address}")),
+            result => {
+                return result
+                    .map(|()| address)
+                    .with_context(|| format!("bind {address}"));
+            }
         }
     }
     bail!("all ports in {PORTS:?} on {} are in use", own_loopback())

@@ -40,13 +40,20 @@ impl CheckpointMonitor {
         for (node, client) in clients.iter().enumerate() {
             watchers.spawn(watch(node, client.clone(), Arc::clone(&completed)));
         }
-        Self { clients: clients.to_vec(), completed, _watchers: watchers }
+        Self {
+            clients: clients.to_vec(),
+            completed,
+            _watchers: watchers,
+        }
     }
 
     /// Returns all checkpoints that have completed so far.
     #[must_use]
     pub fn completed(&self) -> Vec<Checkpoint> {
-        self.completed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.completed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Waits until every node has a checkpoint that covers all of its applied entries.
@@ -54,18 +61,27 @@ impl CheckpointMonitor {
     /// # Errors
     /// Fails if that takes longer than `timeout`.
     pub async fn wait_written(&self, timeout: Duration) -> Result<()> {
-        wait::until(timeout, "all applied entries are checkpointed", async || {
-            for client in &self.clients {
-                let text = client.metrics().await.map_err(|error| format!("{error:#}"))?;
-                let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
-                let (applied, written) =
-                    (index("hearth_raft_applied_index"), index("hearth_raft_snapshot_index"));
-                if written < applied {
-                    return Err(format!("applied {applied}, written {written}"));
+        wait::until(
+            timeout,
+            "all applied entries are checkpointed",
+            async || {
+                for client in &self.clients {
+                    let text = client
+                        .metrics()
+                        .await
+                        .map_err(|error| format!("{error:#}"))?;
+                    let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
+                    let (applied, written) = (
+                        index("hearth_raft_applied_index"),
+                        index("hearth_raft_snapshot_index"),
+                    );
+                    if written < applied {
+                        return Err(format!("applied {applied}, written {written}"));
+                    }
                 }
-            }
-            Ok(())
-        })
+                Ok(())
+            },
+        )
         .await
         .context("wait for checkpoints")
     }
@@ -76,17 +92,25 @@ async fn watch(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // The node may be restarting.
-        let Ok(text) = client.metrics().await else { continue };
+        let Ok(text) = client.metrics().await else {
+            continue;
+        };
         let count = metric_sum(&text, "hearth_store_checkpoint_duration_seconds_count");
         let seconds = metric_sum(&text, "hearth_store_checkpoint_duration_seconds_sum");
-        let (Some(count), Some(seconds)) = (count, seconds) else { continue };
+        let (Some(count), Some(seconds)) = (count, seconds) else {
+            continue;
+        };
         if let Some((count_before, seconds_before)) = before
             && count > count_before
         {
             let end = Instant::now();
-            let duration = Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
+            let duration =
+                Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
             let start = end.checked_sub(duration).unwrap_or(end);
-            completed.lock().unwrap_or_else(PoisonError::into_inner).push(Checkpoint { node, start, end });
+            completed
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(Checkpoint { node, start, end });
         }
         before = Some((count, seconds));
     }

@@ -1,6 +1,9 @@
-//! Changes the membership while nodes are killed, paused and partitioned, and checks that no write is lost.
+//! Changes the membership while nodes are killed, paused and partitioned, and checks that no write
+//! is lost.
 //!
-//! Each [`Churn::step`] makes one change, usually with a concurrent fault. It then removes the fault and waits until the cluster is healthy again. Writers run continuously, and their recorded outcomes are checked periodically.
+//! Each [`Churn::step`] makes one change, usually with a concurrent fault. It then removes the
+//! fault and waits until the cluster is healthy again. Writers run continuously, and their recorded
+//! outcomes are checked periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -69,7 +72,8 @@ impl fmt::Display for Churn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} changes applied, {} with an unknown outcome, rejected: {:?}; {} writes acknowledged, none lost",
+            "{} changes applied, {} with an unknown outcome, rejected: {:?}; {} writes \
+             acknowledged, none lost",
             self.changes_applied, self.unknown, self.rejections, self.acknowledged
         )
     }
@@ -81,7 +85,10 @@ impl Churn {
     /// # Errors
     /// Fails if the nodes do not start.
     pub async fn start(rng: StdRng) -> Result<Self> {
-        let options = Options { links: Links::Simulated, ..Options::default() };
+        let options = Options {
+            links: Links::Simulated,
+            ..Options::default()
+        };
         let cluster = Cluster::start(options).await?;
         let mut churn = Self {
             cluster,
@@ -118,10 +125,15 @@ impl Churn {
         let (task, fault) = (self.choose_action(&before), self.choose_fault());
         let description = format!("step {}: {task:?} with {fault:?}", self.steps);
         let started = Instant::now();
-        self.run(task, fault).await.with_context(|| description.clone())?;
+        self.run(task, fault)
+            .await
+            .with_context(|| description.clone())?;
         let change_time = started.elapsed();
         self.settle().await.with_context(|| description.clone())?;
-        println!("{description}: {change_time:.1?}, healthy after {:.1?}", started.elapsed());
+        println!(
+            "{description}: {change_time:.1?}, healthy after {:.1?}",
+            started.elapsed()
+        );
         self.steps += 1;
         if self.steps.is_multiple_of(STEPS_PER_ROUND) {
             self.check().await?;
@@ -130,17 +142,23 @@ impl Churn {
         Ok(())
     }
 
-    /// Checks that every write since the last check is present exactly once on every member, that the members have the same state, and that each term had at most one leader.
+    /// Checks that every write since the last check is present exactly once on every member, that
+    /// the members have the same state, and that each term had at most one leader.
     ///
     /// # Errors
     /// Fails if any of these checks fails.
     pub async fn check(&mut self) -> Result<()> {
-        let Some(writes) = self.writes.take() else { return Ok(()) };
+        let Some(writes) = self.writes.take() else {
+            return Ok(());
+        };
         let ledger: Ledger = writes.stop().await?;
         self.cluster.wait_equal().await?;
         for i in self.cluster.present() {
             let node = self.cluster.node(i);
-            ledger.check(&node.client).await.with_context(|| format!("read from {}", node.name))?;
+            ledger
+                .check(&node.client)
+                .await
+                .with_context(|| format!("read from {}", node.name))?;
         }
         self.acknowledged += ledger.count(Outcome::Acknowledged);
         leaders_by_term(&self.cluster).map(drop)
@@ -148,8 +166,15 @@ impl Churn {
 
     fn start_writers(&mut self) {
         let present = self.cluster.present();
-        let clients: Vec<_> = present.iter().map(|i| self.cluster.node(*i).client.clone()).collect();
-        self.writes = Some(Workload::start(&clients, WRITERS_PER_NODE, &format!("step{}", self.steps)));
+        let clients: Vec<_> = present
+            .iter()
+            .map(|i| self.cluster.node(*i).client.clone())
+            .collect();
+        self.writes = Some(Workload::start(
+            &clients,
+            WRITERS_PER_NODE,
+            &format!("step{}", self.steps),
+        ));
     }
 
     fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
@@ -157,19 +182,31 @@ impl Churn {
     }
 
     fn choose_action(&mut self, status: &ClusterStatus) -> OperatorAction {
-        let names: Vec<String> = status.members.iter().map(|member| member.name.clone()).collect();
+        let names: Vec<String> = status
+            .members
+            .iter()
+            .map(|member| member.name.clone())
+            .collect();
         let any = self.pick(&names).cloned().unwrap_or_default();
         let can_grow = names.len() < *MEMBERS.end();
         let can_shrink = names.len() > *MEMBERS.start();
-        let learners = status.members.iter().filter(|member| member.role == Role::Learner);
+        let learners = status
+            .members
+            .iter()
+            .filter(|member| member.role == Role::Learner);
         let learners: Vec<String> = learners.map(|member| member.name.clone()).collect();
         let learner = self.pick(&learners).cloned();
-        if let Some(learner) = learner.as_ref().filter(|_| voters(status).len() < *MEMBERS.start()) {
+        if let Some(learner) = learner
+            .as_ref()
+            .filter(|_| voters(status).len() < *MEMBERS.start())
+        {
             return OperatorAction::Request(MembershipChange::Promote(learner.clone()));
         }
         match self.rng.random_range(0..10) {
             0..3 if can_grow => OperatorAction::Join { replaces: None },
-            3..5 if can_grow => OperatorAction::Join { replaces: Some(any) },
+            3..5 if can_grow => OperatorAction::Join {
+                replaces: Some(any),
+            },
             0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(any)),
             5 => OperatorAction::Request(MembershipChange::Demote(any)),
             6 => OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(any))),
@@ -194,8 +231,10 @@ impl Churn {
     }
 
     async fn run(&mut self, task: OperatorAction, fault: Fault) -> Result<()> {
-        let (delay_ms, duration_ms) =
-            (self.rng.random_range(0..300), self.rng.random_range(0..FAULT_MS_MAX));
+        let (delay_ms, duration_ms) = (
+            self.rng.random_range(0..300),
+            self.rng.random_range(0..FAULT_MS_MAX),
+        );
         if let OperatorAction::Move(i) = task {
             self.cluster.kill(i)?;
             self.cluster.move_nodes(&[i])?;
@@ -206,7 +245,9 @@ impl Churn {
             self.nodes_created += 1;
             let name = format!("n{}", self.nodes_created);
             let flags = replaces.as_ref().map(|old| ["--replace", old.as_str()]);
-            let node = self.cluster.add_node(&name, flags.as_ref().map_or(&[], |flags| &flags[..]))?;
+            let node = self
+                .cluster
+                .add_node(&name, flags.as_ref().map_or(&[], |flags| &flags[..]))?;
             self.cluster.spawn(node)?;
             self.changes_applied += 1;
         }
@@ -215,7 +256,10 @@ impl Churn {
         let outcome = match task {
             OperatorAction::Request(requested) => {
                 let accept_risk = self.rng.random_range(0..2) == 0;
-                let (result, injected) = tokio::join!(request_change(&self.cluster, &requested, accept_risk), injection);
+                let (result, injected) = tokio::join!(
+                    request_change(&self.cluster, &requested, accept_risk),
+                    injection
+                );
                 injected?;
                 Some(result)
             }
@@ -239,7 +283,10 @@ impl Churn {
                 println!("  rejected: {problem}");
                 let is_explained =
                     !problem.code.is_empty() && !problem.detail.is_empty() && problem.status != 500;
-                ensure!(is_explained, "rejection without an explanation: {problem:?}");
+                ensure!(
+                    is_explained,
+                    "rejection without an explanation: {problem:?}"
+                );
                 *self.rejections.entry(problem.code).or_default() += 1;
             }
             Err(error) if error.outcome() == WriteOutcome::Unknown => {
@@ -251,31 +298,55 @@ impl Churn {
         Ok(())
     }
 
-    /// Waits until every member is running and ready, and every other running node reports that it was removed. Then retires the removed nodes.
+    /// Waits until every member is running and ready, and every other running node reports that it
+    /// was removed. Then retires the removed nodes.
     async fn settle(&mut self) -> Result<()> {
         let cluster = &self.cluster;
         let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
-            let status = status_from_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
+            let status = status_from_leader(cluster)
+                .await
+                .map_err(|error| format!("{error:#}"))?;
             if status.changing {
                 return Err("a membership change is in progress".to_owned());
             }
-            let pending = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
+            let pending = status
+                .members
+                .iter()
+                .find(|member| member.awaited || member.replaces.is_some());
             if let Some(pending) = pending {
-                return Err(format!("{} has not joined yet or is still replacing {:?}", pending.name, pending.replaces));
+                return Err(format!(
+                    "{} has not joined yet or is still replacing {:?}",
+                    pending.name, pending.replaces
+                ));
             }
-            let members: BTreeSet<String> = status.members.iter().map(|member| member.name.clone()).collect();
+            let members: BTreeSet<String> = status
+                .members
+                .iter()
+                .map(|member| member.name.clone())
+                .collect();
             for node in cluster.nodes().iter().filter(|node| node.is_started()) {
-                let is_ready = node.client.get("readyz").await.is_ok_and(|reply| reply.status == 200);
+                let is_ready = node
+                    .client
+                    .get("readyz")
+                    .await
+                    .is_ok_and(|reply| reply.status == 200);
                 match members.contains(&node.name) {
                     true if !is_ready => return Err(format!("{} is not ready", node.name)),
                     // The node may still be joining.
                     false if !is_removed(node).await => {
-                        return Err(format!("{} is not a member but does not report that it was removed", node.name));
+                        return Err(format!(
+                            "{} is not a member but does not report that it was removed",
+                            node.name
+                        ));
                     }
                     _ => {}
                 }
             }
-            if voters(&status).is_empty() { Err("no voters".to_owned()) } else { Ok(members) }
+            if voters(&status).is_empty() {
+                Err("no voters".to_owned())
+            } else {
+                Ok(members)
+            }
         });
         let members = members.await?;
         for i in self.cluster.present() {
@@ -287,23 +358,38 @@ impl Churn {
     }
 }
 
-/// Requests a change. If it is rejected as risky and `accept_risk` is set, repeats the request with the risk accepted.
-async fn request_change(cluster: &Cluster, requested: &MembershipChange, accept_risk: bool) -> Result<(), Error> {
+/// Requests a change. If it is rejected as risky and `accept_risk` is set, repeats the request with
+/// the risk accepted.
+async fn request_change(
+    cluster: &Cluster,
+    requested: &MembershipChange,
+    accept_risk: bool,
+) -> Result<(), Error> {
     match change(&cluster.running(), requested, None).await {
         Err(Error::Api(problem)) if accept_risk && problem.risk.is_some() => {
             println!("  accepted: {}", problem.detail);
-            change(&cluster.running(), requested, problem.risk.as_deref()).await.map(drop)
+            change(&cluster.running(), requested, problem.risk.as_deref())
+                .await
+                .map(drop)
         }
         result => result.map(drop),
     }
 }
 
 async fn is_removed(node: &Node) -> bool {
-    status_from(node).await.is_ok_and(|status| status.removed.is_some())
+    status_from(node)
+        .await
+        .is_ok_and(|status| status.removed.is_some())
 }
 
-/// Injects the fault after `delay_ms` and removes it `duration_ms` later. A killed node is not restarted.
-async fn inject_fault(cluster: &Cluster, fault: Fault, delay_ms: u64, duration_ms: u64) -> Result<()> {
+/// Injects the fault after `delay_ms` and removes it `duration_ms` later. A killed node is not
+/// restarted.
+async fn inject_fault(
+    cluster: &Cluster,
+    fault: Fault,
+    delay_ms: u64,
+    duration_ms: u64,
+) -> Result<()> {
     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     match fault {
         Fault::None => {}

@@ -7,14 +7,16 @@ use hearth_cli::endpoint::Endpoint;
 
 use crate::{binary, process};
 
-/// Returns the command `hearth ARGUMENTS` with `endpoints` in `HEARTH_ENDPOINTS` and an empty standard input.
-/// The user's `HEARTH_*` variables and saved contexts do not apply.
+/// Returns the command `hearth ARGUMENTS` with `endpoints` in `HEARTH_ENDPOINTS` and an empty
+/// standard input. The user's `HEARTH_*` variables and saved contexts do not apply.
 ///
 /// # Errors
 /// `hearth` cannot be built.
 pub fn command(endpoints: &[Endpoint], arguments: &[&str]) -> Result<Command> {
     let mut command = process::command(&binary::hearth()?, &[]);
-    command.args(arguments).env("XDG_CONFIG_HOME", "/no/such/directory");
+    command
+        .args(arguments)
+        .env("XDG_CONFIG_HOME", "/no/such/directory");
     if !endpoints.is_empty() {
         let endpoints: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
         command.env("HEARTH_ENDPOINTS", endpoints.join(","));

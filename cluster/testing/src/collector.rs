@@ -77,7 +77,11 @@ impl Collector {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Ok(Self { address, spans, task })
+        Ok(Self {
+            address,
+            spans,
+            task,
+        })
     }
 
     /// Returns the flag that makes a node export its traces to this collector.
@@ -90,7 +94,11 @@ impl Collector {
     #[must_use]
     pub fn spans(&self, trace_id: Option<&str>) -> Vec<Span> {
         let spans = self.spans.lock().unwrap_or_else(PoisonError::into_inner);
-        spans.iter().filter(|span| trace_id.is_none_or(|id| span.trace_id == id)).cloned().collect()
+        spans
+            .iter()
+            .filter(|span| trace_id.is_none_or(|id| span.trace_id == id))
+            .cloned()
+            .collect()
     }
 }
 
@@ -98,13 +106,21 @@ async fn handle_export(
     spans: Arc<Mutex<Vec<Span>>>,
     request: Request<Incoming>,
 ) -> Result<Response<String>, Infallible> {
-    let is_expected =
-        request.uri().path() == "/v1/traces" && request.headers()["content-type"] == "application/x-protobuf";
-    let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    let is_expected = request.uri().path() == "/v1/traces"
+        && request.headers()["content-type"] == "application/x-protobuf";
+    let body = request
+        .into_body()
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+        .unwrap_or_default();
     let mut response = Response::new(String::new());
     match ExportTraceServiceRequest::decode(body) {
         Ok(export) if is_expected => {
-            spans.lock().unwrap_or_else(PoisonError::into_inner).extend(extract_spans(export));
+            spans
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .extend(extract_spans(export));
         }
         _ => *response.status_mut() = StatusCode::BAD_REQUEST,
     }
@@ -114,15 +130,33 @@ async fn handle_export(
 fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
     let mut spans = Vec::new();
     for node_spans in export.resource_spans {
-        let resource_attributes = attributes(node_spans.resource.map(|resource| resource.attributes).unwrap_or_default());
-        let node = resource_attributes.get("service.instance.id").cloned().unwrap_or_default();
-        for span in node_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
+        let resource_attributes = attributes(
+            node_spans
+                .resource
+                .map(|resource| resource.attributes)
+                .unwrap_or_default(),
+        );
+        let node = resource_attributes
+            .get("service.instance.id")
+            .cloned()
+            .unwrap_or_default();
+        for span in node_spans
+            .scope_spans
+            .into_iter()
+            .flat_map(|scope| scope.spans)
+        {
             spans.push(Span {
                 node: node.clone(),
-                trace_id: span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect(),
+                trace_id: span
+                    .trace_id
+                    .iter()
+                    .map(|byte| format!("{byte:02x}"))
+                    .collect(),
                 kind: span.kind(),
                 time_ns: (span.start_time_unix_nano, span.end_time_unix_nano),
-                has_failed: span.status.is_some_and(|status| status.code() == SpanStatus::Error),
+                has_failed: span
+                    .status
+                    .is_some_and(|status| status.code() == SpanStatus::Error),
                 name: span.name,
                 id: span.span_id,
                 parent_id: span.parent_span_id,
@@ -139,5 +173,8 @@ fn attributes(pairs: Vec<KeyValue>) -> Attributes {
         Some(Value::IntValue(number)) => number.to_string(),
         other => format!("{other:?}"),
     };
-    pairs.into_iter().map(|pair| (pair.key, text(pair.value))).collect()
+    pairs
+        .into_iter()
+        .map(|pair| (pair.key, text(pair.value)))
+        .collect()
 }

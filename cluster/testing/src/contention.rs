@@ -27,11 +27,13 @@ pub struct HoldInterval {
     pub token: u64,
     /// Time at which the holder learned that it had acquired the lock.
     pub from: Instant,
-    /// Time at which the holder started to release the lock or could no longer rely on it. Its permit must not be granted to another contender before then.
+    /// Time at which the holder started to release the lock or could no longer rely on it. Its
+    /// permit must not be granted to another contender before then.
     pub to: Instant,
 }
 
-/// Runs `contenders` clients that repeatedly acquire `lock` until `done` is set, and returns the hold intervals of each. Up to `permits` clients may hold the lock at once.
+/// Runs `contenders` clients that repeatedly acquire `lock` until `done` is set, and returns the
+/// hold intervals of each. Up to `permits` clients may hold the lock at once.
 ///
 /// Returns after every client that is still waiting at that point has had its turn.
 ///
@@ -48,20 +50,29 @@ pub async fn contend(
     for number in 0..contenders {
         let (client, lock, done) = (client.clone(), lock.to_owned(), Arc::clone(&done));
         tasks.spawn(async move {
-            let new = NewSession { ttl: TTL, name: format!("contender {number}") };
+            let new = NewSession {
+                ttl: TTL,
+                name: format!("contender {number}"),
+            };
             let mut holds: Vec<HoldInterval> = Vec::new();
             while !done.load(Ordering::Relaxed) {
                 let Ok(session) = client.keep_session(&new).await else {
                     sleep(RETRY_DELAY).await;
                     continue;
                 };
-                let request = LockRequest { permits, value: None };
+                let request = LockRequest {
+                    permits,
+                    value: None,
+                };
                 let acquired = tokio::select! {
                     acquired = session.lock(&lock, &request, None) => acquired,
                     _ = session.lost() => continue,
                 };
-                // No node was reachable for a while. The queue entry is removed when the session expires.
-                let Ok(Some(HeldLock { token, .. })) = acquired else { continue };
+                // No node was reachable for a while. The queue entry is removed when the session
+                // expires.
+                let Ok(Some(HeldLock { token, .. })) = acquired else {
+                    continue;
+                };
                 let from = Instant::now();
                 let to = tokio::select! {
                     () = sleep(HOLD_TIME) => Instant::now(),
@@ -69,7 +80,9 @@ pub async fn contend(
                 };
                 holds.push(HoldInterval { token, from, to });
                 // Never abandon the session in the last round, which would only delay the end.
-                if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1 && !done.load(Ordering::Relaxed) {
+                if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1
+                    && !done.load(Ordering::Relaxed)
+                {
                     drop(session);
                 } else {
                     drop(session.close().await);
@@ -85,7 +98,9 @@ pub async fn contend(
     Ok(all)
 }
 
-/// Checks that the lock never had more than `permits` holders and, if there is one permit, that it was granted in token order. Returns the number of acquisitions and the maximum number of concurrent holders.
+/// Checks that the lock never had more than `permits` holders and, if there is one permit, that it
+/// was granted in token order. Returns the number of acquisitions and the maximum number of
+/// concurrent holders.
 ///
 /// # Errors
 /// Fails with the intervals that violate either rule.
@@ -94,14 +109,22 @@ pub fn check_holds(holds: &[Vec<HoldInterval>], permits: u32) -> Result<(usize, 
     holds.sort_by_key(|hold| hold.from);
     let mut concurrent_max = 0;
     for (number, hold) in holds.iter().enumerate() {
-        let before = holds[..number].iter().filter(|earlier| hold.from < earlier.to);
+        let before = holds[..number]
+            .iter()
+            .filter(|earlier| hold.from < earlier.to);
         let concurrent: Vec<_> = before.chain([hold]).collect();
-        ensure!(concurrent.len() <= permits as usize, "the lock has more than {permits} holders: {concurrent:?}");
+        ensure!(
+            concurrent.len() <= permits as usize,
+            "the lock has more than {permits} holders: {concurrent:?}"
+        );
         concurrent_max = concurrent_max.max(concurrent.len());
     }
     if permits == 1 {
         for pair in holds.windows(2) {
-            ensure!(pair[0].token < pair[1].token, "the lock was granted out of order: {pair:?}");
+            ensure!(
+                pair[0].token < pair[1].token,
+                "the lock was granted out of order: {pair:?}"
+            );
         }
     }
     Ok((holds.len(), concurrent_max))
@@ -115,16 +138,33 @@ mod tests {
     fn detects_concurrent_holders_and_wrong_order() {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
-        let hold = |token, from, to| HoldInterval { token, from: at(from), to: at(to) };
+        let hold = |token, from, to| HoldInterval {
+            token,
+            from: at(from),
+            to: at(to),
+        };
         let valid = vec![vec![hold(1, 0, 5), hold(7, 20, 25)], vec![hold(4, 5, 10)]];
         assert_eq!(check_holds(&valid, 1).unwrap(), (3, 1));
         let two = vec![vec![hold(1, 0, 5)], vec![hold(4, 4, 10)]];
-        assert!(check_holds(&two, 1).unwrap_err().to_string().contains("more than 1"));
+        assert!(
+            check_holds(&two, 1)
+                .unwrap_err()
+                .to_string()
+                .contains("more than 1")
+        );
         assert_eq!(check_holds(&two, 2).unwrap(), (2, 2));
         // One interval that spans several later ones.
-        let long = vec![vec![hold(1, 0, 50)], vec![hold(2, 1, 2), hold(3, 3, 4), hold(4, 5, 6)]];
+        let long = vec![
+            vec![hold(1, 0, 50)],
+            vec![hold(2, 1, 2), hold(3, 3, 4), hold(4, 5, 6)],
+        ];
         assert_eq!(check_holds(&long, 2).unwrap(), (4, 2));
         let overtaken = vec![vec![hold(9, 0, 5)], vec![hold(4, 5, 10)]];
-        assert!(check_holds(&overtaken, 1).unwrap_err().to_string().contains("out of order"));
+        assert!(
+            check_holds(&overtaken, 1)
+                .unwrap_err()
+                .to_string()
+                .contains("out of order")
+        );
     }
 }

@@ -39,14 +39,20 @@ impl EtcdCluster {
     /// Names of the members.
     pub const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 
-    /// Starts `program` with `flags` and waits until all members are ready. Each member keeps its data in
-    /// `directory/NAME/data` and logs to `directory/NAME.log`.
+    /// Starts `program` with `flags` and waits until all members are ready. Each member keeps its
+    /// data in `directory/NAME/data` and logs to `directory/NAME.log`.
     ///
     /// # Errors
     /// As [`EtcdCluster::restart_all`].
     pub async fn start(program: &Path, directory: &Path, flags: &[String]) -> Result<Self> {
-        let peers = Self::NAMES.iter().map(|name| Ok((name, free_address()?))).collect::<Result<Vec<_>>>()?;
-        let initial: Vec<_> = peers.iter().map(|(name, peer)| format!("{name}=http://{peer}")).collect();
+        let peers = Self::NAMES
+            .iter()
+            .map(|name| Ok((name, free_address()?)))
+            .collect::<Result<Vec<_>>>()?;
+        let initial: Vec<_> = peers
+            .iter()
+            .map(|(name, peer)| format!("{name}=http://{peer}"))
+            .collect();
         let mut members = Vec::new();
         for (name, peer) in peers {
             let address = free_address()?;
@@ -69,7 +75,10 @@ impl EtcdCluster {
                 arguments,
             });
         }
-        let mut cluster = Self { members, program: program.to_owned() };
+        let mut cluster = Self {
+            members,
+            program: program.to_owned(),
+        };
         cluster.restart_all().await?;
         Ok(cluster)
     }
@@ -79,14 +88,25 @@ impl EtcdCluster {
     /// # Errors
     /// If a member cannot be started, exits, or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
-        for member in self.members.iter_mut().filter(|member| member.process.is_none()) {
-            member.process =
-                Some(Process::start_program(&self.program, &member.arguments, &[], &member.log)?);
+        for member in self
+            .members
+            .iter_mut()
+            .filter(|member| member.process.is_none())
+        {
+            member.process = Some(Process::start_program(
+                &self.program,
+                &member.arguments,
+                &[],
+                &member.log,
+            )?);
         }
         let ready = wait::until(READY_TIMEOUT, "etcd ready", async || {
             for member in &mut self.members {
                 if let Some(Ok(Some(status))) = member.process.as_mut().map(Process::exit_status) {
-                    return Ok(Err(anyhow!("etcd exited with {status}: {}", log_tail(&member.log))));
+                    return Ok(Err(anyhow!(
+                        "etcd exited with {status}: {}",
+                        log_tail(&member.log)
+                    )));
                 }
                 let read = call(&member.client, "kv/range", &json!({ "key": "AA==" })).await;
                 read.map_err(|error| format!("{error:#}"))?;
@@ -104,16 +124,27 @@ impl EtcdMember {
     /// If the status request fails.
     pub async fn is_leader(&self) -> Result<bool> {
         let status = call(&self.client, "maintenance/status", &json!({})).await?;
-        Ok(status["leader"] == *status["header"].get("member_id").context("etcd status has no member ID")?)
+        Ok(status["leader"]
+            == *status["header"]
+                .get("member_id")
+                .context("etcd status has no member ID")?)
     }
 }
 
-/// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in base64.
+/// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in
+/// base64.
 ///
 /// # Errors
 /// If the response is not 200 with a JSON body.
 pub async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
-    let reply = client.request(Method::POST, &format!("v3/{method}"), &[], body.to_string()).await?;
-    ensure!(reply.status == 200, "etcd {method}: {} {}", reply.status, reply.text());
+    let reply = client
+        .request(Method::POST, &format!("v3/{method}"), &[], body.to_string())
+        .await?;
+    ensure!(
+        reply.status == 200,
+        "etcd {method}: {} {}",
+        reply.status,
+        reply.text()
+    );
     reply.json()
 }

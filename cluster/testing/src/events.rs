@@ -8,7 +8,8 @@ use hyper::Response;
 use hyper::body::Incoming;
 use serde_json::Value;
 
-/// Maximum time without data before a stream is considered dead. It exceeds a node's heartbeat interval (15 s).
+/// Maximum time without data before a stream is considered dead. It exceeds a node's heartbeat
+/// interval (15 s).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -40,16 +41,23 @@ impl Events {
     /// Fails if the status is not 200.
     pub(crate) fn new(response: Response<Incoming>) -> Result<Self> {
         ensure!(response.status() == 200, "status {}", response.status());
-        Ok(Self { response, received: Vec::new(), id: String::new(), heartbeats: 0 })
+        Ok(Self {
+            response,
+            received: Vec::new(),
+            id: String::new(),
+            heartbeats: 0,
+        })
     }
 
-    /// Returns the last ID received, with or without an event, which is the position to resume after.
+    /// Returns the last ID received, with or without an event, which is the position to resume
+    /// after.
     #[must_use]
     pub fn last_id(&self) -> &str {
         &self.id
     }
 
-    /// Returns the number of heartbeats that preceded the last event read, or the end of the stream.
+    /// Returns the number of heartbeats that preceded the last event read, or the end of the
+    /// stream.
     #[must_use]
     pub fn heartbeats(&self) -> u32 {
         self.heartbeats
@@ -67,12 +75,19 @@ impl Events {
                     return Ok(Some(event));
                 }
             }
-            ensure!(self.received.len() <= EVENT_BYTES_MAX, "the event exceeds the size limit");
+            ensure!(
+                self.received.len() <= EVENT_BYTES_MAX,
+                "the event exceeds the size limit"
+            );
             let frame = tokio::time::timeout(IDLE_TIMEOUT, self.response.frame()).await;
-            match frame.context("timed out waiting for an event or heartbeat")?.transpose().context("receive events")? {
-                Some(frame) => {
-                    self.received.extend_from_slice(frame.data_ref().context("unexpected trailers")?)
-                }
+            match frame
+                .context("timed out waiting for an event or heartbeat")?
+                .transpose()
+                .context("receive events")?
+            {
+                Some(frame) => self
+                    .received
+                    .extend_from_slice(frame.data_ref().context("unexpected trailers")?),
                 None if self.received.is_empty() => return Ok(None),
                 None => bail!("the stream ended in the middle of an event"),
             }
@@ -83,17 +98,26 @@ impl Events {
     fn parse_block(&mut self, block: &str) -> Result<Option<Event>> {
         let (mut kind, mut data) = (None, None);
         for line in block.lines().filter(|line| !line.is_empty()) {
-            match line.split_once(": ").with_context(|| format!("malformed line {line:?}"))? {
+            match line
+                .split_once(": ")
+                .with_context(|| format!("malformed line {line:?}"))?
+            {
                 ("", "heartbeat") => self.heartbeats += 1,
                 ("" | "retry", _) => {}
                 ("event", name) => kind = Some(name.to_owned()),
                 ("id", id) => self.id = id.to_owned(),
-                ("data", json) => data = Some(serde_json::from_str(json).context("parse the event data")?),
+                ("data", json) => {
+                    data = Some(serde_json::from_str(json).context("parse the event data")?)
+                }
                 _ => bail!("unexpected line {line:?}"),
             }
         }
         match (kind, data) {
-            (Some(kind), Some(data)) => Ok(Some(Event { kind, id: self.id.clone(), data })),
+            (Some(kind), Some(data)) => Ok(Some(Event {
+                kind,
+                id: self.id.clone(),
+                data,
+            })),
             (None, None) => Ok(None),
             _ => bail!("incomplete event: {block:?}"),
         }

@@ -1,13 +1,14 @@
 //! Injects faults at chosen moments in a cluster's lifecycle and verifies that no data is lost.
 //!
-//! A [`Trial`] runs one cluster from its first start, with each node's data on a [`crate::power_loss::Disk`]. After each [`Injection`], every node must restart without manual repair, every write acknowledged since the first start must be present on every node, and all nodes must have the same state.
+//! A [`Trial`] runs one cluster from its first start, with each node's data on a
+//! [`crate::power_loss::Disk`]. After each [`Injection`], every node must restart without manual
+//! repair, every write acknowledged since the first start must be present on every node, and all
+//! nodes must have the same state.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fmt, fs, io};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
@@ -19,11 +20,16 @@ use crate::power_loss::rules::Loss;
 use crate::workload::{Ledger, Workload, WriteMix};
 use crate::{Cluster, Options, wait};
 
-/// Maximum number of injections per trial. Each round of writes uses a different letter as its key prefix.
+/// Maximum number of injections per trial. Each round of writes uses a different letter as its key
+/// prefix.
 pub const INJECTIONS_MAX: usize = 20;
-/// Flags that make a cluster write checkpoints and purge its log constantly, so that faults are likely to interrupt these operations.
-pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 3] =
-    ["--storage-checkpoint-entries=100", "--storage-checkpoint-interval=1s", "--raft-log-keep-entries=20"];
+/// Flags that make a cluster write checkpoints and purge its log constantly, so that faults are
+/// likely to interrupt these operations.
+pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 3] = [
+    "--storage-checkpoint-entries=100",
+    "--storage-checkpoint-interval=1s",
+    "--raft-log-keep-entries=20",
+];
 
 const WRITERS_PER_NODE: usize = 2;
 /// Timeout for each wait, long enough for a busy machine.
@@ -77,7 +83,11 @@ pub struct Injection {
 
 impl fmt::Display for Injection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { moment, fault, target } = self;
+        let Self {
+            moment,
+            fault,
+            target,
+        } = self;
         write!(out, "{moment:?}, {fault}, {target:?}")
     }
 }
@@ -101,17 +111,29 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Prepares a cluster without starting it. `random` determines the exact timing of faults and which data survives a power loss.
+    /// Prepares a cluster without starting it. `random` determines the exact timing of faults and
+    /// which data survives a power loss.
     ///
     /// # Errors
     /// The server cannot be built, or the disks cannot be mounted.
     pub fn new(options: Options, random: StdRng) -> Result<Self> {
         let cluster = Cluster::prepare(options)?;
-        let clients = cluster.nodes().iter().map(|node| node.client.clone()).collect();
-        Ok(Self { cluster, clients, ledgers: Vec::new(), random })
+        let clients = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.client.clone())
+            .collect();
+        Ok(Self {
+            cluster,
+            clients,
+            ledgers: Vec::new(),
+            random,
+        })
     }
 
-    /// Drives the cluster to the given moment, injects the fault, restarts the cluster and verifies its state. Stopped nodes are started first. Returns the number of writes acknowledged during the call.
+    /// Drives the cluster to the given moment, injects the fault, restarts the cluster and verifies
+    /// its state. Stopped nodes are started first. Returns the number of writes acknowledged during
+    /// the call.
     ///
     /// # Errors
     /// A node fails to start, a write is lost, the states differ, or the moment is not reached.
@@ -130,20 +152,30 @@ impl Trial {
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
 
-        self.cluster.restart_all().await.context("restart the cluster")?;
+        self.cluster
+            .restart_all()
+            .await
+            .context("restart the cluster")?;
         let writes = match writes {
             Some(writes) => {
-                writes.wait_acknowledged(&[0, 1, 2], 3, WAIT_TIMEOUT).await.context("write after the restart")?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], 3, WAIT_TIMEOUT)
+                    .await
+                    .context("write after the restart")?;
                 writes.stop().await?
             }
             None => Ledger::default(),
         };
         self.ledgers.push(writes);
         self.check().await?;
-        Ok(self.ledgers[round..].iter().map(|ledger| ledger.count(Outcome::Acknowledged)).sum())
+        Ok(self.ledgers[round..]
+            .iter()
+            .map(|ledger| ledger.count(Outcome::Acknowledged))
+            .sum())
     }
 
-    /// Preserves the logs and each node's disk contents after its last power loss. Returns the directory that contains them.
+    /// Preserves the logs and each node's disk contents after its last power loss. Returns the
+    /// directory that contains them.
     ///
     /// # Errors
     /// The disk contents cannot be saved.
@@ -157,8 +189,13 @@ impl Trial {
         Ok(directory)
     }
 
-    /// Waits for the injection's moment. Returns the workload, if it is still running, and the target node.
-    async fn reach_moment(&mut self, injection: Injection, writes: Workload) -> Result<(Option<Workload>, usize)> {
+    /// Waits for the injection's moment. Returns the workload, if it is still running, and the
+    /// target node.
+    async fn reach_moment(
+        &mut self,
+        injection: Injection,
+        writes: Workload,
+    ) -> Result<(Option<Workload>, usize)> {
         let node = self.random.random_range(0..self.clients.len());
         let min_writes = self.random.random_range(1..30);
         match injection.moment {
@@ -167,16 +204,22 @@ impl Trial {
                 self.sleep_random(0..2000).await;
             }
             Moment::Load => {
-                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                    .await?;
                 self.sleep_random(0..100).await;
             }
             Moment::Checkpoint => {
-                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                    .await?;
                 wait_state_changes(&self.state_dir(node)).await?;
                 self.sleep_random(0..50).await;
             }
             Moment::Snapshot => {
-                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                    .await?;
                 self.cluster.kill(node)?;
                 self.wait_logs_purged_past(node).await?;
                 self.cluster.spawn(node)?;
@@ -184,13 +227,17 @@ impl Trial {
                 self.sleep_random(0..300).await;
             }
             Moment::Rest => {
-                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                    .await?;
                 self.ledgers.push(writes.stop().await?);
                 self.sleep_random(1000..7000).await;
                 return Ok((None, node));
             }
             Moment::Start => {
-                writes.wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT).await?;
+                writes
+                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                    .await?;
                 self.apply_fault(injection, node)?;
                 for i in (0..self.clients.len())
                     .filter(|i| !self.cluster.node(*i).is_started())
@@ -220,7 +267,10 @@ impl Trial {
         self.cluster.wait_equal().await?;
         for (client, node) in self.clients.iter().zip(self.cluster.nodes()) {
             for ledger in &self.ledgers {
-                ledger.check(client).await.with_context(|| format!("read from {}", node.name))?;
+                ledger
+                    .check(client)
+                    .await
+                    .with_context(|| format!("read from {}", node.name))?;
             }
         }
         Ok(())
@@ -228,20 +278,30 @@ impl Trial {
 
     /// Waits until the other nodes have purged log entries that `stopped_node` is missing.
     async fn wait_logs_purged_past(&self, stopped_node: usize) -> Result<()> {
-        let others = || self.clients.iter().enumerate().filter(|(i, _)| *i != stopped_node).map(|(_, client)| client);
+        let others = || {
+            self.clients
+                .iter()
+                .enumerate()
+                .filter(|(i, _)| *i != stopped_node)
+                .map(|(_, client)| client)
+        };
         let mut last = 0;
         for client in others() {
             last = last.max(client.metric("hearth_raft_last_log_index").await?);
         }
-        wait::until(WAIT_TIMEOUT, "the logs are purged past the stopped node's last entry", async || {
-            for client in others() {
-                match client.metric("hearth_raft_purged_index").await {
-                    Ok(purged) if purged > last => {}
-                    other => return Err(format!("{other:?}, expected more than {last}")),
+        wait::until(
+            WAIT_TIMEOUT,
+            "the logs are purged past the stopped node's last entry",
+            async || {
+                for client in others() {
+                    match client.metric("hearth_raft_purged_index").await {
+                        Ok(purged) if purged > last => {}
+                        other => return Err(format!("{other:?}, expected more than {last}")),
+                    }
                 }
-            }
-            Ok(())
-        })
+                Ok(())
+            },
+        )
         .await
     }
 
@@ -249,7 +309,8 @@ impl Trial {
         self.cluster.node(node).data_dir.join("state")
     }
 
-    /// Sleeps for a random duration to vary the timing of the fault, since the worst case is unknown.
+    /// Sleeps for a random duration to vary the timing of the fault, since the worst case is
+    /// unknown.
     async fn sleep_random(&mut self, range_ms: std::ops::Range<u64>) {
         tokio::time::sleep(Duration::from_millis(self.random.random_range(range_ms))).await;
     }
@@ -258,11 +319,15 @@ impl Trial {
 /// Waits until a file under `state_dir` changes.
 async fn wait_state_changes(state_dir: &Path) -> Result<()> {
     let before = list_files(state_dir)?;
-    wait::until(WAIT_TIMEOUT, "the on-disk state changes", async || match list_files(state_dir) {
-        Ok(now) if now != before => Ok(()),
-        Ok(_) => Err(format!("{before:?}")),
-        Err(error) => Err(error.to_string()),
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "the on-disk state changes",
+        async || match list_files(state_dir) {
+            Ok(now) if now != before => Ok(()),
+            Ok(_) => Err(format!("{before:?}")),
+            Err(error) => Err(error.to_string()),
+        },
+    )
     .await
 }
 

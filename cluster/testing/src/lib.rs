@@ -1,6 +1,9 @@
 //! Runs clusters of real `hearthd` processes for tests and benchmarks.
 //!
-//! [`Cluster::start`] builds the server once, starts N processes on free ports with their data in a temporary directory, and waits until all are ready. A test can then kill, pause, terminate and restart nodes by index. It sends requests through [`http::Client`], which neither retries nor fails over, so the test knows which node sent each response.
+//! [`Cluster::start`] builds the server once, starts N processes on free ports with their data in a
+//! temporary directory, and waits until all are ready. A test can then kill, pause, terminate and
+//! restart nodes by index. It sends requests through [`http::Client`], which neither retries nor
+//! fails over, so the test knows which node sent each response.
 //!
 //! Every process started by this crate has these guarantees:
 //! - It is killed and reaped when its [`Cluster`] is dropped.
@@ -26,6 +29,7 @@ pub mod load;
 pub mod machine;
 pub mod membership;
 pub mod misbehaving;
+pub mod nemesis;
 pub mod network;
 pub mod peer;
 pub mod peer_fuzz;
@@ -33,7 +37,6 @@ pub mod power_loss;
 pub mod process;
 pub mod program;
 pub mod seed;
-pub mod storm;
 pub mod streams;
 pub mod sys;
 pub mod volume;
@@ -41,4 +44,6 @@ pub mod wait;
 mod wall_clock;
 pub mod workload;
 
-pub use cluster::{Cluster, node::Node, options::Options};
+pub use cluster::Cluster;
+pub use cluster::node::Node;
+pub use cluster::options::Options;

@@ -31,14 +31,24 @@ pub struct Machine {
 /// # Errors
 /// The system information is unavailable, or the disk is not writable.
 pub fn describe(directory: &Path) -> Result<Machine> {
-    let canonical = directory.canonicalize().context("resolve the data directory")?;
+    let canonical = directory
+        .canonicalize()
+        .context("resolve the data directory")?;
     let uname = rustix::system::uname();
-    let mut latencies = measure_syncs(&directory.join("sync")).context("measure disk sync latency")?;
+    let mut latencies =
+        measure_syncs(&directory.join("sync")).context("measure disk sync latency")?;
     latencies.sort_unstable();
-    let average = latencies.iter().sum::<Duration>() / u32::try_from(latencies.len()).unwrap_or(u32::MAX);
+    let average =
+        latencies.iter().sum::<Duration>() / u32::try_from(latencies.len()).unwrap_or(u32::MAX);
     Ok(Machine {
-        cores: std::thread::available_parallelism().context("get the CPU count")?.get(),
-        kernel: format!("{} {}", uname.sysname().to_string_lossy(), uname.release().to_string_lossy()),
+        cores: std::thread::available_parallelism()
+            .context("get the CPU count")?
+            .get(),
+        kernel: format!(
+            "{} {}",
+            uname.sysname().to_string_lossy(),
+            uname.release().to_string_lossy()
+        ),
         file_system: sys::describe_file_system(&canonical)?,
         sync_average: average,
         sync_p99: latencies[latencies.len() * 99 / 100],
@@ -60,11 +70,17 @@ impl Machine {
 
 impl fmt::Display for Machine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "machine: {} cores, {}, data on {}", self.cores, self.kernel, self.file_system)?;
-        let [average, p99] = [self.sync_average, self.sync_p99].map(|latency| latency.as_secs_f64() * 1e3);
+        writeln!(
+            out,
+            "machine: {} cores, {}, data on {}",
+            self.cores, self.kernel, self.file_system
+        )?;
+        let [average, p99] =
+            [self.sync_average, self.sync_p99].map(|latency| latency.as_secs_f64() * 1e3);
         write!(
             out,
-            "disk: {SYNC_BYTES} bytes + fdatasync, {SYNCS} times: average {average:.3} ms, p99 {p99:.3} ms"
+            "disk: {SYNC_BYTES} bytes + fdatasync, {SYNCS} times: average {average:.3} ms, p99 \
+             {p99:.3} ms"
         )
     }
 }

@@ -8,7 +8,7 @@ use hearth_cli::client::Client;
 use hearth_cli::cluster::{ClusterStatus, Role};
 use hearth_cli::endpoint::Endpoint;
 use hearth_cli::error::Error;
-use hearth_cli::membership::{MembershipChange, ChangeResult, ChangeMode};
+use hearth_cli::membership::{ChangeMode, ChangeResult, MembershipChange};
 use hearth_cli::options::{Options, Token};
 
 use crate::cluster::READY_TIMEOUT;
@@ -21,18 +21,37 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// Returns the client error unchanged, because most tests inspect it.
-pub async fn change(nodes: &[&Node], change: &MembershipChange, accepted: Option<&str>) -> Result<ChangeResult, Error> {
+pub async fn change(
+    nodes: &[&Node],
+    change: &MembershipChange,
+    accepted: Option<&str>,
+) -> Result<ChangeResult, Error> {
     let endpoints = nodes.iter().map(|node| Endpoint::from(node.http)).collect();
-    let token = nodes.first().and_then(|node| node.client.token()).map(Token::new);
-    let options = Options { request_timeout: CHANGE_TIMEOUT, token, ..Options::default() };
-    Client::new(endpoints, options)?.change_members(change, ChangeMode::Apply, accepted).await
+    let token = nodes
+        .first()
+        .and_then(|node| node.client.token())
+        .map(Token::new);
+    let options = Options {
+        request_timeout: CHANGE_TIMEOUT,
+        token,
+        ..Options::default()
+    };
+    Client::new(endpoints, options)?
+        .change_members(change, ChangeMode::Apply, accepted)
+        .await
 }
 
-/// Removes the member `name` through any of `nodes`. Retries until it succeeds, because the leader may change or a voter may be briefly unresponsive. Returns `None` if the member was already removed by an earlier attempt whose response was lost.
+/// Removes the member `name` through any of `nodes`. Retries until it succeeds, because the leader
+/// may change or a voter may be briefly unresponsive. Returns `None` if the member was already
+/// removed by an earlier attempt whose response was lost.
 ///
 /// # Errors
 /// Returns the last error after [`READY_TIMEOUT`].
-pub async fn remove(nodes: &[&Node], name: &str, accepted: Option<&str>) -> Result<Option<ChangeResult>> {
+pub async fn remove(
+    nodes: &[&Node],
+    name: &str,
+    accepted: Option<&str>,
+) -> Result<Option<ChangeResult>> {
     let (mut nodes, removal) = (nodes.to_vec(), MembershipChange::Remove(name.to_owned()));
     wait::until(READY_TIMEOUT, "the member is removed", async || {
         let result = change(&nodes, &removal, accepted).await;
@@ -53,7 +72,13 @@ pub async fn remove(nodes: &[&Node], name: &str, accepted: Option<&str>) -> Resu
 /// The node does not respond.
 pub async fn status_from(node: &Node) -> Result<ClusterStatus> {
     let reply = node.client.get("v1/cluster").await?;
-    ensure!(reply.status == 200, "{}: {} {}", node.name, reply.status, reply.text());
+    ensure!(
+        reply.status == 200,
+        "{}: {} {}",
+        node.name,
+        reply.status,
+        reply.text()
+    );
     serde_json::from_slice(&reply.body).with_context(|| format!("status of {}", node.name))
 }
 
@@ -79,11 +104,15 @@ pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
 /// Returns the names of the voters.
 #[must_use]
 pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
-    let voters = status.members.iter().filter(|member| member.role == Role::Voter);
+    let voters = status
+        .members
+        .iter()
+        .filter(|member| member.role == Role::Voter);
     voters.map(|member| member.name.clone()).collect()
 }
 
-/// Waits until the membership consists of exactly `voters` and `learners`, with no pending join or replacement.
+/// Waits until the membership consists of exactly `voters` and `learners`, with no pending join or
+/// replacement.
 ///
 /// # Errors
 /// The membership still differs after `timeout`. The error lists the actual members.
@@ -93,43 +122,68 @@ pub async fn wait_members(
     learners: &[&str],
     timeout: Duration,
 ) -> Result<()> {
-    let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
+    let names = |names: &[&str]| {
+        names
+            .iter()
+            .map(|name| (*name).to_owned())
+            .collect::<BTreeSet<_>>()
+    };
     let (expected_voters, expected_learners) = (names(voters), names(learners));
     wait::until(timeout, "the expected membership", async || {
-        let status = status_from_leader(cluster).await.map_err(|error| format!("{error:#}"))?;
+        let status = status_from_leader(cluster)
+            .await
+            .map_err(|error| format!("{error:#}"))?;
         let actual_voters = self::voters(&status);
-        let non_voters =
-            status.members.iter().map(|member| member.name.clone()).filter(|name| !actual_voters.contains(name));
+        let non_voters = status
+            .members
+            .iter()
+            .map(|member| member.name.clone())
+            .filter(|name| !actual_voters.contains(name));
         let non_voters: BTreeSet<String> = non_voters.collect();
-        let pending = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
+        let pending = status
+            .members
+            .iter()
+            .find(|member| member.awaited || member.replaces.is_some());
         if let Some(pending) = pending {
             return Err(format!("{} has not finished joining", pending.name));
         }
         if actual_voters == expected_voters && non_voters == expected_learners {
             return Ok(());
         }
-        Err(format!("voters {actual_voters:?}, non-voters {non_voters:?}; expected {expected_voters:?} and {expected_learners:?}"))
+        Err(format!(
+            "voters {actual_voters:?}, non-voters {non_voters:?}; expected {expected_voters:?} \
+             and {expected_learners:?}"
+        ))
     })
     .await
 }
 
-/// Waits until `node` reports that it was removed, is not ready and has no leader. Returns the reason for the removal.
+/// Waits until `node` reports that it was removed, is not ready and has no leader. Returns the
+/// reason for the removal.
 ///
 /// # Errors
 /// The node does not reach this state within `timeout`.
 pub async fn wait_removed(node: &Node, timeout: Duration) -> Result<String> {
-    wait::until(timeout, "the node reports that it was removed", async || {
-        let text = |error| format!("{error:#}");
-        let status = status_from(node).await.map_err(text)?;
-        let reason = status.removed.ok_or_else(|| format!("{} still considers itself a member", node.name))?;
-        let ready = node.client.get("readyz").await.map_err(text)?;
-        let leader = node.client.get("leader").await.map_err(text)?;
-        let reported = (status.leader, ready.status, leader.status, leader.text());
-        if reported == (None, 503, 503, "none\n".to_owned()) && ready.text().contains("[-]member failed") {
-            return Ok(reason);
-        }
-        Err(format!("{}: {reported:?}, {}", node.name, ready.text()))
-    })
+    wait::until(
+        timeout,
+        "the node reports that it was removed",
+        async || {
+            let text = |error| format!("{error:#}");
+            let status = status_from(node).await.map_err(text)?;
+            let reason = status
+                .removed
+                .ok_or_else(|| format!("{} still considers itself a member", node.name))?;
+            let ready = node.client.get("readyz").await.map_err(text)?;
+            let leader = node.client.get("leader").await.map_err(text)?;
+            let reported = (status.leader, ready.status, leader.status, leader.text());
+            if reported == (None, 503, 503, "none\n".to_owned())
+                && ready.text().contains("[-]member failed")
+            {
+                return Ok(reason);
+            }
+            Err(format!("{}: {reported:?}, {}", node.name, ready.text()))
+        },
+    )
     .await
 }
 
@@ -140,16 +194,28 @@ pub async fn wait_removed(node: &Node, timeout: Duration) -> Result<String> {
 pub fn leaders_by_term(cluster: &Cluster) -> Result<std::collections::BTreeMap<u64, String>> {
     let mut leaders = std::collections::BTreeMap::new();
     for node in cluster.nodes().iter().filter(|node| node.log.exists()) {
-        let log = std::fs::read_to_string(&node.log).with_context(|| format!("log of {}", node.name))?;
-        for line in log.lines().filter(|line| line.contains("a leader was elected")) {
+        let log =
+            std::fs::read_to_string(&node.log).with_context(|| format!("log of {}", node.name))?;
+        for line in log
+            .lines()
+            .filter(|line| line.contains("a leader was elected"))
+        {
             let field = |name: &str| {
                 let (_, rest) = line.split_once(&format!("{name}="))?;
-                rest.split_whitespace().next().map(|value| value.trim_matches('"').to_owned())
+                rest.split_whitespace()
+                    .next()
+                    .map(|value| value.trim_matches('"').to_owned())
             };
-            let (Some(leader), Some(term)) = (field("leader"), field("term")) else { continue };
+            let (Some(leader), Some(term)) = (field("leader"), field("term")) else {
+                continue;
+            };
             let term = term.parse().with_context(|| format!("term in {line}"))?;
             let known = leaders.entry(term).or_insert_with(|| leader.clone());
-            ensure!(*known == leader, "both {known} and {leader} were leader in term {term}, according to {}", node.name);
+            ensure!(
+                *known == leader,
+                "both {known} and {leader} were leader in term {term}, according to {}",
+                node.name
+            );
         }
     }
     ensure!(!leaders.is_empty(), "no log records a leader election");

@@ -1,8 +1,13 @@
-//! Network fault injection between nodes: symmetric and one-way partitions, delays and connection resets.
+//! Network fault injection between nodes: symmetric and one-way partitions, delays and connection
+//! resets.
 //!
-//! Peers reach each node through a relay, whose address the node advertises. The first frame of a connection identifies the caller. While two nodes are partitioned, their traffic is held back without any error on either side, like lost packets that TCP retransmits. Client traffic is not affected.
+//! Peers reach each node through a relay, whose address the node advertises. The first frame of a
+//! connection identifies the caller. While two nodes are partitioned, their traffic is held back
+//! without any error on either side, like lost packets that TCP retransmits. Client traffic is not
+//! affected.
 //!
-//! Known limitation: a connection to a stopped node is accepted and then closed, rather than refused.
+//! Known limitation: a connection to a stopped node is accepted and then closed, rather than
+//! refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -65,32 +70,43 @@ impl Network {
     /// Creates a fully connected network.
     #[must_use]
     pub fn new() -> Self {
-        Self { faults: watch::Sender::default(), disruptions: Arc::default() }
+        Self {
+            faults: watch::Sender::default(),
+            disruptions: Arc::default(),
+        }
     }
 
     /// Partitions the named nodes from all other nodes. Replaces the previous partition.
     pub fn partition(&self, names: impl IntoIterator<Item = String>) {
-        self.faults.send_modify(|faults| faults.partitioned = names.into_iter().collect());
+        self.faults
+            .send_modify(|faults| faults.partitioned = names.into_iter().collect());
     }
 
-    /// Blocks log entries and snapshots sent to the named nodes. They still receive heartbeats from the leader, as on a saturated link. Replaces the previous set of nodes.
+    /// Blocks log entries and snapshots sent to the named nodes. They still receive heartbeats from
+    /// the leader, as on a saturated link. Replaces the previous set of nodes.
     pub fn block_replication(&self, names: impl IntoIterator<Item = String>) {
-        self.faults.send_modify(|faults| faults.replication_blocked = names.into_iter().collect());
+        self.faults
+            .send_modify(|faults| faults.replication_blocked = names.into_iter().collect());
     }
 
-    /// Blocks all traffic sent by the named nodes. They still receive traffic. Replaces the previous set of nodes.
+    /// Blocks all traffic sent by the named nodes. They still receive traffic. Replaces the
+    /// previous set of nodes.
     pub fn block_outbound(&self, names: impl IntoIterator<Item = String>) {
-        self.faults.send_modify(|faults| faults.outbound_blocked = names.into_iter().collect());
+        self.faults
+            .send_modify(|faults| faults.outbound_blocked = names.into_iter().collect());
     }
 
-    /// Delays each chunk (up to 64 KiB) sent to or from the named nodes by the given duration. Replaces the previous delays.
+    /// Delays each chunk (up to 64 KiB) sent to or from the named nodes by the given duration.
+    /// Replaces the previous delays.
     pub fn slow_down(&self, names: impl IntoIterator<Item = (String, Duration)>) {
-        self.faults.send_modify(|faults| faults.delays = names.into_iter().collect());
+        self.faults
+            .send_modify(|faults| faults.delays = names.into_iter().collect());
     }
 
     /// Resets all connections to and from the named node. New connections are not affected.
     pub fn reset(&self, name: &str) {
-        self.faults.send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
+        self.faults
+            .send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
     }
 
     /// Returns the number of times that traffic has been blocked, delayed or reset.
@@ -106,9 +122,16 @@ impl Network {
     pub fn relay(&self, name: &str, target: SocketAddr) -> Result<Relay> {
         let listener = address::listener()?;
         let address = listener.local_addr().context("get the relay address")?;
-        listener.set_nonblocking(true).context("make the relay listener non-blocking")?;
-        let listener = TcpListener::from_std(listener).context("register the relay listener with the runtime")?;
-        let (name, faults, disruptions) = (name.to_owned(), self.faults.subscribe(), Arc::clone(&self.disruptions));
+        listener
+            .set_nonblocking(true)
+            .context("make the relay listener non-blocking")?;
+        let listener = TcpListener::from_std(listener)
+            .context("register the relay listener with the runtime")?;
+        let (name, faults, disruptions) = (
+            name.to_owned(),
+            self.faults.subscribe(),
+            Arc::clone(&self.disruptions),
+        );
         let accept_task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((caller, _)) = listener.accept().await {
@@ -123,7 +146,10 @@ impl Network {
                 connections.spawn(proxy_connection(caller, target, link));
             }
         });
-        Ok(Relay { address, accept_task })
+        Ok(Relay {
+            address,
+            accept_task,
+        })
     }
 }
 
@@ -133,11 +159,15 @@ impl Default for Network {
     }
 }
 
-/// Proxies a connection from `caller` to `target` until it is closed. Errors are left for the two endpoints to detect.
+/// Proxies a connection from `caller` to `target` until it is closed. Errors are left for the two
+/// endpoints to detect.
 async fn proxy_connection(mut caller: TcpStream, target: SocketAddr, mut link: Link) {
     let proxy = async {
         let (id, handshake) = read_frame(&mut caller).await?;
-        link.is_bulk = matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));
+        link.is_bulk = matches!(
+            caller_channel(&handshake),
+            Some(Channel::Append | Channel::Snapshot)
+        );
         link.caller = caller_name(&handshake).unwrap_or_default();
         link.clone().wait_unblocked(Sender::Caller).await?;
         let mut node = TcpStream::connect(target).await?;
@@ -196,7 +226,12 @@ impl Link {
         };
         let delay = {
             let faults = self.faults.borrow();
-            let delay = faults.delays.get(caller).max(faults.delays.get(callee)).copied().unwrap_or_default();
+            let delay = faults
+                .delays
+                .get(caller)
+                .max(faults.delays.get(callee))
+                .copied()
+                .unwrap_or_default();
             if !is_open(&faults) || !delay.is_zero() {
                 self.disruptions.fetch_add(1, Ordering::Relaxed);
             }
@@ -205,22 +240,38 @@ impl Link {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        self.faults.wait_for(is_open).await.map(drop).map_err(|_| io::ErrorKind::NotConnected.into())
+        self.faults
+            .wait_for(is_open)
+            .await
+            .map(drop)
+            .map_err(|_| io::ErrorKind::NotConnected.into())
     }
 
     /// Waits until the connection should be reset.
     async fn wait_reset(mut self) {
-        let resets = |faults: &LinkFaults| [&self.caller, &self.callee].map(|name| faults.resets.get(name).copied());
+        let resets = |faults: &LinkFaults| {
+            [&self.caller, &self.callee].map(|name| faults.resets.get(name).copied())
+        };
         let before = resets(&self.faults.borrow());
         // Once the network is dropped, no reset can occur. The relay stops on its own.
-        if self.faults.wait_for(|faults| resets(faults) != before).await.is_err() {
+        if self
+            .faults
+            .wait_for(|faults| resets(faults) != before)
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
         self.disruptions.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut link: Link, sender: Sender) -> io::Result<()> {
+async fn copy(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    mut link: Link,
+    sender: Sender,
+) -> io::Result<()> {
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let length = from.read(&mut chunk).await?;

@@ -1,4 +1,5 @@
-//! A byte-level implementation of the peer protocol, for sending messages that no real node would send. See `peer` in `hearth-raft`.
+//! A byte-level implementation of the peer protocol, for sending messages that no real node would
+//! send. See `peer` in `hearth-raft`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::http::Client;
 
 /// The golden encoding of every message, one per line as `kind name: hexadecimal`.
-const GOLDEN_RECORDS: &str = include_str!("../../../raft/src/golden/peer.txt");
+const GOLDEN_RECORDS: &str = include_str!("../../../raft/src/testing/golden/peer.txt");
 /// The peer protocol version that this module speaks.
 pub const VERSION: u8 = 8;
 /// The feature level that this module claims to support.
@@ -37,14 +38,24 @@ pub enum Channel {
 }
 
 /// All channels.
-pub const CHANNELS: [Channel; 6] =
-    [Channel::Control, Channel::Append, Channel::Forward, Channel::Snapshot, Channel::Bootstrap, Channel::Admin];
+pub const CHANNELS: [Channel; 6] = [
+    Channel::Control,
+    Channel::Append,
+    Channel::Forward,
+    Channel::Snapshot,
+    Channel::Bootstrap,
+    Channel::Admin,
+];
 
-/// Returns the golden records whose names start with `kind`, such as `request ` or `response `. An empty `kind` matches all records.
+/// Returns the golden records whose names start with `kind`, such as `request ` or `response `. An
+/// empty `kind` matches all records.
 #[must_use]
 pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
     let lines = GOLDEN_RECORDS.lines().filter(|line| line.starts_with(kind));
-    lines.filter_map(|line| line.split_once(": ")).map(|(_, digits)| decode_hex(digits)).collect()
+    lines
+        .filter_map(|line| line.split_once(": "))
+        .map(|(_, digits)| decode_hex(digits))
+        .collect()
 }
 
 /// Returns the request that forwards `operation`, given in hexadecimal, to a leader.
@@ -52,13 +63,22 @@ pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
 pub fn write_request(operation: &str) -> Vec<u8> {
     // The format byte, followed by the clock, the quota and the length of an empty envelope.
     let command = [&[4][..], &[0; 18], &decode_hex(operation)].concat();
-    [&[1, 6, 0, 0, 0][..], &(command.len() as u64).to_le_bytes(), &command].concat()
+    [
+        &[1, 6, 0, 0, 0][..],
+        &(command.len() as u64).to_le_bytes(),
+        &command,
+    ]
+    .concat()
 }
 
 /// Decodes a hexadecimal string.
 #[must_use]
 pub fn decode_hex(digits: &str) -> Vec<u8> {
-    let digit = |at: usize| digits.get(at..at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
+    let digit = |at: usize| {
+        digits
+            .get(at..at + 2)
+            .and_then(|pair| u8::from_str_radix(pair, 16).ok())
+    };
     (0..digits.len()).step_by(2).filter_map(digit).collect()
 }
 
@@ -81,7 +101,11 @@ pub async fn read_frame(input: &mut (impl AsyncRead + Unpin)) -> std::io::Result
     Ok((id, record))
 }
 
-async fn write_frame(output: &mut (impl AsyncWrite + Unpin), id: u64, record: &[u8]) -> std::io::Result<()> {
+async fn write_frame(
+    output: &mut (impl AsyncWrite + Unpin),
+    id: u64,
+    record: &[u8],
+) -> std::io::Result<()> {
     output.write_all(&frame(id, record)).await?;
     // TLS may buffer part of the frame.
     output.flush().await
@@ -97,7 +121,8 @@ pub async fn cluster_id(client: &Client) -> Result<u128> {
     u128::from_str_radix(id, 16).context("cluster_id")
 }
 
-/// The first message of a connection. A member's ID is the 1-based rank of its name in sorted order.
+/// The first message of a connection. A member's ID is the 1-based rank of its name in sorted
+/// order.
 #[derive(Debug, Clone, Copy)]
 pub struct Handshake {
     /// The purpose of the connection.
@@ -132,7 +157,9 @@ impl Handshake {
 pub fn caller_channel(handshake: &[u8]) -> Option<Channel> {
     // Skip the magic bytes and the versions.
     let number = *handshake.get(13)?;
-    CHANNELS.into_iter().find(|channel| *channel as u8 == number)
+    CHANNELS
+        .into_iter()
+        .find(|channel| *channel as u8 == number)
 }
 
 /// Parses the caller's name from a handshake record.
@@ -144,13 +171,25 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Encodes the record that identifies a process: its incarnation, the log index of its latest membership and its peer address.
+/// Encodes the record that identifies a process: its incarnation, the log index of its latest
+/// membership and its peer address.
 #[must_use]
 pub fn introduction(incarnation: u64, membership: u64, peer_address: &str) -> Vec<u8> {
-    let (membership, address_len) = (membership.to_le_bytes(), (peer_address.len() as u64).to_le_bytes());
+    let (membership, address_len) = (
+        membership.to_le_bytes(),
+        (peer_address.len() as u64).to_le_bytes(),
+    );
     let no_http = [0; 8];
-    [&[1][..], &incarnation.to_le_bytes(), &[FEATURE_LEVEL, 0], &membership, &address_len, peer_address.as_bytes(), &no_http]
-        .concat()
+    [
+        &[1][..],
+        &incarnation.to_le_bytes(),
+        &[FEATURE_LEVEL, 0],
+        &membership,
+        &address_len,
+        peer_address.as_bytes(),
+        &no_http,
+    ]
+    .concat()
 }
 
 /// A peer connection that has completed the handshake.
@@ -162,14 +201,23 @@ impl PeerConnection {
     ///
     /// # Errors
     /// See [`PeerConnection::handshake`].
-    pub async fn connect(address: SocketAddr, handshake: Handshake, incarnation: u64) -> Result<Self> {
-        Self::handshake(TcpStream::connect(address).await?, &handshake.record(), &introduction(incarnation, 0, ""))
-            .await
+    pub async fn connect(
+        address: SocketAddr,
+        handshake: Handshake,
+        incarnation: u64,
+    ) -> Result<Self> {
+        Self::handshake(
+            TcpStream::connect(address).await?,
+            &handshake.record(),
+            &introduction(incarnation, 0, ""),
+        )
+        .await
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
-    /// Performs the handshake. Sends the `handshake` record, followed by `introduction` on channels that identify the calling process.
+    /// Performs the handshake. Sends the `handshake` record, followed by `introduction` on channels
+    /// that identify the calling process.
     ///
     /// # Errors
     /// The node rejects the handshake. The error contains its raw response as lossy UTF-8.
@@ -177,16 +225,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
         let exchange = async move {
             write_frame(&mut stream, 0, handshake).await?;
             let (_, response) = read_frame(&mut stream).await?;
-            ensure!(response.get(1) == Some(&0), "refused: {}", String::from_utf8_lossy(&response));
+            ensure!(
+                response.get(1) == Some(&0),
+                "refused: {}",
+                String::from_utf8_lossy(&response)
+            );
             if caller_channel(handshake) != Some(Channel::Bootstrap) {
                 read_frame(&mut stream).await?;
                 write_frame(&mut stream, 0, introduction).await?;
                 let (_, admission) = read_frame(&mut stream).await?;
-                ensure!(admission.get(1) == Some(&0), "refused: {}", String::from_utf8_lossy(&admission));
+                ensure!(
+                    admission.get(1) == Some(&0),
+                    "refused: {}",
+                    String::from_utf8_lossy(&admission)
+                );
             }
             Ok(Self(stream))
         };
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.context("the handshake timed out")?
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
+            .await
+            .context("the handshake timed out")?
     }
 
     /// Sends a record.
@@ -212,7 +270,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
                 }
             }
         };
-        tokio::time::timeout(timeout, next).await.with_context(|| format!("no response within {timeout:?}"))?
+        tokio::time::timeout(timeout, next)
+            .await
+            .with_context(|| format!("no response within {timeout:?}"))?
     }
 }
 
@@ -222,7 +282,12 @@ mod tests {
 
     #[test]
     fn parses_caller_from_handshake() {
-        let handshake = Handshake { channel: Channel::Append, cluster_id: 7, from: 12, to: 1 };
+        let handshake = Handshake {
+            channel: Channel::Append,
+            cluster_id: 7,
+            from: 12,
+            to: 1,
+        };
         assert_eq!(caller_name(&handshake.record()).as_deref(), Some("n12"));
         assert_eq!(caller_name(&handshake.record()[..50]), None);
         assert_eq!(caller_name(b"HTTP"), None);

@@ -1,8 +1,13 @@
-//! Fuzzes the peer port of a live cluster with mutated, random, truncated and duplicated frames on every channel, from both unidentified peers and a member.
+//! Fuzzes the peer port of a live cluster with mutated, random, truncated and duplicated frames on
+//! every channel, from both unidentified peers and a member.
 //!
-//! Three real nodes run in a four-member cluster. The fuzzer is the fourth member: it connects to the others on every channel and replies to their requests with mutated responses. The corpus is the golden encoding of each message. The fuzzer works on raw bytes, so no encoder can reject a message that a real node would never send.
+//! Three real nodes run in a four-member cluster. The fuzzer is the fourth member: it connects to
+//! the others on every channel and replies to their requests with mutated responses. The corpus is
+//! the golden encoding of each message. The fuzzer works on raw bytes, so no encoder can reject a
+//! message that a real node would never send.
 //!
-//! Raft trusts leadership claims by design, so the fuzzer never claims to be leader in a valid term.
+//! Raft trusts leadership claims by design, so the fuzzer never claims to be leader in a valid
+//! term.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,11 +24,13 @@ use tokio::task::JoinSet;
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::peer::{
-    Handshake, CHANNELS, Channel, VERSION, cluster_id, frame, golden_records, introduction, read_frame, write_request,
+    CHANNELS, Channel, Handshake, VERSION, cluster_id, frame, golden_records, introduction,
+    read_frame, write_request,
 };
 use crate::{Cluster, Options, wait};
 
-/// Encoded operations to propose, without the command header: a put, a delete, an age append and a transaction.
+/// Encoded operations to propose, without the command header: a put, a delete, an age append and a
+/// transaction.
 const OPERATIONS: [&str; 4] = [
     "010000000001000000000000006b010000000000000076010000000000000074",
     "010100000001000000000000006b",
@@ -32,7 +39,8 @@ const OPERATIONS: [&str; 4] = [
 ];
 
 const CALLERS: usize = 16;
-/// Maximum number of request frames to generate per connection. The node closes the connection at the first undecodable frame.
+/// Maximum number of request frames to generate per connection. The node closes the connection at
+/// the first undecodable frame.
 const FRAMES_MAX: u64 = 12;
 /// Maximum time for a node to close a connection after the fuzzer stops sending.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,19 +65,27 @@ pub struct Report {
     pub resident_peak_bytes: u64,
 }
 
-/// Starts a cluster, sends it `frames` frames generated from `seed`, and verifies that it is still healthy.
+/// Starts a cluster, sends it `frames` frames generated from `seed`, and verifies that it is still
+/// healthy.
 ///
 /// # Errors
-/// A node has exited, no longer accepts writes, has diverged from the others, or used too much memory.
+/// A node has exited, no longer accepts writes, has diverged from the others, or used too much
+/// memory.
 pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     let address = free_address()?;
-    let mut cluster = Cluster::start(Options { absent: vec![address], ..Options::default() }).await?;
+    let mut cluster = Cluster::start(Options {
+        absent: vec![address],
+        ..Options::default()
+    })
+    .await?;
     let cluster_id = cluster_id(&cluster.node(0).client).await?;
     let peers = cluster.nodes().iter().map(|node| node.peer).collect();
     let fuzz = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));
 
     let started = Instant::now();
-    let listener = TcpListener::bind(address).await.context("listen as a member")?;
+    let listener = TcpListener::bind(address)
+        .await
+        .context("listen as a member")?;
     let responder = tokio::spawn(Arc::clone(&fuzz).serve(listener, StdRng::seed_from_u64(seed)));
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS as u64 {
@@ -84,12 +100,24 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
 
     let mut resident_peak_bytes = 0;
     for node in cluster.nodes() {
-        resident_peak_bytes = node.process()?.resident_peak_bytes()?.max(resident_peak_bytes);
+        resident_peak_bytes = node
+            .process()?
+            .resident_peak_bytes()?
+            .max(resident_peak_bytes);
     }
-    ensure!(resident_peak_bytes <= RESIDENT_BYTES_MAX, "a node used {resident_peak_bytes} bytes of memory, which exceeds the limit");
-    let [frames, connections, responses] =
-        [&fuzz.sent, &fuzz.connections, &fuzz.responses_sent].map(|count| count.load(Ordering::Relaxed));
-    Ok(Report { frames, connections, responses, elapsed, resident_peak_bytes })
+    ensure!(
+        resident_peak_bytes <= RESIDENT_BYTES_MAX,
+        "a node used {resident_peak_bytes} bytes of memory, which exceeds the limit"
+    );
+    let [frames, connections, responses] = [&fuzz.sent, &fuzz.connections, &fuzz.responses_sent]
+        .map(|count| count.load(Ordering::Relaxed));
+    Ok(Report {
+        frames,
+        connections,
+        responses,
+        elapsed,
+        resident_peak_bytes,
+    })
 }
 
 /// Verifies that the original processes are still running, accept writes and have identical state.
@@ -98,30 +126,44 @@ async fn check(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_ready().await?;
     for node in cluster.nodes() {
         let client = &node.client;
-        wait::until(READY_TIMEOUT, "a successful write through each node", async || {
-            match client.put_key_reply("after", "x").await {
+        wait::until(
+            READY_TIMEOUT,
+            "a successful write through each node",
+            async || match client.put_key_reply("after", "x").await {
                 Ok(reply) if reply.status < 300 => Ok(()),
                 Ok(reply) => Err(format!("{} {}", reply.status, reply.text())),
                 Err(error) => Err(error.to_string()),
-            }
-        })
+            },
+        )
         .await?;
     }
     cluster.wait_converged().await?;
     let client = cluster.node(0).client.clone();
-    wait::until(READY_TIMEOUT, "identical state on all three nodes", async || {
-        let status = client.get_json("v1/cluster").await.map_err(|error| format!("{error:#}"))?;
-        let members = status["members"].as_array().cloned().unwrap_or_default();
-        let states: Vec<_> = members
-            .iter()
-            .filter(|member| !member["state_hash"].is_null())
-            .map(|member| (member["applied_index"].clone(), member["state_hash"].clone()))
-            .collect();
-        match states.as_slice() {
-            [first, second, third] if first == second && second == third => Ok(()),
-            _ => Err(status.to_string()),
-        }
-    })
+    wait::until(
+        READY_TIMEOUT,
+        "identical state on all three nodes",
+        async || {
+            let status = client
+                .get_json("v1/cluster")
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            let members = status["members"].as_array().cloned().unwrap_or_default();
+            let states: Vec<_> = members
+                .iter()
+                .filter(|member| !member["state_hash"].is_null())
+                .map(|member| {
+                    (
+                        member["applied_index"].clone(),
+                        member["state_hash"].clone(),
+                    )
+                })
+                .collect();
+            match states.as_slice() {
+                [first, second, third] if first == second && second == third => Ok(()),
+                _ => Err(status.to_string()),
+            }
+        },
+    )
     .await
 }
 
@@ -170,7 +212,9 @@ impl Fuzzer {
             self.sent.fetch_add(frames, Ordering::Relaxed);
             tokio::time::timeout(CLOSE_TIMEOUT, send_and_drain(peer, &bytes))
                 .await
-                .with_context(|| format!("{peer} did not close the connection after end of input"))?;
+                .with_context(|| {
+                    format!("{peer} did not close the connection after end of input")
+                })?;
         }
         Ok(())
     }
@@ -178,27 +222,49 @@ impl Fuzzer {
     /// Generates the bytes to send on one connection, and returns them with the number of frames.
     fn generate_input(&self, peer: SocketAddr, random: &mut StdRng) -> (Vec<u8>, u64) {
         let channel = *pick(&CHANNELS, random);
-        let to = self.peers.iter().position(|other| *other == peer).unwrap_or(0) as u64 + 1;
-        // Pose as a member of another cluster, a non-member, a duplicate of a running node or, most often, the fourth member.
+        let to = self
+            .peers
+            .iter()
+            .position(|other| *other == peer)
+            .unwrap_or(0) as u64
+            + 1;
+        // Pose as a member of another cluster, a non-member, a duplicate of a running node or, most
+        // often, the fourth member.
         let (cluster_id, from) = match random.random_range(0..10) {
             0 => (random.random(), MEMBER_ID),
             1 => (self.cluster_id, random.random_range(MEMBER_ID + 1..99)),
             2 => (self.cluster_id, random.random_range(1..MEMBER_ID)),
             _ => (self.cluster_id, MEMBER_ID),
         };
-        let handshake = Handshake { channel, cluster_id, from, to }.record();
+        let handshake = Handshake {
+            channel,
+            cluster_id,
+            from,
+            to,
+        }
+        .record();
         let mut records = match channel {
             Channel::Bootstrap => vec![handshake],
             _ if random.random() => vec![handshake, introduction(INCARNATION, 0, "")],
-            _ => vec![handshake, introduction(INCARNATION, 0, &self.address.to_string())],
+            _ => vec![
+                handshake,
+                introduction(INCARNATION, 0, &self.address.to_string()),
+            ],
         };
         if random.random_ratio(1, 8) {
             let record = random.random_range(0..records.len());
             mutate(&mut records[record], random);
         }
         for _ in 0..random.random_range(0..=FRAMES_MAX) {
-            let mut record =
-                pick(if random.random_ratio(1, 8) { &self.corpus } else { &self.requests }, random).clone();
+            let mut record = pick(
+                if random.random_ratio(1, 8) {
+                    &self.corpus
+                } else {
+                    &self.requests
+                },
+                random,
+            )
+            .clone();
             if random.random_ratio(2, 3) {
                 mutate(&mut record, random);
             }
@@ -232,13 +298,18 @@ impl Fuzzer {
         }
     }
 
-    async fn serve_connection(&self, mut stream: TcpStream, mut random: StdRng) -> std::io::Result<()> {
+    async fn serve_connection(
+        &self,
+        mut stream: TcpStream,
+        mut random: StdRng,
+    ) -> std::io::Result<()> {
         let (_, handshake) = read_frame(&mut stream).await?;
         let is_bootstrap = handshake.get(13) == Some(&(Channel::Bootstrap as u8));
         let mut handshake_reply = frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
         if !is_bootstrap {
             handshake_reply.extend(frame(0, &introduction(INCARNATION, 0, "")));
-            // Admit the caller right away. The node does not check that its own introduction came first.
+            // Admit the caller right away. The node does not check that its own introduction came
+            // first.
             handshake_reply.extend(frame(0, &[1, 0, 0, 0, 0]));
         }
         if random.random_ratio(1, 16) {
@@ -257,9 +328,12 @@ impl Fuzzer {
     }
 }
 
-/// Sends `bytes`, shuts down the write half, and reads until the peer closes the connection, which it may do at any time.
+/// Sends `bytes`, shuts down the write half, and reads until the peer closes the connection, which
+/// it may do at any time.
 async fn send_and_drain(peer: SocketAddr, bytes: &[u8]) {
-    let Ok(mut stream) = TcpStream::connect(peer).await else { return };
+    let Ok(mut stream) = TcpStream::connect(peer).await else {
+        return;
+    };
     let (mut reader, mut writer) = stream.split();
     let write = async {
         if writer.write_all(bytes).await.is_ok() {
@@ -273,7 +347,8 @@ async fn send_and_drain(peer: SocketAddr, bytes: &[u8]) {
     tokio::join!(write, read);
 }
 
-/// Ensures that a leader-only message names another node or term 0, which has no leader. In every message that starts with a vote, the term, node ID and committed flag are at fixed offsets.
+/// Ensures that a leader-only message names another node or term 0, which has no leader. In every
+/// message that starts with a vote, the term, node ID and committed flag are at fixed offsets.
 fn clear_leadership_claim(record: &mut [u8]) {
     const APPEND: u8 = 2;
     const SNAPSHOT_BEGIN: u8 = 7;
@@ -291,8 +366,11 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut StdRng) {
             0 => bytes.truncate(at),
             1 => bytes.insert(at, random.random()),
             2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
-            // Write the fuzzer's ID where a node ID may be, to reach code that rejects other senders.
-            3 | 4 if at + 8 <= bytes.len() => bytes[at..at + 8].copy_from_slice(&MEMBER_ID.to_le_bytes()),
+            // Write the fuzzer's ID where a node ID may be, to reach code that rejects other
+            // senders.
+            3 | 4 if at + 8 <= bytes.len() => {
+                bytes[at..at + 8].copy_from_slice(&MEMBER_ID.to_le_bytes())
+            }
             5 => {
                 let tail = bytes[at..].to_vec();
                 bytes.extend(tail);

@@ -1,4 +1,5 @@
-//! Spawns, signals, measures and reaps `hearthd` processes. A spawned process never outlives its parent.
+//! Spawns, signals, measures and reaps `hearthd` processes. A spawned process never outlives its
+//! parent.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -25,7 +26,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `program` with the given arguments and environment variables, and appends its stdout and stderr to the file `log`.
+    /// Starts `program` with the given arguments and environment variables, and appends its stdout
+    /// and stderr to the file `log`.
     ///
     /// # Errors
     /// The log cannot be opened, or the process cannot be started.
@@ -45,7 +47,9 @@ impl Process {
         let program = command.get_program().to_owned();
         let out = OpenOptions::new().create(true).append(true).open(log);
         let out = out.with_context(|| format!("open {}", log.display()))?;
-        command.stdout(out.try_clone().context("duplicate the log file handle")?).stderr(out);
+        command
+            .stdout(out.try_clone().context("duplicate the log file handle")?)
+            .stderr(out);
         let child = spawn(command).with_context(|| format!("start {}", program.display()))?;
         let pid = Pid::from_child(&child);
         Ok(Self { child, pid })
@@ -62,10 +66,12 @@ impl Process {
     /// # Errors
     /// The process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        rustix::process::kill_process(self.pid, signal).with_context(|| format!("signal {:?}", self.pid))
+        rustix::process::kill_process(self.pid, signal)
+            .with_context(|| format!("signal {:?}", self.pid))
     }
 
-    /// Sends SIGSTOP and waits until every thread has stopped. Only one thread receives the signal, and the others keep running until that thread is scheduled.
+    /// Sends SIGSTOP and waits until every thread has stopped. Only one thread receives the signal,
+    /// and the others keep running until that thread is scheduled.
     ///
     /// # Errors
     /// The process no longer exists, or does not stop in time.
@@ -73,13 +79,18 @@ impl Process {
         self.signal(Signal::STOP)?;
         let deadline = std::time::Instant::now() + STOP_TIMEOUT;
         while !sys::is_stopped(self.pid)? {
-            ensure!(std::time::Instant::now() < deadline, "{:?} did not stop in time", self.pid);
+            ensure!(
+                std::time::Instant::now() < deadline,
+                "{:?} did not stop in time",
+                self.pid
+            );
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    /// Simulates faulty RAM by pausing the process and flipping a bit in every occurrence of `pattern` in its memory. Returns the number of occurrences.
+    /// Simulates faulty RAM by pausing the process and flipping a bit in every occurrence of
+    /// `pattern` in its memory. Returns the number of occurrences.
     ///
     /// # Errors
     /// The pattern is not found, or the process no longer exists.
@@ -103,10 +114,12 @@ impl Process {
     /// # Errors
     /// The process is still running after `timeout`.
     pub async fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        wait::until(timeout, "the process exits", async || match self.child.try_wait() {
-            Ok(Some(status)) => Ok(status),
-            Ok(None) => Err("still running".to_owned()),
-            Err(error) => Err(error.to_string()),
+        wait::until(timeout, "the process exits", async || {
+            match self.child.try_wait() {
+                Ok(Some(status)) => Ok(status),
+                Ok(None) => Err("still running".to_owned()),
+                Err(error) => Err(error.to_string()),
+            }
         })
         .await
     }
@@ -161,7 +174,8 @@ impl Drop for Process {
     }
 }
 
-/// Returns the total user and system CPU time of all threads of `process`, which is a process ID or `self`.
+/// Returns the total user and system CPU time of all threads of `process`, which is a process ID or
+/// `self`.
 ///
 /// # Errors
 /// The process no longer exists.
@@ -172,29 +186,45 @@ pub fn cpu_time(process: &str) -> Result<Duration> {
 /// Runs `hearthd` with `arguments` to completion and returns its output.
 ///
 /// # Errors
-/// The process cannot be started, or is still running after `timeout`. In the latter case it is killed, and the error includes its output so far.
+/// The process cannot be started, or is still running after `timeout`. In the latter case it is
+/// killed, and the error includes its output so far.
 pub async fn run_to_exit(arguments: &[String], timeout: Duration) -> Result<Output> {
     let mut command = command(binary::hearthd()?, arguments);
     let mut stdout = tempfile::tempfile().context("create a file for stdout")?;
     let mut stderr = tempfile::tempfile().context("create a file for stderr")?;
-    command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    command
+        .stdout(stdout.try_clone()?)
+        .stderr(stderr.try_clone()?);
     let child = spawn(command).context("start hearthd")?;
     let pid = Pid::from_child(&child);
     let exit_result = Process { child, pid }.wait_exit(timeout).await;
     let (stdout, stderr) = (read_from_start(&mut stdout)?, read_from_start(&mut stderr)?);
-    let printed = || format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    let status = exit_result.with_context(|| format!("hearthd {arguments:?} printed: {}", printed()))?;
-    Ok(Output { status, stdout, stderr })
+    let printed = || {
+        format!(
+            "{}{}",
+            String::from_utf8_lossy(&stdout),
+            String::from_utf8_lossy(&stderr)
+        )
+    };
+    let status =
+        exit_result.with_context(|| format!("hearthd {arguments:?} printed: {}", printed()))?;
+    Ok(Output {
+        status,
+        stdout,
+        stderr,
+    })
 }
 
 fn read_from_start(file: &mut File) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0)).context("rewind")?;
-    file.read_to_end(&mut bytes).context("read the captured output")?;
+    file.read_to_end(&mut bytes)
+        .context("read the captured output")?;
     Ok(bytes)
 }
 
-/// Returns the end of a log file for use in a failure message. If the file cannot be read, returns the error text instead.
+/// Returns the end of a log file for use in a failure message. If the file cannot be read, returns
+/// the error text instead.
 #[must_use]
 pub fn log_tail(log: &Path) -> String {
     let read = || -> io::Result<String> {
@@ -208,13 +238,16 @@ pub fn log_tail(log: &Path) -> String {
     read().unwrap_or_else(|error| format!("({}: {error})", log.display()))
 }
 
-/// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment variables.
+/// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment
+/// variables.
 #[must_use]
 pub fn command(program: &Path, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"HEARTH_") || name.as_encoded_bytes().starts_with(b"ETCD_") {
+        if name.as_encoded_bytes().starts_with(b"HEARTH_")
+            || name.as_encoded_bytes().starts_with(b"ETCD_")
+        {
             command.env_remove(name);
         }
     }
@@ -227,14 +260,16 @@ pub fn command(program: &Path, arguments: &[String]) -> Command {
 
 type SpawnRequest = (Command, mpsc::SyncSender<io::Result<Child>>);
 
-/// Spawns `command` from a thread that lives as long as this process. The kernel sends the parent-death signal when the spawning *thread* exits, and test and runtime threads exit early.
+/// Spawns `command` from a thread that lives as long as this process. The kernel sends the
+/// parent-death signal when the spawning *thread* exits, and test and runtime threads exit early.
 fn spawn(command: Command) -> Result<Child> {
     static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
         let (requests, received) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
             for (mut command, reply) in received {
-                // If the requester is gone, the child is dropped without being reaped. That is a bug in the requester.
+                // If the requester is gone, the child is dropped without being reaped. That is a
+                // bug in the requester.
                 if reply.send(sys::spawn_supervised(&mut command)).is_err() {
                     eprintln!("spawned a process, but its requester is gone");
                 }
@@ -243,7 +278,9 @@ fn spawn(command: Command) -> Result<Child> {
         requests
     });
     let (reply, response) = mpsc::sync_channel(1);
-    spawner.send((command, reply)).map_err(|_| anyhow!("the spawner thread has exited"))?;
+    spawner
+        .send((command, reply))
+        .map_err(|_| anyhow!("the spawner thread has exited"))?;
     Ok(response.recv().context("the spawner thread has exited")??)
 }
 

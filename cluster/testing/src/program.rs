@@ -16,7 +16,8 @@ pub struct GlobalArguments {
     hearthd: Option<PathBuf>,
 }
 
-/// Runs `command` until it finishes or Ctrl-C is pressed. On failure, prints the error and returns exit code 1.
+/// Runs `command` until it finishes or Ctrl-C is pressed. On failure, prints the error and returns
+/// exit code 1.
 pub fn run(
     arguments: &GlobalArguments,
     runtime: &mut Builder,
@@ -32,7 +33,11 @@ pub fn run(
             _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
         }
     };
-    let runtime = runtime.worker_threads(2).enable_all().build().context("start the runtime");
+    let runtime = runtime
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("start the runtime");
     match runtime.and_then(|runtime| runtime.block_on(interruptible)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -15,7 +15,9 @@ pub fn seed() -> u64 {
     static SEED: OnceLock<u64> = OnceLock::new();
     thread_local!(static IS_PRINTED: Cell<bool> = const { Cell::new(false) });
     let seed = *SEED.get_or_init(|| {
-        let configured = std::env::var(SEED_VARIABLE).ok().and_then(|text| text.parse().ok());
+        let configured = std::env::var(SEED_VARIABLE)
+            .ok()
+            .and_then(|text| text.parse().ok());
         configured.unwrap_or_else(rand::random)
     });
     if !IS_PRINTED.replace(true) {
@@ -24,7 +26,8 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Returns an independent RNG for `stream`, derived from this run's seed. One writer's random sequence therefore does not depend on how other writers are scheduled.
+/// Returns an independent RNG for `stream`, derived from this run's seed. One writer's random
+/// sequence therefore does not depend on how other writers are scheduled.
 #[must_use]
 pub fn random(stream: u64) -> StdRng {
     StdRng::seed_from_u64(seed() ^ stream.wrapping_mul(0x9E37_79B9_7F4A_7C15))

@@ -25,7 +25,13 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// # Errors
 /// The node is unreachable, or returns an unexpected response.
 pub async fn open_plain(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open(node, count, |_| "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(), "hearth-request-id").await
+    open(
+        node,
+        count,
+        |_| "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(),
+        "hearth-request-id",
+    )
+    .await
 }
 
 /// Opens `count` watch streams, each on a distinct prefix that is never written to.
@@ -33,7 +39,13 @@ pub async fn open_plain(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>
 /// # Errors
 /// See [`open_plain`].
 pub async fn open_idle(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open(node, count, |number| request(&format!("idle/{number}/")), STREAM_PREAMBLE).await
+    open(
+        node,
+        count,
+        |number| request(&format!("idle/{number}/")),
+        STREAM_PREAMBLE,
+    )
+    .await
 }
 
 fn request(prefix: &str) -> String {
@@ -95,14 +107,23 @@ impl Watchers {
         for stream in streams {
             tasks.spawn(listen(stream, sender.clone()));
         }
-        Ok(Self { count, arrivals, _tasks: tasks })
+        Ok(Self {
+            count,
+            arrivals,
+            _tasks: tasks,
+        })
     }
 
     /// Writes a key and returns the time until every stream has received the event.
     ///
     /// # Errors
     /// The write cannot be sent, or a stream does not receive the event.
-    pub async fn measure_fanout(&mut self, node: SocketAddr, round: u32, value_bytes: usize) -> Result<Duration> {
+    pub async fn measure_fanout(
+        &mut self,
+        node: SocketAddr,
+        round: u32,
+        value_bytes: usize,
+    ) -> Result<Duration> {
         let mut writer = TcpStream::connect(node).await.context("connect")?;
         writer.set_nodelay(true).context("set TCP_NODELAY")?;
         let request = format!(
@@ -110,7 +131,10 @@ impl Watchers {
             "v".repeat(value_bytes)
         );
         let sent = Instant::now();
-        writer.write_all(request.as_bytes()).await.context("write")?;
+        writer
+            .write_all(request.as_bytes())
+            .await
+            .context("write")?;
         let all = async {
             let mut last = sent;
             for _ in 0..self.count {
@@ -118,19 +142,24 @@ impl Watchers {
             }
             Ok::<_, anyhow::Error>(last)
         };
-        let last = tokio::time::timeout(DELIVERY_TIMEOUT, all).await.context("not all streams received the event in time")??;
+        let last = tokio::time::timeout(DELIVERY_TIMEOUT, all)
+            .await
+            .context("not all streams received the event in time")??;
         Ok(last - sent)
     }
 }
 
-/// Reports the arrival time of each event. An event is smaller than a loopback TCP segment, so it arrives in a single read.
+/// Reports the arrival time of each event. An event is smaller than a loopback TCP segment, so it
+/// arrives in a single read.
 async fn listen(mut stream: TcpStream, arrivals: mpsc::UnboundedSender<Instant>) {
     let mut received = [0; RECEIVE_BUFFER_BYTES];
     while let Ok(length) = stream.read(&mut received).await {
         if length == 0 {
             return;
         }
-        if contains_bytes(&received[..length], b"event: put\n") && arrivals.send(Instant::now()).is_err() {
+        if contains_bytes(&received[..length], b"event: put\n")
+            && arrivals.send(Instant::now()).is_err()
+        {
             return;
         }
     }

@@ -20,16 +20,21 @@ pub async fn until<T>(
     loop {
         match check().await {
             Ok(value) => return Ok(value),
-            Err(reason) if started.elapsed() >= timeout => bail!("timed out after {timeout:?} waiting for \"{description}\": {reason}"),
+            Err(reason) if started.elapsed() >= timeout => {
+                bail!("timed out after {timeout:?} waiting for \"{description}\": {reason}")
+            }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Default number of attempts for [`retry`]. A machine that stalls for a second in every attempt is unsuitable for testing.
+/// Default number of attempts for [`retry`]. A machine that stalls for a second in every attempt is
+/// unsuitable for testing.
 pub const ROUNDS: usize = 3;
 
-/// Runs `round` up to `rounds` times until it succeeds, passing the 1-based round number. Use this for expectations that a brief machine stall can break, such as a stable leader or a fast election. Conditions that must hold in every round should panic instead of returning an error.
+/// Runs `round` up to `rounds` times until it succeeds, passing the 1-based round number. Use this
+/// for expectations that a brief machine stall can break, such as a stable leader or a fast
+/// election. Conditions that must hold in every round should panic instead of returning an error.
 ///
 /// # Errors
 /// No round succeeded. The error includes the failure of each round.

@@ -21,12 +21,16 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// Returns the environment variables that move a process's wall clock ahead by `seconds`. The library is built in `directory`.
+/// Returns the environment variables that move a process's wall clock ahead by `seconds`. The
+/// library is built in `directory`.
 ///
 /// # Errors
 /// The C compiler is missing or fails.
 pub(crate) fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
-    ensure!(cfg!(target_env = "gnu"), "skewing the wall clock needs Linux with glibc (LD_PRELOAD)");
+    ensure!(
+        cfg!(target_env = "gnu"),
+        "skewing the wall clock needs Linux with glibc (LD_PRELOAD)"
+    );
     let library = directory.join("wall-clock.so");
     if !library.exists() {
         let mut compiler = Command::new("cc")
@@ -36,10 +40,17 @@ pub(crate) fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(St
             .spawn()
             .context("start the C compiler")?;
         // Stdin is dropped at the end of this statement, which signals end of input.
-        compiler.stdin.take().context("open the compiler's stdin")?.write_all(SOURCE.as_bytes())?;
+        compiler
+            .stdin
+            .take()
+            .context("open the compiler's stdin")?
+            .write_all(SOURCE.as_bytes())?;
         let status = compiler.wait().context("wait for the C compiler")?;
         ensure!(status.success(), "the C compiler exited with {status}");
     }
     let library = library.display().to_string();
-    Ok(vec![("LD_PRELOAD".to_owned(), library), ("WALL_CLOCK_OFF_BY".to_owned(), seconds.to_string())])
+    Ok(vec![
+        ("LD_PRELOAD".to_owned(), library),
+        ("WALL_CLOCK_OFF_BY".to_owned(), seconds.to_string()),
+    ])
 }

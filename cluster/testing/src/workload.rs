@@ -1,8 +1,12 @@
 //! Writers that record the outcome of every write, and verification of that record.
 //!
-//! Each writer sends one write at a time to one node, and every write is unique: either a new key or the next age in one of the writer's own age lists. The stored data therefore reveals lost writes (missing), duplicated writes (an age appears twice) and reordered writes (ages not ascending).
+//! Each writer sends one write at a time to one node, and every write is unique: either a new key
+//! or the next age in one of the writer's own age lists. The stored data therefore reveals lost
+//! writes (missing), duplicated writes (an age appears twice) and reordered writes (ages not
+//! ascending).
 //!
-//! Verification uses the checker of `hearth check`, [`hearth_cli::check`]. This module only translates a [`Ledger`] and the values read back into histories for the checker.
+//! Verification uses the checker of `hearth check`, [`hearth_cli::check`]. This module only
+//! translates a [`Ledger`] and the values read back into histories for the checker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::check::{self, Response, Key, Operation, Request, search};
+use hearth_cli::check::{self, Key, Operation, Request, Response, search};
 use hearth_cli::load::Requester;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -20,9 +24,11 @@ use crate::http::{Client, Outcome};
 use crate::load::Load;
 use crate::{seed, wait};
 
-/// Delay after a write that was not applied, to avoid retrying in a tight loop while a node is down.
+/// Delay after a write that was not applied, to avoid retrying in a tight loop while a node is
+/// down.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on to a new name.
+/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on
+/// to a new name.
 const AGE_MAX: u8 = 150;
 /// Maximum value size for [`WriteMix::Small`], in bytes.
 const VALUE_BYTES_MAX: usize = 300;
@@ -36,7 +42,9 @@ const READERS: usize = 16;
 pub enum WriteMix {
     /// Ages, and short keys with values of at most 300 bytes.
     Small,
-    /// Ages and keys that stress the storage layer: keys of 1 to 1,024 bytes with long common prefixes, values of 0 bytes to 1 MiB (mostly small), deletes, and writes with idempotency keys that are retried until their outcome is known.
+    /// Ages and keys that stress the storage layer: keys of 1 to 1,024 bytes with long common
+    /// prefixes, values of 0 bytes to 1 MiB (mostly small), deletes, and writes with idempotency
+    /// keys that are retried until their outcome is known.
     Varied,
 }
 
@@ -73,17 +81,22 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `round` prefixes every key and name, and must be unique within a cluster.
+    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `round` prefixes
+    /// every key and name, and must be unique within a cluster.
     #[must_use]
     pub fn start(clients: &[Client], writers: usize, round: &str) -> Self {
         Self::start_with(WriteMix::Small, clients, writers, round)
     }
 
-    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses `round` itself as a key.
+    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses
+    /// `round` itself as a key.
     #[must_use]
     pub fn start_with(writes: WriteMix, clients: &[Client], writers: usize, round: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged: Vec<_> = clients.iter().map(|_| Arc::new(AtomicU64::new(0))).collect();
+        let acknowledged: Vec<_> = clients
+            .iter()
+            .map(|_| Arc::new(AtomicU64::new(0)))
+            .collect();
         let mut all_writers = Vec::with_capacity(clients.len() * writers);
         for (client, acknowledged) in clients.iter().zip(&acknowledged) {
             for _ in 0..writers {
@@ -102,20 +115,37 @@ impl Workload {
                 all_writers.push(writer);
             }
         }
-        Self { stop, acknowledged, writers: Load::start_without_timeout(all_writers) }
+        Self {
+            stop,
+            acknowledged,
+            writers: Load::start_without_timeout(all_writers),
+        }
     }
 
-    /// Waits until each of `nodes` has acknowledged `count` more writes. `nodes` are indexes into the clients passed at the start.
+    /// Waits until each of `nodes` has acknowledged `count` more writes. `nodes` are indexes into
+    /// the clients passed at the start.
     ///
     /// # Errors
     /// `timeout` elapses first.
-    pub async fn wait_acknowledged(&self, nodes: &[usize], count: u64, timeout: Duration) -> Result<()> {
+    pub async fn wait_acknowledged(
+        &self,
+        nodes: &[usize],
+        count: u64,
+        timeout: Duration,
+    ) -> Result<()> {
         let current = |node: usize| self.acknowledged[node].load(Ordering::Relaxed);
         let before: Vec<u64> = nodes.iter().map(|node| current(*node)).collect();
         wait::until(timeout, "writes acknowledged by each node", async || {
-            let more: Vec<u64> =
-                nodes.iter().zip(&before).map(|(node, before)| current(*node) - before).collect();
-            if more.iter().all(|more| *more >= count) { Ok(()) } else { Err(format!("{more:?} of {count}")) }
+            let more: Vec<u64> = nodes
+                .iter()
+                .zip(&before)
+                .map(|(node, before)| current(*node) - before)
+                .collect();
+            if more.iter().all(|more| *more >= count) {
+                Ok(())
+            } else {
+                Err(format!("{more:?} of {count}"))
+            }
         })
         .await
     }
@@ -179,7 +209,9 @@ impl Writer {
     async fn put_key(&mut self) -> Outcome {
         let key = self.next_key();
         let bytes = match (self.writes, self.random.random_range(0..100)) {
-            (WriteMix::Small, _) | (WriteMix::Varied, 10..) => self.random.random_range(0..VALUE_BYTES_MAX),
+            (WriteMix::Small, _) | (WriteMix::Varied, 10..) => {
+                self.random.random_range(0..VALUE_BYTES_MAX)
+            }
             (WriteMix::Varied, 0) => self.random.random_range(0..=1 << 20),
             (WriteMix::Varied, _) => self.random.random_range(0..16 << 10),
         };
@@ -187,8 +219,18 @@ impl Writer {
             WriteMix::Small => format!("{key}:{}", "v".repeat(bytes)),
             WriteMix::Varied => key.bytes().cycle().take(bytes).map(char::from).collect(),
         };
-        let outcome = self.send(Write::Key { key: &key, value: &value }).await;
-        self.ledger.keys.push(KeyWrite { key, value, outcome, deletion: None });
+        let outcome = self
+            .send(Write::Key {
+                key: &key,
+                value: &value,
+            })
+            .await;
+        self.ledger.keys.push(KeyWrite {
+            key,
+            value,
+            outcome,
+            deletion: None,
+        });
         outcome
     }
 
@@ -207,11 +249,18 @@ impl Writer {
     }
 
     async fn append_age(&mut self) -> Outcome {
-        let (batch, age) = (self.appended / (AGE_MAX as usize + 1), self.appended % (AGE_MAX as usize + 1));
+        let (batch, age) = (
+            self.appended / (AGE_MAX as usize + 1),
+            self.appended % (AGE_MAX as usize + 1),
+        );
         let age = u8::try_from(age).unwrap_or(AGE_MAX);
         let name = format!("{}-w{}-{batch}", self.round, self.number);
         let outcome = self.send(Write::Age { name: &name, age }).await;
-        self.ledger.ages.entry(name).or_default().push((age, outcome));
+        self.ledger
+            .ages
+            .entry(name)
+            .or_default()
+            .push((age, outcome));
         self.appended += 1;
         outcome
     }
@@ -231,7 +280,8 @@ impl Writer {
         }
     }
 
-    /// Sends a write once. Some `Varied` writes instead carry an idempotency key, and are retried until they are acknowledged or the workload stops.
+    /// Sends a write once. Some `Varied` writes instead carry an idempotency key, and are retried
+    /// until they are acknowledged or the workload stops.
     async fn send(&mut self, write: Write<'_>) -> Outcome {
         if self.writes == WriteMix::Small || self.random.random_range(0..4) != 0 {
             return match write {
@@ -244,12 +294,17 @@ impl Writer {
         let mut maybe_applied = false;
         loop {
             let outcome = match write {
-                Write::Key { key, value } => self.client.put_key_once(key, value, &idempotency_key).await,
-                Write::Age { name, age } => self.client.put_age_once(name, age, &idempotency_key).await,
+                Write::Key { key, value } => {
+                    self.client.put_key_once(key, value, &idempotency_key).await
+                }
+                Write::Age { name, age } => {
+                    self.client.put_age_once(name, age, &idempotency_key).await
+                }
             };
             maybe_applied |= outcome == Outcome::Unknown;
             match outcome {
-                // A rejection of this attempt does not rule out that an earlier attempt was applied.
+                // A rejection of this attempt does not rule out that an earlier attempt was
+                // applied.
                 Outcome::NotApplied | Outcome::Unknown if maybe_applied => {
                     if self.is_stopped() {
                         return Outcome::Unknown;
@@ -266,18 +321,27 @@ impl Writer {
     }
 }
 
-/// Puts a key, retrying until the write is acknowledged. Use this to load data, where an unplanned election could otherwise fail one of hundreds of puts.
+/// Puts a key, retrying until the write is acknowledged. Use this to load data, where an unplanned
+/// election could otherwise fail one of hundreds of puts.
 ///
 /// # Errors
 /// No attempt is acknowledged within `timeout`.
-pub async fn put_until_acknowledged(client: &Client, key: &str, value: &str, timeout: Duration) -> Result<()> {
+pub async fn put_until_acknowledged(
+    client: &Client,
+    key: &str,
+    value: &str,
+    timeout: Duration,
+) -> Result<()> {
     let started = Instant::now();
     loop {
         let outcome = client.put_key(key, value).await;
         if outcome == Outcome::Acknowledged {
             return Ok(());
         }
-        ensure!(started.elapsed() < timeout, "put {key} was not acknowledged within {timeout:?}; last outcome: {outcome:?}");
+        ensure!(
+            started.elapsed() < timeout,
+            "put {key} was not acknowledged within {timeout:?}; last outcome: {outcome:?}"
+        );
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -286,12 +350,25 @@ impl Ledger {
     /// Returns the number of writes with the given outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
-        let keys = self.keys.iter().flat_map(|write| [Some(write.outcome), write.deletion]);
-        keys.flatten().filter(|recorded| *recorded == outcome).count()
-            + self.ages.values().flatten().filter(|(_, recorded)| *recorded == outcome).count()
+        let keys = self
+            .keys
+            .iter()
+            .flat_map(|write| [Some(write.outcome), write.deletion]);
+        keys.flatten()
+            .filter(|recorded| *recorded == outcome)
+            .count()
+            + self
+                .ages
+                .values()
+                .flatten()
+                .filter(|(_, recorded)| *recorded == outcome)
+                .count()
     }
 
-    /// Verifies the ledger with linearizable reads through one node. Every acknowledged write must be present, and ages must be in the order of their acknowledgement. No write may appear twice, and no rejected write may appear. A write with an unknown outcome may or may not be present.
+    /// Verifies the ledger with linearizable reads through one node. Every acknowledged write must
+    /// be present, and ages must be in the order of their acknowledgement. No write may appear
+    /// twice, and no rejected write may appear. A write with an unknown outcome may or may not be
+    /// present.
     ///
     /// # Errors
     /// A read fails, or there are violations. The error lists the first few.
@@ -307,7 +384,8 @@ impl Ledger {
                 }
                 for (name, sent) in ages.iter().skip(part).step_by(READERS) {
                     violations.extend(
-                        age_list_violation(sent, &client.ages(name).await?).map(|violation| format!("{name}: {violation}")),
+                        age_list_violation(sent, &client.ages(name).await?)
+                            .map(|violation| format!("{name}: {violation}")),
                     );
                 }
                 Ok::<_, anyhow::Error>(violations)
@@ -327,39 +405,68 @@ impl Ledger {
 /// The error reports the number of violations and lists the first ten.
 pub fn ensure_no_violations(violations: &[String]) -> Result<()> {
     let count = violations.len();
-    ensure!(count == 0, "{count} consistency violations, starting with {:#?}", &violations[..count.min(10)]);
+    ensure!(
+        count == 0,
+        "{count} consistency violations, starting with {:#?}",
+        &violations[..count.min(10)]
+    );
     Ok(())
 }
 
 impl KeyWrite {
-    /// Returns a description of the violation if `found` is not a valid result for a later read of the key.
+    /// Returns a description of the violation if `found` is not a valid result for a later read of
+    /// the key.
     #[must_use]
     pub fn violation(&self, found: Option<&str>) -> Option<String> {
         const REGISTER: Key = Key::Register(0);
-        let Self { key, value, outcome, deletion } = self;
+        let Self {
+            key,
+            value,
+            outcome,
+            deletion,
+        } = self;
         // The checker's values are numbers: 1 stands for the value sent and 0 for any other.
-        let put = Request::Put { key: REGISTER, value: 1, only_if: None, ttl: None };
-        let read = Response::Found { at: 2, value: found.map(|found| (0, i64::from(found == value))) };
+        let put = Request::Put {
+            key: REGISTER,
+            value: 1,
+            only_if: None,
+            ttl: None,
+        };
+        let read = Response::Found {
+            at: 2,
+            value: found.map(|found| (0, i64::from(found == value))),
+        };
         let history = [
             Some(operation(0, put, *outcome)),
             deletion.map(|outcome| operation(1, Request::Delete(REGISTER), outcome)),
-            Some(Operation { response: read, ..operation(2, Request::Get(REGISTER), Outcome::Acknowledged) }),
+            Some(Operation {
+                response: read,
+                ..operation(2, Request::Get(REGISTER), Outcome::Acknowledged)
+            }),
         ];
         (search::check(history.iter().flatten()) != search::Outcome::Linearizable).then(|| {
             let found = found.map(|value| format!("{} bytes: {value:.20}", value.len()));
-            format!("{key}: {} bytes {outcome:?}, deletion {deletion:?}, found {found:?}", value.len())
+            format!(
+                "{key}: {} bytes {outcome:?}, deletion {deletion:?}, found {found:?}",
+                value.len()
+            )
         })
     }
 }
 
 fn age_list_violation(sent: &[(u8, Outcome)], found: &[u8]) -> Option<String> {
-    let append = |(position, &(age, outcome))| operation(position, Request::Append { list: 0, age }, outcome);
+    let append = |(position, &(age, outcome))| {
+        operation(position, Request::Append { list: 0, age }, outcome)
+    };
     let history: Vec<_> = (0..).zip(sent).map(append).collect();
     let violations = check::ages::check(&history, &BTreeMap::from([(0, found.to_vec())]));
-    violations.first().map(|violation| format!("{}; sent {sent:?}, found {found:?}", violation.description))
+    violations
+        .first()
+        .map(|violation| format!("{}; sent {sent:?}, found {found:?}", violation.description))
 }
 
-/// A writer sends one request at a time, so a request's position serves as both its time and its revision.
+/// A writer sends one request at a time, so a request's position serves as both its time and its
+/// revision.
 fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
     let answer = match outcome {
         Outcome::Acknowledged => Response::Applied { at: position },
@@ -367,7 +474,13 @@ fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
         Outcome::Unknown => Response::Unknown,
     };
     let time = Duration::from_secs(position);
-    Operation { client: 0, request, response: answer, begin: time, end: time }
+    Operation {
+        client: 0,
+        request,
+        response: answer,
+        begin: time,
+        end: time,
+    }
 }
 
 #[cfg(test)]
@@ -377,18 +490,36 @@ mod tests {
 
     #[test]
     fn age_list_must_match_recorded_outcomes() {
-        let sent = [(0, Acknowledged), (1, Unknown), (2, NotApplied), (3, Acknowledged)];
+        let sent = [
+            (0, Acknowledged),
+            (1, Unknown),
+            (2, NotApplied),
+            (3, Acknowledged),
+        ];
         for good in [&[0, 3][..], &[0, 1, 3]] {
             assert_eq!(age_list_violation(&sent, good), None, "{good:?}");
         }
-        for bad in [&[0][..], &[3, 0], &[0, 3, 3], &[0, 1, 1, 3], &[0, 2, 3], &[0, 3, 4], &[]] {
+        for bad in [
+            &[0][..],
+            &[3, 0],
+            &[0, 3, 3],
+            &[0, 1, 1, 3],
+            &[0, 2, 3],
+            &[0, 3, 4],
+            &[],
+        ] {
             assert!(age_list_violation(&sent, bad).is_some(), "{bad:?}");
         }
     }
 
     #[test]
     fn key_value_must_match_recorded_outcomes() {
-        let put = |outcome| KeyWrite { key: "k".into(), value: "v".into(), outcome, deletion: None };
+        let put = |outcome| KeyWrite {
+            key: "k".into(),
+            value: "v".into(),
+            outcome,
+            deletion: None,
+        };
         for (outcome, found, is_valid) in [
             (Acknowledged, Some("v"), true),
             (Acknowledged, Some("w"), false),
@@ -399,7 +530,11 @@ mod tests {
             (Unknown, Some("v"), true),
             (Unknown, Some("w"), false),
         ] {
-            assert_eq!(put(outcome).violation(found).is_none(), is_valid, "{outcome:?} {found:?}");
+            assert_eq!(
+                put(outcome).violation(found).is_none(),
+                is_valid,
+                "{outcome:?} {found:?}"
+            );
         }
         for (deletion, found, is_valid) in [
             (Acknowledged, None, true),
@@ -410,8 +545,15 @@ mod tests {
             (Unknown, Some("v"), true),
             (Unknown, Some("w"), false),
         ] {
-            let write = KeyWrite { deletion: Some(deletion), ..put(Acknowledged) };
-            assert_eq!(write.violation(found).is_none(), is_valid, "deleted {deletion:?} {found:?}");
+            let write = KeyWrite {
+                deletion: Some(deletion),
+                ..put(Acknowledged)
+            };
+            assert_eq!(
+                write.violation(found).is_none(),
+                is_valid,
+                "deleted {deletion:?} {found:?}"
+            );
         }
     }
 }

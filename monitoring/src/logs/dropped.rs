@@ -34,12 +34,18 @@ pub(super) struct DroppedLinesCollector {
 
 impl DroppedLinesCollector {
     pub(super) fn new(outputs: Vec<DropCounters>) -> Result<Self, prometheus::Error> {
-        Ok(Self { outputs, description: Self::family()? })
+        Ok(Self {
+            outputs,
+            description: Self::family()?,
+        })
     }
 
     fn family() -> Result<IntCounterVec, prometheus::Error> {
         let help = "Number of log lines dropped because the queue was full or the write failed.";
-        IntCounterVec::new(Opts::new("hearth_log_lines_dropped_total", help), &["output"])
+        IntCounterVec::new(
+            Opts::new("hearth_log_lines_dropped_total", help),
+            &["output"],
+        )
     }
 }
 
@@ -50,9 +56,13 @@ impl Collector for DroppedLinesCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         // Build a new family each time, so that concurrent scrapes do not add up.
-        let Ok(family) = Self::family() else { return Vec::new() };
+        let Ok(family) = Self::family() else {
+            return Vec::new();
+        };
         for dropped in &self.outputs {
-            family.with_label_values(&[dropped.output]).inc_by(dropped.total());
+            family
+                .with_label_values(&[dropped.output])
+                .inc_by(dropped.total());
         }
         family.collect()
     }

@@ -8,12 +8,14 @@ use tracing::field::{Field, Visit};
 
 /// Maximum length of a field value in bytes. Longer values are truncated and marked with `…`.
 ///
-/// This limits the size of a line, since `tracing` allows 32 fields per event. The queue itself limits only the number of lines.
+/// This limits the size of a line, since `tracing` allows 32 fields per event. The queue itself
+/// limits only the number of lines.
 pub const FIELD_BYTES_MAX: usize = 8 * 1024;
 
 /// Captured fields with unique names, in the order in which they were first recorded.
 ///
-/// Values are booleans, numbers or strings. Anything recorded through `Display` or `Debug` is a string.
+/// Values are booleans, numbers or strings. Anything recorded through `Display` or `Debug` is a
+/// string.
 #[derive(Debug, Default)]
 pub(super) struct Fields(Vec<(&'static str, Value)>);
 
@@ -26,7 +28,8 @@ impl Fields {
         }
     }
 
-    /// Adds the fields of `outer` that are not already set, so that the inner scope takes precedence.
+    /// Adds the fields of `outer` that are not already set, so that the inner scope takes
+    /// precedence.
     pub(super) fn inherit(&mut self, outer: &Fields) {
         for (name, value) in &outer.0 {
             if !self.0.iter().any(|(existing, _)| existing == name) {
@@ -67,20 +70,32 @@ impl Visit for Fields {
     fn record_f64(&mut self, field: &Field, value: f64) {
         // JSON has no NaN and no infinities.
         let number = Number::from_f64(value).map(Value::Number);
-        self.set(name(field), number.unwrap_or_else(|| value.to_string().into()));
+        self.set(
+            name(field),
+            number.unwrap_or_else(|| value.to_string().into()),
+        );
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.set(name(field), render_truncated(format_args!("{value}")).into());
+        self.set(
+            name(field),
+            render_truncated(format_args!("{value}")).into(),
+        );
     }
 
     /// Records an error with its chain of causes: `outer: inner: innermost`.
     fn record_error(&mut self, field: &Field, error: &(dyn Error + 'static)) {
-        self.set(name(field), render_truncated(format_args!("{}", Causes(error))).into());
+        self.set(
+            name(field),
+            render_truncated(format_args!("{}", Causes(error))).into(),
+        );
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.set(name(field), render_truncated(format_args!("{value:?}")).into());
+        self.set(
+            name(field),
+            render_truncated(format_args!("{value:?}")).into(),
+        );
     }
 }
 
@@ -114,13 +129,15 @@ fn render_truncated(text: fmt::Arguments<'_>) -> String {
                 self.0.push_str(part);
                 return Ok(());
             }
-            self.0.push_str(&part[..part.floor_char_boundary(remaining)]);
+            self.0
+                .push_str(&part[..part.floor_char_boundary(remaining)]);
             // Abort formatting, because rendering the rest would waste time.
             Err(fmt::Error)
         }
     }
     let mut writer = TruncatingWriter(String::new());
-    // An error means either truncation or a failure in the value's own formatting. Both leave partial text.
+    // An error means either truncation or a failure in the value's own formatting. Both leave
+    // partial text.
     if writer.write_fmt(text).is_err() {
         writer.0.push('…');
     }
@@ -137,7 +154,10 @@ mod tests {
         let rendered = render_truncated(format_args!("x{text}"));
         assert!(rendered.len() <= FIELD_BYTES_MAX + '…'.len_utf8());
         assert!(rendered.ends_with("é…"));
-        assert_eq!(render_truncated(format_args!("{}", "x".repeat(FIELD_BYTES_MAX))).len(), FIELD_BYTES_MAX);
+        assert_eq!(
+            render_truncated(format_args!("{}", "x".repeat(FIELD_BYTES_MAX))).len(),
+            FIELD_BYTES_MAX
+        );
     }
 
     #[test]

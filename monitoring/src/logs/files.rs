@@ -9,8 +9,8 @@ use tracing_appender::rolling::{RollingFileAppender, Rotation};
 
 /// Writes to today's file, and deletes the oldest files once a day.
 ///
-/// tracing-appender 0.2.5 can prune too, but it deletes any file with the same prefix and suffix, and
-/// one file too many at startup.
+/// tracing-appender 0.2.5 can prune too, but it deletes any file with the same prefix and suffix,
+/// and one file too many at startup.
 pub(super) struct DailyFiles {
     appender: RollingFileAppender,
     dir: PathBuf,
@@ -24,7 +24,10 @@ impl DailyFiles {
     pub(super) fn open(dir: &Path, files_max: usize) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let builder = RollingFileAppender::builder().rotation(Rotation::DAILY);
-        let appender = builder.filename_prefix("hearthd").filename_suffix("log").build(dir);
+        let appender = builder
+            .filename_prefix("hearthd")
+            .filename_suffix("log")
+            .build(dir);
         Ok(Self {
             appender: appender.map_err(io::Error::other)?,
             dir: dir.to_owned(),
@@ -34,17 +37,27 @@ impl DailyFiles {
     }
 
     fn prune(&self, today: SystemTime) -> io::Result<()> {
-        // Files dated in the future were written under a wrong clock, and must not displace today's.
-        let current = format!("hearthd.{:.10}.log", humantime::format_rfc3339_seconds(today).to_string());
+        // Files dated in the future were written under a wrong clock, and must not displace
+        // today's.
+        let current = format!(
+            "hearthd.{:.10}.log",
+            humantime::format_rfc3339_seconds(today).to_string()
+        );
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             names.extend(
-                entry?.file_name().into_string().ok().filter(|name| is_log_file(name) && *name != current),
+                entry?
+                    .file_name()
+                    .into_string()
+                    .ok()
+                    .filter(|name| is_log_file(name) && *name != current),
             );
         }
         names.sort();
         names.truncate((names.len() + 1).saturating_sub(self.files_max));
-        names.iter().try_for_each(|name| fs::remove_file(self.dir.join(name)))
+        names
+            .iter()
+            .try_for_each(|name| fs::remove_file(self.dir.join(name)))
     }
 }
 

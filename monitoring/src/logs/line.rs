@@ -7,7 +7,8 @@ use tracing::Level;
 
 use super::fields::Fields;
 
-/// The keys that every JSON line has. A field with one of these names is written as `field_<name>` to avoid duplicate keys.
+/// The keys that every JSON line has. A field with one of these names is written as `field_<name>`
+/// to avoid duplicate keys.
 const RESERVED: [&str; 4] = ["timestamp", "level", "target", "node"];
 
 /// The contents of one log line.
@@ -28,7 +29,11 @@ impl Line<'_> {
     pub(super) fn json(&self) -> String {
         let mut out = String::with_capacity(256);
         // Writing to a `String` cannot fail, and the `Display` output of a `Value` is JSON.
-        let _ = write!(out, "{{\"timestamp\":\"{}\",\"level\":\"{}\"", self.timestamp, self.level);
+        let _ = write!(
+            out,
+            "{{\"timestamp\":\"{}\",\"level\":\"{}\"",
+            self.timestamp, self.level
+        );
         push_member(&mut out, "target", &self.target.into());
         push_member(&mut out, "node", &self.node.into());
         for (name, value) in self.fields.iter() {
@@ -42,14 +47,26 @@ impl Line<'_> {
         out
     }
 
-    /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a newline, with the colours of `style`.
+    /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a
+    /// newline, with the colours of `style`.
     pub(super) fn text(&self, style: &Style) -> String {
         let mut out = String::with_capacity(256);
-        let Style { dim, bold, reset, .. } = style;
+        let Style {
+            dim, bold, reset, ..
+        } = style;
         // Writing to a `String` cannot fail.
         let _ = write!(out, "{dim}{}{reset} ", self.timestamp);
-        let _ = write!(out, "{}{:>5}{reset} ", style.level(self.level), self.level.as_str());
-        let _ = write!(out, "{bold}{}{reset} {dim}{}:{reset}", self.node, self.target);
+        let _ = write!(
+            out,
+            "{}{:>5}{reset} ",
+            style.level(self.level),
+            self.level.as_str()
+        );
+        let _ = write!(
+            out,
+            "{bold}{}{reset} {dim}{}:{reset}",
+            self.node, self.target
+        );
         for (name, value) in self.fields.iter() {
             out.push(' ');
             if name != "message" {
@@ -110,7 +127,8 @@ fn push_member(out: &mut String, name: &str, value: &Value) {
     let _ = write!(out, ",{}:{value}", Value::from(name));
 }
 
-/// Appends a human-readable value. Quotes it if it would be ambiguous, and always escapes control characters.
+/// Appends a human-readable value. Quotes it if it would be ambiguous, and always escapes control
+/// characters.
 fn push_text(out: &mut String, value: &Value, quote: bool) {
     let Value::String(text) = value else {
         let _ = write!(out, "{value}");

@@ -1,6 +1,8 @@
 //! An in-memory buffer of recent log lines that clients can query.
 //!
-//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a reader that follows the log can tell how many it missed. The lock is held only to insert a line or to clone the line pointers. No text is copied or searched under it.
+//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a reader
+//! that follows the log can tell how many it missed. The lock is held only to insert a line or to
+//! clone the line pointers. No text is copied or searched under it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -12,7 +14,8 @@ use tracing::Level;
 
 /// The text that precedes the timestamp in every line.
 const LINE_PREFIX: &str = "{\"timestamp\":\"";
-/// Length of a timestamp such as `2026-01-31T12:34:56.789012Z`, which sorts chronologically as text.
+/// Length of a timestamp such as `2026-01-31T12:34:56.789012Z`, which sorts chronologically as
+/// text.
 const TIMESTAMP_BYTES: usize = 27;
 
 /// Limits of the in-memory log buffer.
@@ -30,7 +33,8 @@ pub struct RecentLimits {
 #[derive(Debug)]
 pub struct RecentLogs {
     limits: RecentLimits,
-    /// The time at which this process started logging, in µs since the Unix epoch. Distinguishes its lines from those of an earlier process.
+    /// The time at which this process started logging, in µs since the Unix epoch. Distinguishes
+    /// its lines from those of an earlier process.
     process: u64,
     /// Never held across a blocking operation.
     ring: Mutex<Ring>,
@@ -86,15 +90,24 @@ pub struct LogSelection {
     pub lines: String,
     /// The position after the last line that was scanned.
     pub position: LogPosition,
-    /// Number of lines after [`LogQuery::after`] that were evicted. They may or may not have matched the query.
+    /// Number of lines after [`LogQuery::after`] that were evicted. They may or may not have
+    /// matched the query.
     pub missed: u64,
 }
 
 impl RecentLogs {
     pub(super) fn new(limits: RecentLimits) -> Self {
-        let process = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let process = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_micros();
         let process = u64::try_from(process).unwrap_or(u64::MAX);
-        Self { limits, process, ring: Mutex::default(), dropped: OnceLock::new() }
+        Self {
+            limits,
+            process,
+            ring: Mutex::default(),
+            dropped: OnceLock::new(),
+        }
     }
 
     /// Registers `hearth_log_recent_dropped_total`.
@@ -111,14 +124,19 @@ impl RecentLogs {
 
     /// Appends one line, including its trailing newline.
     pub(super) fn push(&self, level: Level, json: &str) {
-        let entry = Arc::new(Entry { level, json: json.into() });
+        let entry = Arc::new(Entry {
+            level,
+            json: json.into(),
+        });
         let mut evicted = Vec::new();
         let mut ring = self.ring();
         ring.bytes += entry.json.len();
         ring.next += 1;
         ring.lines.push_back(entry);
         while ring.lines.len() > self.limits.lines_max || ring.bytes > self.limits.bytes_max {
-            let Some(oldest) = ring.lines.pop_front() else { break };
+            let Some(oldest) = ring.lines.pop_front() else {
+                break;
+            };
             ring.bytes -= oldest.json.len();
             evicted.push(oldest);
         }
@@ -136,21 +154,36 @@ impl RecentLogs {
         };
         let first = next - lines.len() as u64;
         // If the position is from another process, all lines are new.
-        let after = query.after.map(|after| if after.process == self.process { after.next } else { 0 });
+        let after = query.after.map(|after| {
+            if after.process == self.process {
+                after.next
+            } else {
+                0
+            }
+        });
         let begin = after.unwrap_or(first).clamp(first, next);
         let missed = after.map_or(0, |after| begin.saturating_sub(after));
-        let member = query.request_id.map(|id| format!(",\"request_id\":{}", Value::from(id)));
+        let member = query
+            .request_id
+            .map(|id| format!(",\"request_id\":{}", Value::from(id)));
         let is_match = |entry: &Entry| {
             entry.level <= query.level
                 && query.since.is_none_or(|since| timestamp(&entry.json) >= since)
                 // Quotes inside a value are escaped, so this can only match the field itself.
                 && member.as_ref().is_none_or(|member| entry.json.contains(member))
         };
-        let numbered = lines.iter().enumerate().map(|(index, entry)| (first + index as u64, entry));
+        let numbered = lines
+            .iter()
+            .enumerate()
+            .map(|(index, entry)| (first + index as u64, entry));
         let numbered = numbered.filter(|(number, _)| *number >= begin);
-        let found =
-            numbered.filter(|(_, entry)| is_match(entry)).map(|(number, entry)| (number, &*entry.json));
-        let mut position = LogPosition { process: self.process, next };
+        let found = numbered
+            .filter(|(_, entry)| is_match(entry))
+            .map(|(number, entry)| (number, &*entry.json));
+        let mut position = LogPosition {
+            process: self.process,
+            next,
+        };
         let lines = if after.is_some() {
             let (lines, rest) = query.take_within_limits(found);
             // The next query returns the rest.
@@ -161,13 +194,21 @@ impl RecentLogs {
             lines.reverse();
             lines.concat()
         };
-        LogSelection { lines, position, missed }
+        LogSelection {
+            lines,
+            position,
+            missed,
+        }
     }
 }
 
 impl LogQuery<'_> {
-    /// Returns the leading `lines` that fit within the limits, and the number of the first line that does not.
-    fn take_within_limits<'a>(&self, lines: impl Iterator<Item = (u64, &'a str)>) -> (Vec<&'a str>, Option<u64>) {
+    /// Returns the leading `lines` that fit within the limits, and the number of the first line
+    /// that does not.
+    fn take_within_limits<'a>(
+        &self,
+        lines: impl Iterator<Item = (u64, &'a str)>,
+    ) -> (Vec<&'a str>, Option<u64>) {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         for (number, line) in lines {
             bytes += line.len();
@@ -180,9 +221,12 @@ impl LogQuery<'_> {
     }
 }
 
-/// Returns the timestamp of a JSON line, which sorts chronologically as text, or an empty string if `line` is not a log line.
+/// Returns the timestamp of a JSON line, which sorts chronologically as text, or an empty string if
+/// `line` is not a log line.
 pub fn timestamp(line: &str) -> &str {
-    line.strip_prefix(LINE_PREFIX).and_then(|rest| rest.get(..TIMESTAMP_BYTES)).unwrap_or_default()
+    line.strip_prefix(LINE_PREFIX)
+        .and_then(|rest| rest.get(..TIMESTAMP_BYTES))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -190,7 +234,10 @@ mod tests {
     use super::*;
 
     fn recent(lines_max: usize, bytes_max: usize) -> RecentLogs {
-        RecentLogs::new(RecentLimits { lines_max, bytes_max })
+        RecentLogs::new(RecentLimits {
+            lines_max,
+            bytes_max,
+        })
     }
 
     /// Returns a line whose timestamp has the given seconds value.
@@ -209,7 +256,11 @@ mod tests {
 
     /// Returns the seconds values of the selected lines.
     fn seconds(selected: &LogSelection) -> Vec<u64> {
-        selected.lines.lines().map(|line| timestamp(line)[17..19].parse().unwrap()).collect()
+        selected
+            .lines
+            .lines()
+            .map(|line| timestamp(line)[17..19].parse().unwrap())
+            .collect()
     }
 
     #[test]
@@ -220,13 +271,20 @@ mod tests {
         (0..5).for_each(|second| by_count.push(Level::INFO, &line(second, "")));
         assert_eq!(seconds(&by_count.select(&ALL)), [2, 3, 4]);
         let metrics = crate::registry::encode(&registry).unwrap();
-        assert!(metrics.contains("hearth_log_recent_dropped_total 2\n"), "{metrics}");
+        assert!(
+            metrics.contains("hearth_log_recent_dropped_total 2\n"),
+            "{metrics}"
+        );
 
         let by_bytes = recent(usize::MAX, 2 * line(0, "").len());
         (0..5).for_each(|second| by_bytes.push(Level::INFO, &line(second, "")));
         assert_eq!(seconds(&by_bytes.select(&ALL)), [3, 4]);
         by_bytes.push(Level::INFO, &line(5, &"x".repeat(1000)));
-        assert_eq!(seconds(&by_bytes.select(&ALL)), [0; 0], "a line larger than the buffer is evicted too");
+        assert_eq!(
+            seconds(&by_bytes.select(&ALL)),
+            [0; 0],
+            "a line larger than the buffer is evicted too"
+        );
     }
 
     #[test]
@@ -234,15 +292,56 @@ mod tests {
         let recent = recent(10, usize::MAX);
         recent.push(Level::DEBUG, &line(0, ",\"request_id\":\"a\""));
         recent.push(Level::WARN, &line(1, ",\"request_id\":\"a\""));
-        recent.push(Level::INFO, &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""));
+        recent.push(
+            Level::INFO,
+            &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""),
+        );
         recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""));
         let matching = |query: LogQuery<'_>| seconds(&recent.select(&query));
-        assert_eq!(matching(LogQuery { level: Level::INFO, ..ALL }), [1, 2, 3]);
-        assert_eq!(matching(LogQuery { level: Level::ERROR, ..ALL }), [3]);
-        assert_eq!(matching(LogQuery { since: Some("2026-01-31T12:34:02"), ..ALL }), [2, 3]);
-        assert_eq!(matching(LogQuery { request_id: Some("a"), ..ALL }), [0, 1]);
-        assert_eq!(matching(LogQuery { lines_max: 2, ..ALL }), [2, 3], "the newest lines are selected");
-        assert_eq!(matching(LogQuery { bytes_max: 1, ..ALL }), [3], "at least one line is returned");
+        assert_eq!(
+            matching(LogQuery {
+                level: Level::INFO,
+                ..ALL
+            }),
+            [1, 2, 3]
+        );
+        assert_eq!(
+            matching(LogQuery {
+                level: Level::ERROR,
+                ..ALL
+            }),
+            [3]
+        );
+        assert_eq!(
+            matching(LogQuery {
+                since: Some("2026-01-31T12:34:02"),
+                ..ALL
+            }),
+            [2, 3]
+        );
+        assert_eq!(
+            matching(LogQuery {
+                request_id: Some("a"),
+                ..ALL
+            }),
+            [0, 1]
+        );
+        assert_eq!(
+            matching(LogQuery {
+                lines_max: 2,
+                ..ALL
+            }),
+            [2, 3],
+            "the newest lines are selected"
+        );
+        assert_eq!(
+            matching(LogQuery {
+                bytes_max: 1,
+                ..ALL
+            }),
+            [3],
+            "at least one line is returned"
+        );
     }
 
     #[test]
@@ -250,16 +349,36 @@ mod tests {
         let recent = recent(4, usize::MAX);
         (0..3).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let first = recent.select(&ALL);
-        let resume = |after, lines_max| recent.select(&LogQuery { after: Some(after), lines_max, ..ALL });
+        let resume = |after, lines_max| {
+            recent.select(&LogQuery {
+                after: Some(after),
+                lines_max,
+                ..ALL
+            })
+        };
         assert_eq!(seconds(&resume(first.position, 9)), [0; 0]);
         (3..6).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let second = resume(first.position, 2);
-        assert_eq!((seconds(&second), second.missed), (vec![3, 4], 0), "the oldest lines come first");
+        assert_eq!(
+            (seconds(&second), second.missed),
+            (vec![3, 4], 0),
+            "the oldest lines come first"
+        );
         assert_eq!(seconds(&resume(second.position, 2)), [5]);
         (6..12).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let late = resume(second.position, 9);
         assert_eq!((seconds(&late), late.missed), (vec![8, 9, 10, 11], 3));
-        let other = resume(LogPosition { process: 0, next: 99 }, 9);
-        assert_eq!((seconds(&other), other.missed), (vec![8, 9, 10, 11], 8), "a position from another process restarts at the beginning");
+        let other = resume(
+            LogPosition {
+                process: 0,
+                next: 99,
+            },
+            9,
+        );
+        assert_eq!(
+            (seconds(&other), other.missed),
+            (vec![8, 9, 10, 11], 8),
+            "a position from another process restarts at the beginning"
+        );
     }
 }

@@ -36,7 +36,11 @@ pub(super) struct LogLayer {
 
 impl LogLayer {
     pub(super) fn new(node: String, sinks: Vec<Sink>, recent: Arc<RecentLogs>) -> Self {
-        Self { node, sinks, recent }
+        Self {
+            node,
+            sinks,
+            recent,
+        }
     }
 }
 
@@ -66,7 +70,10 @@ where
         if log_target.is_some() {
             fields.drop_prefixed("log.");
         }
-        let target = log_target.as_ref().and_then(Value::as_str).unwrap_or(event.metadata().target());
+        let target = log_target
+            .as_ref()
+            .and_then(Value::as_str)
+            .unwrap_or(event.metadata().target());
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(outer) = span.extensions().get::<Fields>() {
                 fields.inherit(outer);
@@ -74,7 +81,13 @@ where
         }
         let timestamp = now();
         let level = *event.metadata().level();
-        let line = Line { timestamp: &timestamp, level, target, node: &self.node, fields: &fields };
+        let line = Line {
+            timestamp: &timestamp,
+            level,
+            target,
+            node: &self.node,
+            fields: &fields,
+        };
         let json = line.json();
         self.recent.push(level, &json);
         for sink in &self.sinks {

@@ -34,7 +34,10 @@ fn config(format: LogFormat) -> LogConfig {
         dir: None,
         files_max: 2,
         lines_max: 1000,
-        recent: RecentLimits { lines_max: 100, bytes_max: 1 << 20 },
+        recent: RecentLimits {
+            lines_max: 100,
+            bytes_max: 1 << 20,
+        },
         node: "n1".to_owned(),
         colour: false,
     }
@@ -50,7 +53,10 @@ fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
 }
 
 fn parse_lines(lines: &str) -> Vec<Value> {
-    lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    lines
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 #[test]
@@ -58,10 +64,16 @@ fn json_lines_are_flat() {
     let lines = parse_lines(&capture(&config(LogFormat::Json), || {
         info!(target: "hearth::http", request_id = "r-1", status = 200u16, took = 0.25, ok = true, "done {}", 1);
     }));
-    let [line] = lines.as_slice() else { panic!("{lines:?}") };
+    let [line] = lines.as_slice() else {
+        panic!("{lines:?}")
+    };
     let timestamp = line["timestamp"].as_str().unwrap();
     // 2026-01-31T12:34:56.789012Z
-    assert_eq!((timestamp.len(), &timestamp[10..11], &timestamp[26..]), (27, "T", "Z"), "{timestamp}");
+    assert_eq!(
+        (timestamp.len(), &timestamp[10..11], &timestamp[26..]),
+        (27, "T", "Z"),
+        "{timestamp}"
+    );
     let mut rest = line.clone();
     rest.as_object_mut().unwrap().remove("timestamp");
     let expected = serde_json::json!({
@@ -74,7 +86,12 @@ fn json_lines_are_flat() {
 #[test]
 fn inherits_span_fields_with_innermost_first() {
     let lines = parse_lines(&capture(&config(LogFormat::Json), || {
-        let outer = info_span!("request", request_id = "r-1", key = "outer", late = tracing::field::Empty);
+        let outer = info_span!(
+            "request",
+            request_id = "r-1",
+            key = "outer",
+            late = tracing::field::Empty
+        );
         let _outer = outer.enter();
         let _inner = info_span!("inner", key = "inner").entered();
         outer.record("late", 7);
@@ -89,7 +106,9 @@ fn inherits_span_fields_with_innermost_first() {
 
 #[test]
 fn field_cannot_override_reserved_key() {
-    let text = capture(&config(LogFormat::Json), || info!(node = "liar", level = 9, r#type = "t", "hello"));
+    let text = capture(&config(LogFormat::Json), || {
+        info!(node = "liar", level = 9, r#type = "t", "hello")
+    });
     let lines = parse_lines(&text);
     assert_eq!(lines[0]["node"], "n1");
     assert_eq!(lines[0]["field_node"], "liar");
@@ -110,7 +129,13 @@ fn event_is_one_line_and_error_includes_causes() {
     assert_eq!(json.lines().count(), 1);
     let value = &parse_lines(&json)[0];
     assert_eq!(value["message"], "one\ntwo");
-    assert!(value["cause"].as_str().unwrap().ends_with("standard output: the\ncause: the\ncause"), "{value}");
+    assert!(
+        value["cause"]
+            .as_str()
+            .unwrap()
+            .ends_with("standard output: the\ncause: the\ncause"),
+        "{value}"
+    );
     let text = capture(&config(LogFormat::Text), events);
     assert_eq!(text.lines().count(), 1, "{text}");
     assert!(text.contains(r"one\ntwo cause="), "{text}");
@@ -120,14 +145,26 @@ fn event_is_one_line_and_error_includes_causes() {
 fn text_includes_node_and_optional_colour() {
     let events = || warn!(target: "hearth", key = "a b", n = 3, "hello there");
     let text = capture(&config(LogFormat::Text), events);
-    assert_eq!(text[27..], *"  WARN n1 hearth: hello there key=\"a b\" n=3\n");
-    let coloured = capture(&LogConfig { colour: true, ..config(LogFormat::Text) }, events);
+    assert_eq!(
+        text[27..],
+        *"  WARN n1 hearth: hello there key=\"a b\" n=3\n"
+    );
+    let coloured = capture(
+        &LogConfig {
+            colour: true,
+            ..config(LogFormat::Text)
+        },
+        events,
+    );
     assert!(coloured.contains("\x1b[33m WARN\x1b[0m"), "{coloured:?}");
 }
 
 #[test]
 fn filters_by_target_level() {
-    let levels = LogConfig { level: "warn, quiet=off,loud=trace".to_owned(), ..config(LogFormat::Json) };
+    let levels = LogConfig {
+        level: "warn, quiet=off,loud=trace".to_owned(),
+        ..config(LogFormat::Json)
+    };
     let lines = parse_lines(&capture(&levels, || {
         info!("no");
         warn!("yes");
@@ -145,17 +182,68 @@ fn errors_name_invalid_setting() {
     fs::write(&file, "").unwrap();
     let good = config(LogFormat::Json);
     let table = [
-        (LogConfig { level: "inof".to_owned(), ..good.clone() }, "log.level: \"inof\""),
-        (LogConfig { level: String::new(), ..good.clone() }, "log.level: \"\""),
-        (LogConfig { level: "info,a=loud".to_owned(), ..good.clone() }, "log.level: "),
-        (LogConfig { level: "info,a[b=c".to_owned(), ..good.clone() }, "log.level: "),
-        (LogConfig { lines_max: 0, ..good.clone() }, "log.lines_max: "),
-        (LogConfig { dir: Some(file.clone()), ..good.clone() }, "log.dir: "),
-        (LogConfig { dir: Some(file.join("below")), ..good.clone() }, "log.dir: "),
-        (LogConfig { dir: Some(dir.path().into()), files_max: 1, ..good }, "log.files_max: 1 "),
+        (
+            LogConfig {
+                level: "inof".to_owned(),
+                ..good.clone()
+            },
+            "log.level: \"inof\"",
+        ),
+        (
+            LogConfig {
+                level: String::new(),
+                ..good.clone()
+            },
+            "log.level: \"\"",
+        ),
+        (
+            LogConfig {
+                level: "info,a=loud".to_owned(),
+                ..good.clone()
+            },
+            "log.level: ",
+        ),
+        (
+            LogConfig {
+                level: "info,a[b=c".to_owned(),
+                ..good.clone()
+            },
+            "log.level: ",
+        ),
+        (
+            LogConfig {
+                lines_max: 0,
+                ..good.clone()
+            },
+            "log.lines_max: ",
+        ),
+        (
+            LogConfig {
+                dir: Some(file.clone()),
+                ..good.clone()
+            },
+            "log.dir: ",
+        ),
+        (
+            LogConfig {
+                dir: Some(file.join("below")),
+                ..good.clone()
+            },
+            "log.dir: ",
+        ),
+        (
+            LogConfig {
+                dir: Some(dir.path().into()),
+                files_max: 1,
+                ..good
+            },
+            "log.files_max: 1 ",
+        ),
     ];
     for (config, expected) in table {
-        let error = build_subscriber(&config, io::sink()).unwrap_err().to_string();
+        let error = build_subscriber(&config, io::sink())
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -164,28 +252,53 @@ fn errors_name_invalid_setting() {
 fn appends_json_to_daily_files_and_prunes_old_ones() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("made/on/demand");
-    let config = LogConfig { dir: Some(logs.clone()), ..config(LogFormat::Text) };
+    let config = LogConfig {
+        dir: Some(logs.clone()),
+        ..config(LogFormat::Text)
+    };
     capture(&config, || info!(request_id = "r-1", "first"));
     capture(&config, || info!("second"));
-    let files: Vec<_> = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().path()).collect();
-    let [file] = files.as_slice() else { panic!("{files:?}") };
+    let files: Vec<_> = fs::read_dir(&logs)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
+    let [file] = files.as_slice() else {
+        panic!("{files:?}")
+    };
     let name = file.file_name().unwrap().to_str().unwrap();
     // hearthd.2026-01-31.log
-    assert!(name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22, "{name}");
+    assert!(
+        name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22,
+        "{name}"
+    );
     let lines = parse_lines(&fs::read_to_string(file).unwrap());
-    assert_eq!((&lines[0]["message"], &lines[0]["request_id"]), (&"first".into(), &"r-1".into()));
-    assert_eq!((&lines[1]["message"], &lines[1]["node"]), (&"second".into(), &"n1".into()));
+    assert_eq!(
+        (&lines[0]["message"], &lines[0]["request_id"]),
+        (&"first".into(), &"r-1".into())
+    );
+    assert_eq!(
+        (&lines[1]["message"], &lines[1]["node"]),
+        (&"second".into(), &"n1".into())
+    );
 
     for day in 1..=4 {
         fs::write(logs.join(format!("hearthd.2001-01-0{day}.log")), "").unwrap();
     }
     let foreign = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
-    foreign.iter().for_each(|name| fs::write(logs.join(name), "").unwrap());
+    foreign
+        .iter()
+        .for_each(|name| fs::write(logs.join(name), "").unwrap());
     for _restart in 0..2 {
         capture(&config, || info!("third"));
-        let mut left: Vec<_> = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut left: Vec<_> = fs::read_dir(&logs)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         left.sort();
-        assert_eq!(left, [foreign[0], foreign[1], "hearthd.2001-01-04.log", name]);
+        assert_eq!(
+            left,
+            [foreign[0], foreign[1], "hearthd.2001-01-04.log", name]
+        );
     }
 }
 
@@ -206,13 +319,21 @@ impl Write for BlockedOutput {
 #[test]
 fn blocked_output_drops_and_counts_lines() {
     let (release, stuck) = mpsc::channel();
-    let config = LogConfig { lines_max: 10, ..config(LogFormat::Json) };
+    let config = LogConfig {
+        lines_max: 10,
+        ..config(LogFormat::Json)
+    };
     let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
     guard.register(&registry).unwrap();
     let metric = || crate::registry::encode(&registry).unwrap();
-    assert!(metric().contains("hearth_log_lines_dropped_total{output=\"stdout\"} 0\n"), "{}", metric());
-    // At most 10 lines are queued and one batch is being written, so most of these lines are dropped.
+    assert!(
+        metric().contains("hearth_log_lines_dropped_total{output=\"stdout\"} 0\n"),
+        "{}",
+        metric()
+    );
+    // At most 10 lines are queued and one batch is being written, so most of these lines are
+    // dropped.
     let padding = "x".repeat(4000);
     tracing::dispatcher::with_default(&dispatch, || (0..1000).for_each(|_| info!(padding, "line")));
     let dropped = guard.dropped_lines();
@@ -242,5 +363,10 @@ fn buffers_recent_lines_verbatim() {
     let buffered = guard.recent().select(&all).lines;
     drop(guard);
     assert_eq!(buffered, stdout.text());
-    assert!(buffered.lines().all(|line| recent::timestamp(line).ends_with('Z')), "{buffered}");
+    assert!(
+        buffered
+            .lines()
+            .all(|line| recent::timestamp(line).ends_with('Z')),
+        "{buffered}"
+    );
 }

@@ -1,17 +1,21 @@
-//! The consumer of the log queue, which writes lines in batches and counts those that could not be written.
+//! The consumer of the log queue, which writes lines in batches and counts those that could not be
+//! written.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A batch is written when it reaches this many bytes or the queue is empty. Large enough to keep system calls rare under load.
+/// A batch is written when it reaches this many bytes or the queue is empty. Large enough to keep
+/// system calls rare under load.
 const BATCH_BYTES: usize = 32 * 1024;
 
 /// A log output, fed by the queue.
 ///
 /// Invariants:
-/// - Neither `write` nor `flush` returns an error or panics. The writer thread has no way to report it, and `tracing-appender` would discard the error without counting it.
-/// - Every line passed to `write` is either written or counted in `failed`. A partially written batch counts in full and is not retried.
+/// - Neither `write` nor `flush` returns an error or panics. The writer thread has no way to report
+///   it, and `tracing-appender` would discard the error without counting it.
+/// - Every line passed to `write` is either written or counted in `failed`. A partially written
+///   batch counts in full and is not retried.
 pub(super) struct Output<W: Write> {
     /// The destination: standard output or the rolling file.
     inner: W,
@@ -29,19 +33,33 @@ pub(super) struct Output<W: Write> {
 
 impl<W: Write> Output<W> {
     pub(super) fn new(inner: W, name: &'static str, failed: Arc<AtomicU64>) -> Self {
-        Self { inner, name, batch: Vec::new(), batch_lines: 0, failed, failing: false }
+        Self {
+            inner,
+            name,
+            batch: Vec::new(),
+            batch_lines: 0,
+            failed,
+            failing: false,
+        }
     }
 
     fn write_batch(&mut self) {
         if self.batch.is_empty() {
             return;
         }
-        let result = self.inner.write_all(&self.batch).and_then(|()| self.inner.flush());
+        let result = self
+            .inner
+            .write_all(&self.batch)
+            .and_then(|()| self.inner.flush());
         if let Err(error) = &result {
             self.failed.fetch_add(self.batch_lines, Ordering::Relaxed);
             if !self.failing {
                 // Avoid `eprintln!`, which panics if standard error is closed too.
-                let _ = writeln!(io::stderr(), "hearthd: dropping log lines because writing to {} failed: {error}", self.name);
+                let _ = writeln!(
+                    io::stderr(),
+                    "hearthd: dropping log lines because writing to {} failed: {error}",
+                    self.name
+                );
             }
         }
         self.failing = result.is_err();
@@ -53,7 +71,10 @@ impl<W: Write> Output<W> {
 impl<W: Write> Write for Output<W> {
     /// Accepts one complete line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        debug_assert!(line.ends_with(b"\n"), "each call must write exactly one line");
+        debug_assert!(
+            line.ends_with(b"\n"),
+            "each call must write exactly one line"
+        );
         self.batch.extend_from_slice(line);
         self.batch_lines += 1;
         if self.batch.len() >= BATCH_BYTES {
@@ -96,7 +117,10 @@ mod tests {
     #[test]
     fn counts_failed_lines_and_writes_later_ones() {
         let failed = Arc::new(AtomicU64::new(0));
-        let flaky = FlakyWriter { failures_left: 1, written: Vec::new() };
+        let flaky = FlakyWriter {
+            failures_left: 1,
+            written: Vec::new(),
+        };
         let mut output = Output::new(flaky, "test", failed.clone());
         output.write_all(b"one\n").unwrap();
         output.write_all(b"two\n").unwrap();
@@ -110,7 +134,10 @@ mod tests {
 
     #[test]
     fn writes_large_batch_without_flush() {
-        let flaky = FlakyWriter { failures_left: 0, written: Vec::new() };
+        let flaky = FlakyWriter {
+            failures_left: 0,
+            written: Vec::new(),
+        };
         let mut output = Output::new(flaky, "test", Arc::default());
         for _ in 0..=BATCH_BYTES / 8 {
             output.write_all(b"1234567\n").unwrap();

@@ -27,7 +27,8 @@ const BATCH_SPANS_MAX: usize = 512;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one request to the collector.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// The default port and path for OTLP over HTTP: <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
+/// The default port and path for OTLP over HTTP:
+/// <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
 const PORT: u16 = 4318;
 const PATH: &str = "/v1/traces";
 
@@ -47,7 +48,8 @@ pub struct TraceOptions {
 /// An error from setting up tracing.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
-    /// The exporter rejected its settings, some of which may come from `OTEL_EXPORTER_OTLP_…` variables.
+    /// The exporter rejected its settings, some of which may come from `OTEL_EXPORTER_OTLP_…`
+    /// variables.
     #[error("failed to create the trace exporter: {0}")]
     Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
     /// A metric with the same name is already registered.
@@ -55,22 +57,35 @@ pub enum TraceError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// Parses `http://HOST[:PORT][/PATH]` into a complete collector URL, using the default port and path if omitted.
+/// Parses `http://HOST[:PORT][/PATH]` into a complete collector URL, using the default port and
+/// path if omitted.
 ///
 /// # Errors
 /// Returns a short description of the problem.
 pub fn parse_collector_url(text: &str) -> Result<String, String> {
-    let uri: Uri = text.parse().map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{PORT}"))?;
+    let uri: Uri = text
+        .parse()
+        .map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{PORT}"))?;
     if uri.scheme() != Some(&Scheme::HTTP) {
         return Err(
-            "must begin with http://. For TLS, run a local collector that forwards the spans".to_owned()
+            "must begin with http://. For TLS, run a local collector that forwards the spans"
+                .to_owned(),
         );
     }
-    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'));
-    let host = authority.map(|authority| authority.host()).filter(|host| !host.is_empty());
-    let Some(host) = host else { return Err("must have a host and must not include user information".to_owned()) };
+    let authority = uri
+        .authority()
+        .filter(|authority| !authority.as_str().contains('@'));
+    let host = authority
+        .map(|authority| authority.host())
+        .filter(|host| !host.is_empty());
+    let Some(host) = host else {
+        return Err("must have a host and must not include user information".to_owned());
+    };
     let path = if uri.path() == "/" { PATH } else { uri.path() };
-    Ok(format!("http://{host}:{}{path}", uri.port_u16().unwrap_or(PORT)))
+    Ok(format!(
+        "http://{host}:{}{path}",
+        uri.port_u16().unwrap_or(PORT)
+    ))
 }
 
 /// Counters and status of the span export.
@@ -96,7 +111,8 @@ impl SpanQueue {
         let spans = IntCounterVec::new(
             Opts::new(
                 "hearth_trace_spans_total",
-                "Number of spans by result: sent to the collector, failed to send, or dropped because the queue was full.",
+                "Number of spans by result: sent to the collector, failed to send, or dropped \
+                 because the queue was full.",
             ),
             &["result"],
         )?;
@@ -127,14 +143,20 @@ impl SpanQueue {
             .with_max_export_batch_size(BATCH_SPANS_MAX)
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
-        let counting = CountingExporter { exporter, stats: Arc::clone(&stats) };
+        let counting = CountingExporter {
+            exporter,
+            stats: Arc::clone(&stats),
+        };
         let mut processor = BatchSpanProcessor::new(counting, batch_config);
         let attributes = [
             KeyValue::new("service.version", options.version),
             KeyValue::new("service.instance.id", options.node.clone()),
         ];
         // The default builder also reads `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME`.
-        let resource = Resource::builder().with_service_name("hearth").with_attributes(attributes).build();
+        let resource = Resource::builder()
+            .with_service_name("hearth")
+            .with_attributes(attributes)
+            .build();
         processor.set_resource(&resource);
         Ok(Self { processor, stats })
     }
@@ -167,7 +189,14 @@ impl SpanExporter for CountingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let result = self.exporter.export(batch).await;
-        let ExportStats { queued: waiting, sent, failed, is_failing: is_lost, endpoint, .. } = &*self.stats;
+        let ExportStats {
+            queued: waiting,
+            sent,
+            failed,
+            is_failing: is_lost,
+            endpoint,
+            ..
+        } = &*self.stats;
         waiting.fetch_sub(spans, Ordering::Relaxed);
         let has_failed = result.is_err();
         let counter = if has_failed { failed } else { sent };
@@ -177,7 +206,10 @@ impl SpanExporter for CountingExporter {
             (Err(error), false) => {
                 tracing::warn!(%error, collector = endpoint, "failed to export spans to the collector; traces are being dropped");
             }
-            (Ok(()), true) => tracing::info!(collector = endpoint, "exporting spans to the collector has recovered"),
+            (Ok(()), true) => tracing::info!(
+                collector = endpoint,
+                "exporting spans to the collector has recovered"
+            ),
             _ => {}
         }
         result
@@ -192,7 +224,8 @@ impl SpanExporter for CountingExporter {
     }
 }
 
-/// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has none.
+/// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has
+/// none.
 #[derive(Debug)]
 struct RuntimeHttpClient {
     client: HyperClient,
@@ -203,6 +236,8 @@ struct RuntimeHttpClient {
 impl HttpClient for RuntimeHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
-        self.runtime.spawn(async move { client.send_bytes(request).await }).await?
+        self.runtime
+            .spawn(async move { client.send_bytes(request).await })
+            .await?
     }
 }

@@ -1,14 +1,20 @@
 //! Distributed request tracing, exported to an OpenTelemetry collector.
 //!
-//! **Design.** A request is traced if its client requests it (`traceparent`) or if it is sampled at random. A traced request is handled [`within`] its [`TraceContext`], so that any code on its path can look up the [`current`] context and start a child span. The context is propagated when a request is forwarded to another node. A dedicated thread exports finished spans to the collector in batches.
+//! **Design.** A request is traced if its client requests it (`traceparent`) or if it is sampled at
+//! random. A traced request is handled [`within`] its [`TraceContext`], so that any code on its
+//! path can look up the [`current`] context and start a child span. The context is propagated when
+//! a request is forwarded to another node. A dedicated thread exports finished spans to the
+//! collector in batches.
 //!
 //! **Invariants.**
 //! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.
-//! - An untraced request costs one header lookup and one random number, and nothing without a [`Tracer`].
+//! - An untraced request costs one header lookup and one random number, and nothing without a
+//!   [`Tracer`].
 //! - Spans never contain keys, values or client-chosen names, only templates, IDs and counts.
 //!
 //! **Non-goals.**
-//! - A bridge from the `tracing` crate, because every span and event of every library would pass through it.
+//! - A bridge from the `tracing` crate, because every span and event of every library would pass
+//!   through it.
 //! - A global tracer.
 //! - TLS to the collector. Run a local collector next to the node to forward spans.
 
@@ -32,7 +38,8 @@ use prometheus::Registry;
 use crate::traces::export::SpanQueue;
 pub use crate::traces::export::{TraceError, TraceOptions, parse_collector_url};
 
-/// The header that carries a request's trace ID and sampling decision: <https://www.w3.org/TR/trace-context/>.
+/// The header that carries a request's trace ID and sampling decision:
+/// <https://www.w3.org/TR/trace-context/>.
 const TRACEPARENT: &str = "traceparent";
 
 /// Maximum time to wait for the collector during shutdown.
@@ -78,27 +85,40 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Creates a tracer that exports spans to the collector using the current Tokio runtime. Registers `hearth_trace_spans_total{result}`.
+    /// Creates a tracer that exports spans to the collector using the current Tokio runtime.
+    /// Registers `hearth_trace_spans_total{result}`.
     ///
     /// # Errors
-    /// See [`TraceError`]. An unreachable collector is detected only when the first spans are exported.
+    /// See [`TraceError`]. An unreachable collector is detected only when the first spans are
+    /// exported.
     pub fn new(options: &TraceOptions, registry: &Registry) -> Result<Arc<Self>, TraceError> {
         Ok(Arc::new(Self {
             exports: SpanQueue::new(options, registry)?,
             percent: options.percent,
             propagator: TraceContextPropagator::new(),
-            scope: InstrumentationScope::builder("hearth").with_version(options.version).build(),
+            scope: InstrumentationScope::builder("hearth")
+                .with_version(options.version)
+                .build(),
         }))
     }
 
-    /// Starts the server span for a request with these headers, or returns `None` if the request is not sampled. The client's sampling decision takes precedence.
-    pub fn start_request_span(self: &Arc<Self>, headers: &HeaderMap, name: impl FnOnce() -> String) -> Option<Span> {
+    /// Starts the server span for a request with these headers, or returns `None` if the request is
+    /// not sampled. The client's sampling decision takes precedence.
+    pub fn start_request_span(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+        name: impl FnOnce() -> String,
+    ) -> Option<Span> {
         let remote_context = headers.contains_key(TRACEPARENT).then(|| {
-            let context = self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
+            let context = self
+                .propagator
+                .extract_with_context(&Context::new(), &HeaderExtractor(headers));
             context.span().span_context().clone()
         });
         let (trace_id, parent) = match remote_context.filter(SpanContext::is_valid) {
-            Some(remote_context) if remote_context.is_sampled() => (remote_context.trace_id(), remote_context.span_id()),
+            Some(remote_context) if remote_context.is_sampled() => {
+                (remote_context.trace_id(), remote_context.span_id())
+            }
             Some(_) => return None,
             None if rand::random::<f64>() * 100.0 < self.percent => {
                 (TraceId::from(rand::random::<u128>()), SpanId::INVALID)
@@ -116,7 +136,8 @@ impl Tracer {
         self.child_span_since(name, context, SystemTime::now())
     }
 
-    /// Starts a child span of the current task's request, if it is traced. See [`Tracer::child_span`].
+    /// Starts a child span of the current task's request, if it is traced. See
+    /// [`Tracer::child_span`].
     pub fn current_child_span(self: &Arc<Self>, name: &'static str) -> Option<Span> {
         current().map(|context| self.child_span(name, context))
     }
@@ -153,7 +174,8 @@ impl Tracer {
         }))
     }
 
-    /// Flushes the remaining spans and stops accepting new ones. Blocks for at most [`CLOSE_WAIT_MAX`].
+    /// Flushes the remaining spans and stops accepting new ones. Blocks for at most
+    /// [`CLOSE_WAIT_MAX`].
     pub fn close(&self) {
         self.exports.close(CLOSE_WAIT_MAX);
     }
@@ -189,7 +211,8 @@ impl Span {
         }
     }
 
-    /// Sets an attribute. Use a name from the OpenTelemetry semantic conventions where one exists: <https://opentelemetry.io/docs/specs/semconv/>.
+    /// Sets an attribute. Use a name from the OpenTelemetry semantic conventions where one exists:
+    /// <https://opentelemetry.io/docs/specs/semconv/>.
     pub fn set_attribute(&mut self, name: &'static str, value: impl Into<Value>) {
         self.0.attributes.push(KeyValue::new(name, value));
     }
@@ -218,8 +241,13 @@ impl Span {
 
 impl Drop for ActiveSpan {
     fn drop(&mut self) {
-        let context =
-            SpanContext::new(self.trace_id, self.id, TraceFlags::SAMPLED, false, TraceState::default());
+        let context = SpanContext::new(
+            self.trace_id,
+            self.id,
+            TraceFlags::SAMPLED,
+            false,
+            TraceState::default(),
+        );
         self.tracer.exports.push(SpanData {
             span_context: context,
             parent_span_id: self.parent_id,

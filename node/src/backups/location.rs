@@ -29,7 +29,11 @@ impl FromStr for BackupLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if is_url(text) { text.parse().map(Self::S3) } else { Ok(Self::Path(text.into())) }
+        if is_url(text) {
+            text.parse().map(Self::S3)
+        } else {
+            Ok(Self::Path(text.into()))
+        }
     }
 }
 
@@ -58,7 +62,8 @@ impl fmt::Display for BackupDirectory {
 }
 
 impl BackupLocation {
-    /// Returns this location as a directory. Fails if the S3 configuration is invalid, but sends no request.
+    /// Returns this location as a directory. Fails if the S3 configuration is invalid, but sends no
+    /// request.
     pub(crate) fn directory(&self) -> anyhow::Result<BackupDirectory> {
         Ok(match self {
             Self::Path(path) => BackupDirectory::Local(path.clone()),
@@ -70,11 +75,16 @@ impl BackupLocation {
     /// The path `-` is standard input.
     pub(crate) async fn open(&self) -> anyhow::Result<(OpenBackup, String)> {
         let (input, source): (Box<dyn Read + Send>, String) = match self {
-            Self::Path(path) if path.as_os_str() == "-" => (Box::new(io::stdin()), "stdin".to_owned()),
+            Self::Path(path) if path.as_os_str() == "-" => {
+                (Box::new(io::stdin()), "stdin".to_owned())
+            }
             Self::Path(path) => {
                 let path = resolve_path(path).with_context(|| format!("cannot read {self}"))?;
                 let source = path.display().to_string();
-                (Box::new(File::open(&path).with_context(|| format!("cannot read {source}"))?), source)
+                (
+                    Box::new(File::open(&path).with_context(|| format!("cannot read {source}"))?),
+                    source,
+                )
             }
             Self::S3(url) => {
                 let download = Location::new(url)?.download_backup().await?;
@@ -91,26 +101,35 @@ impl BackupDirectory {
     pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
         let mut entries = match self {
             Self::S3(location) => location.list().await?,
-            Self::Local(path) => list_directory(path).with_context(|| format!("cannot list {self}"))?,
+            Self::Local(path) => {
+                list_directory(path).with_context(|| format!("cannot list {self}"))?
+            }
         };
         entries.retain(|entry| entry.name.starts_with(prefix) && entry.name.ends_with(SUFFIX));
         Ok(entries)
     }
 
     /// Writes `backup` under `name` and verifies it. A local disk keeps `disk_free_min` bytes free.
-    pub(super) async fn save(&self, name: &str, backup: Backup, disk_free_min: u64) -> anyhow::Result<()> {
+    pub(super) async fn save(
+        &self,
+        name: &str,
+        backup: Backup,
+        disk_free_min: u64,
+    ) -> anyhow::Result<()> {
         let directory = match self {
             Self::S3(location) => return s3::save(backup, &location.join(name)).await,
             Self::Local(directory) => directory,
         };
         std::fs::create_dir_all(directory).with_context(|| format!("backup.directory {self}"))?;
         let disk = rustix::fs::statvfs(directory)?;
-        let (free_bytes, data_bytes) =
-            (disk.f_bavail.saturating_mul(disk.f_frsize), backup.header.data_bytes);
+        let (free_bytes, data_bytes) = (
+            disk.f_bavail.saturating_mul(disk.f_frsize),
+            backup.header.data_bytes,
+        );
         ensure!(
             free_bytes >= data_bytes.saturating_add(disk_free_min),
-            "backup.directory {self}: {free_bytes} bytes are free, too few for {data_bytes} of data and \
-             storage.disk_free_min. Free space or lower backup.keep"
+            "backup.directory {self}: {free_bytes} bytes are free, too few for {data_bytes} of \
+             data and storage.disk_free_min. Free space or lower backup.keep"
         );
         Ok(backup.save(directory.join(name)).await?)
     }

@@ -1,10 +1,16 @@
-//! Scheduled backups: one node writes a backup to a directory or to S3, verifies it, and deletes the oldest.
+//! Scheduled backups: one node writes a backup to a directory or to S3, verifies it, and deletes
+//! the oldest.
 //!
-//! **Writer selection.** Every node runs the same schedule and determines the writer: the reachable, in-service follower with the lowest ID. The leader is the busiest node, so it writes only if no follower can. If nodes briefly disagree, they write an extra backup to a separate file.
+//! **Writer selection.** Every node runs the same schedule and determines the writer: the
+//! reachable, in-service follower with the lowest ID. The leader is the busiest node, so it writes
+//! only if no follower can. If nodes briefly disagree, they write an extra backup to a separate
+//! file.
 //!
-//! **Names.** Files are named `hearth-CLUSTER-TIME-NODE.backup`, so a directory can be shared. A node deletes only its own cluster's backups, and only after verifying a new one.
+//! **Names.** Files are named `hearth-CLUSTER-TIME-NODE.backup`, so a directory can be shared. A
+//! node deletes only its own cluster's backups, and only after verifying a new one.
 //!
-//! **Clocks.** A backup's age comes from its file's modification time. A time in the future means that a clock was wrong. Such a backup counts as the oldest and is deleted first.
+//! **Clocks.** A backup's age comes from its file's modification time. A time in the future means
+//! that a clock was wrong. Such a backup counts as the oldest and is deleted first.
 
 pub mod location;
 pub(crate) mod s3;
@@ -23,7 +29,8 @@ use prometheus::{IntGauge, PullingGauge, Registry};
 use crate::audit;
 use crate::backups::location::{BackupDirectory, BackupLocation};
 
-/// Bounds on the period between checks for a due backup, which is otherwise a tenth of the backup interval.
+/// Bounds on the period between checks for a due backup, which is otherwise a tenth of the backup
+/// interval.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Timeout for querying whether another member can write a backup.
@@ -54,14 +61,22 @@ impl BackupMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let written_unix_seconds = Arc::new(AtomicU64::new(unix_seconds(SystemTime::now())));
         let written = Arc::clone(&written_unix_seconds);
-        let age = move || unix_seconds(SystemTime::now()).saturating_sub(written.load(Ordering::Relaxed));
+        let age =
+            move || unix_seconds(SystemTime::now()).saturating_sub(written.load(Ordering::Relaxed));
         let age = PullingGauge::new(
             "hearth_backup_age_seconds",
-            "Time since the newest scheduled backup in this node's backup directory was written, or since the node started if there is none.",
-            #[allow(clippy::cast_precision_loss, reason = "an age in seconds is exactly representable as f64")]
+            "Time since the newest scheduled backup in this node's backup directory was written, \
+             or since the node started if there is none.",
+            #[allow(
+                clippy::cast_precision_loss,
+                reason = "an age in seconds is exactly representable as f64"
+            )]
             Box::new(move || age() as f64),
         )?;
-        let bytes = IntGauge::new("hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
+        let bytes = IntGauge::new(
+            "hearth_backup_bytes",
+            "Size of this node's newest scheduled backup.",
+        )?;
         let failing = IntGauge::new(
             "hearth_backup_failing",
             "1 if this node's last scheduled backup attempt failed. The cause is in its log.",
@@ -69,21 +84,28 @@ impl BackupMetrics {
         registry.register(Box::new(age))?;
         registry.register(Box::new(bytes.clone()))?;
         registry.register(Box::new(failing.clone()))?;
-        Ok(Self { written_unix_seconds, bytes, failing })
+        Ok(Self {
+            written_unix_seconds,
+            bytes,
+            failing,
+        })
     }
 
     fn record(&self, newest: &BackupFile) {
         if let Some(at) = newest.modified {
-            self.written_unix_seconds.store(unix_seconds(at), Ordering::Relaxed);
+            self.written_unix_seconds
+                .store(unix_seconds(at), Ordering::Relaxed);
         }
-        self.bytes.set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
+        self.bytes
+            .set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
     }
 }
 
 /// A backup in the directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct BackupFile {
-    /// Modification time, and the first field so that backups sort by it. `None`, which sorts first, if the time is in the future.
+    /// Modification time, and the first field so that backups sort by it. `None`, which sorts
+    /// first, if the time is in the future.
     modified: Option<SystemTime>,
     name: String,
     bytes: u64,
@@ -102,16 +124,23 @@ pub(crate) async fn run_schedule(
         remove_unfinished(directory, &prefix, &identity.name);
     }
     let own_suffix = format!("-{}{SUFFIX}", identity.name);
-    let mut tick = tokio::time::interval((schedule.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+    let mut tick =
+        tokio::time::interval((schedule.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         // If listing fails, the backup is attempted and reports the cause.
-        let newest = schedule.list_backups(&directory, &prefix).await.ok().and_then(|mut written| written.pop());
+        let newest = schedule
+            .list_backups(&directory, &prefix)
+            .await
+            .ok()
+            .and_then(|mut written| written.pop());
         if let Some(newest) = &newest {
             metrics.record(newest);
         }
-        let is_own = newest.as_ref().is_some_and(|newest| newest.name.ends_with(&own_suffix));
+        let is_own = newest
+            .as_ref()
+            .is_some_and(|newest| newest.name.ends_with(&own_suffix));
         let written_at = newest.and_then(|newest| newest.modified);
         if written_at.is_some_and(|at| at.elapsed().unwrap_or_default() < schedule.interval) {
             // This node's own backup may exist although verifying or pruning failed.
@@ -144,12 +173,23 @@ pub(crate) async fn run_schedule(
 async fn is_backup_writer(store: &Store) -> bool {
     let own_id = store.identity().node_id;
     let status = store.status();
-    let Some((leader, _)) = status.leader.filter(|_| status.quarantine.is_none()) else { return false };
+    let Some((leader, _)) = status.leader.filter(|_| status.quarantine.is_none()) else {
+        return false;
+    };
     let members = store.members().await;
-    let followers = members.iter().filter(|member| member.id != leader && member.report.is_ok());
-    for follower in followers.map(|member| member.id).filter(|id| own_id == leader || *id < own_id) {
-        // The follower has just reported its status: if it is slow now, assume that it writes the backup.
-        let reason = store.query_member(follower, TOPIC, Bytes::new(), QUERY_TIMEOUT).await.unwrap_or_default();
+    let followers = members
+        .iter()
+        .filter(|member| member.id != leader && member.report.is_ok());
+    for follower in followers
+        .map(|member| member.id)
+        .filter(|id| own_id == leader || *id < own_id)
+    {
+        // The follower has just reported its status: if it is slow now, assume that it writes the
+        // backup.
+        let reason = store
+            .query_member(follower, TOPIC, Bytes::new(), QUERY_TIMEOUT)
+            .await
+            .unwrap_or_default();
         if reason.is_empty() {
             return false;
         }
@@ -162,7 +202,11 @@ pub(crate) const TOPIC: &str = "backup";
 
 /// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
 pub(crate) fn unavailable_reason(store: &Store) -> String {
-    store.status().quarantine.map(|difference| difference.to_string()).unwrap_or_default()
+    store
+        .status()
+        .quarantine
+        .map(|difference| difference.to_string())
+        .unwrap_or_default()
 }
 
 async fn write(
@@ -171,17 +215,22 @@ async fn write(
     prefix: &str,
     store: &Store,
 ) -> anyhow::Result<BackupFile> {
-    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
+    let time = humantime::format_rfc3339_seconds(SystemTime::now())
+        .to_string()
+        .replace(['-', ':'], "");
     let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     let backup = store.backup(store.linearizable_view().await?);
-    directory.save(&name, backup, schedule.disk_free_min).await?;
+    directory
+        .save(&name, backup, schedule.disk_free_min)
+        .await?;
     schedule.rotate(directory, prefix, &name).await
 }
 
 impl BackupSchedule {
     /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
     ///
-    /// Only backups older than `verified` are deleted. Otherwise two nodes could each delete the other's.
+    /// Only backups older than `verified` are deleted. Otherwise two nodes could each delete the
+    /// other's.
     async fn rotate(
         &self,
         directory: &BackupDirectory,
@@ -190,7 +239,8 @@ impl BackupSchedule {
     ) -> anyhow::Result<BackupFile> {
         let mut backups = self.list_backups(directory, prefix).await?;
         let position = backups.iter().position(|written| written.name == verified);
-        let position = position.with_context(|| format!("{verified} is missing from {directory}"))?;
+        let position =
+            position.with_context(|| format!("{verified} is missing from {directory}"))?;
         let mut result = Ok(());
         for old in &backups[..position.min(backups.len().saturating_sub(self.keep))] {
             result = result.and(directory.delete(&old.name).await);
@@ -199,7 +249,11 @@ impl BackupSchedule {
     }
 
     /// Lists a cluster's backups, oldest first.
-    async fn list_backups(&self, directory: &BackupDirectory, prefix: &str) -> anyhow::Result<Vec<BackupFile>> {
+    async fn list_backups(
+        &self,
+        directory: &BackupDirectory,
+        prefix: &str,
+    ) -> anyhow::Result<Vec<BackupFile>> {
         // Allow for clock skew between machines that share the directory.
         let future = SystemTime::now() + self.interval;
         let entries = directory.list(prefix).await?.into_iter();
@@ -241,19 +295,28 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Creates a directory of backups, each given as the day in its name and the file's age in hours.
+    /// Creates a directory of backups, each given as the day in its name and the file's age in
+    /// hours.
     fn schedule(keep: usize, files: &[(&str, i32)]) -> (tempfile::TempDir, BackupSchedule) {
         let directory = tempfile::tempdir().unwrap();
         for (day, hours_ago) in files {
             let age = HOUR * hours_ago.unsigned_abs();
             let now = SystemTime::now();
             let at = if *hours_ago < 0 { now + age } else { now - age };
-            File::create(directory.path().join(name(day))).unwrap().set_modified(at).unwrap();
+            File::create(directory.path().join(name(day)))
+                .unwrap()
+                .set_modified(at)
+                .unwrap();
         }
         let path = directory.path().to_owned();
         (
             directory,
-            BackupSchedule { interval: HOUR, directory: BackupLocation::Path(path), keep, disk_free_min: 0 },
+            BackupSchedule {
+                interval: HOUR,
+                directory: BackupLocation::Path(path),
+                keep,
+                disk_free_min: 0,
+            },
         )
     }
 
@@ -264,7 +327,10 @@ mod tests {
     #[tokio::test]
     async fn future_dated_backup_sorts_oldest() {
         let (_directory, schedule) = schedule(2, &[("2", 2), ("1", 3), ("9", -48)]);
-        let written = schedule.list_backups(&schedule.directory.directory().unwrap(), "hearth-1-").await.unwrap();
+        let written = schedule
+            .list_backups(&schedule.directory.directory().unwrap(), "hearth-1-")
+            .await
+            .unwrap();
         let names: Vec<_> = written.iter().map(|written| written.name.clone()).collect();
         assert_eq!(names, ["9", "1", "2"].map(name));
         assert_eq!(written[0].modified, None);
@@ -283,7 +349,11 @@ mod tests {
             let (directory, schedule) = schedule(keep, files);
             assert_eq!(
                 schedule
-                    .rotate(&schedule.directory.directory().unwrap(), "hearth-1-", &name("3"))
+                    .rotate(
+                        &schedule.directory.directory().unwrap(),
+                        "hearth-1-",
+                        &name("3")
+                    )
                     .await
                     .unwrap()
                     .name,
@@ -294,7 +364,11 @@ mod tests {
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
                 .collect();
             names.sort();
-            assert_eq!(names, expected.iter().map(|day| name(day)).collect::<Vec<_>>(), "{files:?}");
+            assert_eq!(
+                names,
+                expected.iter().map(|day| name(day)).collect::<Vec<_>>(),
+                "{files:?}"
+            );
         }
     }
 }

@@ -27,7 +27,9 @@ impl ChunkWriter {
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        self.0.blocking_send(Bytes::copy_from_slice(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        self.0
+            .blocking_send(Bytes::copy_from_slice(chunk))
+            .map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(chunk.len())
     }
 
@@ -45,7 +47,11 @@ pub(crate) struct DownloadReader {
 
 impl DownloadReader {
     pub(crate) fn new(download: Download) -> Self {
-        Self { download, part: Bytes::new(), runtime: Handle::current() }
+        Self {
+            download,
+            part: Bytes::new(),
+            runtime: Handle::current(),
+        }
     }
 }
 
@@ -80,12 +86,17 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
         return Err(error);
     }
     let verified = async {
-        let download =
-            object.download().await?.with_context(|| format!("{object} is missing after its upload"))?;
+        let download = object
+            .download()
+            .await?
+            .with_context(|| format!("{object} is missing after its upload"))?;
         let (input, source) = (DownloadReader::new(download), object.to_string());
         let verify = move || {
             let reader = BackupReader::new(input, source.clone())?;
-            ensure!(reader.header == header, "{source} is not the backup that was uploaded");
+            ensure!(
+                reader.header == header,
+                "{source} is not the backup that was uploaded"
+            );
             Ok(reader.check()?)
         };
         tokio::task::spawn_blocking(verify).await?

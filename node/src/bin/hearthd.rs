@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::Context;
 use hearth_node::compute::very_important_value;
 use hearth_node::config::{self, Task};
-use hearth_node::{dev, node, orphans, recovery, runtime};
+use hearth_node::{dev, node, reaper, recovery, runtime};
 use rustix::fs::Mode;
 
-/// Maximum time that remaining background work may delay process exit. Nothing depends on that work finishing.
+/// Maximum time that remaining background work may delay process exit. Nothing depends on that work
+/// finishing.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
@@ -25,10 +26,14 @@ fn main() -> ExitCode {
     let result = match task {
         Task::Print(text) => print(&text),
         Task::Check(options) => node::check(&options).and_then(|()| {
-            options.warnings().for_each(|warning| print_error(&format!("warning: {warning}")));
+            options
+                .warnings()
+                .for_each(|warning| print_error(&format!("warning: {warning}")));
             print("the configuration is valid\n")
         }),
-        Task::VeryImportantValue { lock } => Ok(ExitCode::from(very_important_value::run(lock.into_iter()))),
+        Task::VeryImportantValue { lock } => {
+            Ok(ExitCode::from(very_important_value::run(lock.into_iter())))
+        }
         Task::Dev(options) => run(dev::run(options)),
         Task::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
         Task::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
@@ -48,7 +53,7 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let result = runtime.block_on(async {
         tokio::select! {
             result = task => result,
-            never = orphans::reap() => match never {},
+            never = reaper::reap() => match never {},
         }
     });
     // Dropping the runtime would wait for work that cannot be cancelled, such as loading the state.
@@ -59,8 +64,13 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
 /// Writes `text` to stdout. A broken pipe, as in `hearthd --help | head`, is not an error.
 fn print(text: &str) -> anyhow::Result<ExitCode> {
     let mut stdout = io::stdout().lock();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("standard output"),
+    match stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush())
+    {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(error).context("standard output")
+        }
         _ => Ok(ExitCode::SUCCESS),
     }
 }
@@ -71,7 +81,8 @@ fn print_error(message: &impl Display) {
     let _ = writeln!(io::stderr(), "hearthd: {message}");
 }
 
-/// Formats the error and its causes on one line, skipping a cause that the message already ends with.
+/// Formats the error and its causes on one line, skipping a cause that the message already ends
+/// with.
 fn one_line(error: &anyhow::Error) -> String {
     let mut line = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

@@ -47,7 +47,11 @@ pub struct PoolConfig {
 
 impl PoolConfig {
     /// A disabled pool.
-    pub const OFF: Self = Self { size: 0, age_max: Duration::from_secs(1), cpu_percent: 1 };
+    pub const OFF: Self = Self {
+        size: 0,
+        age_max: Duration::from_secs(1),
+        cpu_percent: 1,
+    };
 
     /// Returns the time a producer must sleep after using `cpu_time` to stay within its CPU share.
     pub(super) fn pause_after(&self, cpu_time: Duration) -> Duration {
@@ -56,12 +60,15 @@ impl PoolConfig {
     }
 }
 
-/// Number of attempts to acquire the lock when taking a result. Other consumers hold it for about 20 ns. Only a preempted producer holds it longer.
+/// Number of attempts to acquire the lock when taking a result. Other consumers hold it for about
+/// 20 ns. Only a preempted producer holds it longer.
 const LOCK_ATTEMPTS: u32 = 64;
 
 /// A pool of precomputed results.
 ///
-/// Invariants: it holds at most `size` results, never returns one older than `age_max`, and never returns one twice. Taking a result never blocks, because the low-priority producer may be preempted while holding the lock.
+/// Invariants: it holds at most `size` results, never returns one older than `age_max`, and never
+/// returns one twice. Taking a result never blocks, because the low-priority producer may be
+/// preempted while holding the lock.
 pub(super) struct Pool<T> {
     config: PoolConfig,
     ready: Mutex<PoolState<T>>,
@@ -78,8 +85,16 @@ struct PoolState<T> {
 
 impl<T> Pool<T> {
     pub(super) fn new(config: PoolConfig, metrics: EndpointMetrics) -> Self {
-        let ready = PoolState { results: VecDeque::with_capacity(config.size), closed: false };
-        Self { config, ready: Mutex::new(ready), closing: Condvar::new(), metrics }
+        let ready = PoolState {
+            results: VecDeque::with_capacity(config.size),
+            closed: false,
+        };
+        Self {
+            config,
+            ready: Mutex::new(ready),
+            closing: Condvar::new(),
+            metrics,
+        }
     }
 
     pub(super) fn config(&self) -> &PoolConfig {
@@ -102,7 +117,8 @@ impl<T> Pool<T> {
         None
     }
 
-    /// Removes a result and counts it in the metrics. Returns `None` if the pool is empty or the lock is contended.
+    /// Removes a result and counts it in the metrics. Returns `None` if the pool is empty or the
+    /// lock is contended.
     pub(super) fn take(&self) -> Option<T> {
         let taken = self.take_unexpired(Instant::now())?;
         self.metrics.count(Source::Pool);
@@ -135,7 +151,9 @@ impl<T> Pool<T> {
         let now = Instant::now();
         let mut ready = self.lock();
         let free = self.config.size.saturating_sub(ready.results.len());
-        ready.results.extend(results.into_iter().take(free).map(|result| (now, result)));
+        ready
+            .results
+            .extend(results.into_iter().take(free).map(|result| (now, result)));
         self.metrics.set_ready(ready.results.len());
     }
 
@@ -143,9 +161,9 @@ impl<T> Pool<T> {
     pub(super) fn missing(&self) -> usize {
         let now = Instant::now();
         let mut ready = self.lock();
-        let expired = ready
-            .results
-            .partition_point(|(created, _)| now.saturating_duration_since(*created) > self.config.age_max);
+        let expired = ready.results.partition_point(|(created, _)| {
+            now.saturating_duration_since(*created) > self.config.age_max
+        });
         ready.results.drain(..expired);
         self.metrics.set_ready(ready.results.len());
         self.config.size.saturating_sub(ready.results.len())
@@ -154,7 +172,9 @@ impl<T> Pool<T> {
     /// Blocks the producer's thread for `pause`. Returns false if the pool was closed.
     pub(super) fn sleep(&self, pause: Duration) -> bool {
         let ready = self.lock();
-        let wait = self.closing.wait_timeout_while(ready, pause, |ready| !ready.closed);
+        let wait = self
+            .closing
+            .wait_timeout_while(ready, pause, |ready| !ready.closed);
         let (ready, _) = wait.unwrap_or_else(PoisonError::into_inner);
         !ready.closed
     }
@@ -180,19 +200,24 @@ pub(super) struct EndpointMetrics {
 }
 
 impl ComputeMetrics {
-    /// Registers `hearth_compute_pool_ready{endpoint}` and `hearth_compute_source_total{endpoint,source}`.
+    /// Registers `hearth_compute_pool_ready{endpoint}` and
+    /// `hearth_compute_source_total{endpoint,source}`.
     ///
     /// # Errors
     /// Fails if the metrics are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let ready = IntGaugeVec::new(
-            Opts::new("hearth_compute_pool_ready", "Number of precomputed results available in the pool."),
+            Opts::new(
+                "hearth_compute_pool_ready",
+                "Number of precomputed results available in the pool.",
+            ),
             &["endpoint"],
         )?;
         let sources = IntCounterVec::new(
             Opts::new(
                 "hearth_compute_source_total",
-                "Number of compute requests by the source of their result: precomputed (pool) or computed on demand (live).",
+                "Number of compute requests by the source of their result: precomputed (pool) or \
+                 computed on demand (live).",
             ),
             &["endpoint", "source"],
         )?;
@@ -205,8 +230,12 @@ impl ComputeMetrics {
     pub(super) fn endpoint(&self, endpoint: &'static str) -> EndpointMetrics {
         EndpointMetrics {
             ready: self.ready.with_label_values(&[endpoint]),
-            from_pool: self.sources.with_label_values(&[endpoint, Source::Pool.as_str()]),
-            live: self.sources.with_label_values(&[endpoint, Source::Live.as_str()]),
+            from_pool: self
+                .sources
+                .with_label_values(&[endpoint, Source::Pool.as_str()]),
+            live: self
+                .sources
+                .with_label_values(&[endpoint, Source::Live.as_str()]),
         }
     }
 }
@@ -232,7 +261,14 @@ mod tests {
 
     fn pool(size: usize, age_max: Duration) -> Pool<u32> {
         let metrics = ComputeMetrics::register(&Registry::new()).unwrap();
-        Pool::new(PoolConfig { size, age_max, cpu_percent: 10 }, metrics.endpoint("cpu"))
+        Pool::new(
+            PoolConfig {
+                size,
+                age_max,
+                cpu_percent: 10,
+            },
+            metrics.endpoint("cpu"),
+        )
     }
 
     #[test]
@@ -243,7 +279,10 @@ mod tests {
         assert_eq!(pool.missing(), 1);
         pool.fill([3, 4]);
         assert_eq!(pool.missing(), 0);
-        assert_eq!([pool.take(), pool.take(), pool.take(), pool.take()], [Some(1), Some(2), Some(3), None]);
+        assert_eq!(
+            [pool.take(), pool.take(), pool.take(), pool.take()],
+            [Some(1), Some(2), Some(3), None]
+        );
         assert_eq!(pool.missing(), 3);
     }
 
@@ -278,9 +317,17 @@ mod tests {
     #[test]
     fn pause_matches_cpu_share() {
         let pause_ms = |cpu_percent| {
-            PoolConfig { cpu_percent, ..PoolConfig::OFF }.pause_after(Duration::from_millis(10)).as_millis()
+            PoolConfig {
+                cpu_percent,
+                ..PoolConfig::OFF
+            }
+            .pause_after(Duration::from_millis(10))
+            .as_millis()
         };
-        assert_eq!([pause_ms(100), pause_ms(50), pause_ms(10), pause_ms(1)], [0, 10, 90, 990]);
+        assert_eq!(
+            [pause_ms(100), pause_ms(50), pause_ms(10), pause_ms(1)],
+            [0, 10, 90, 990]
+        );
     }
 
     #[test]

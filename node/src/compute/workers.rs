@@ -1,18 +1,21 @@
 //! A thread pool with one bounded queue, for work that must not run on the async threads.
 //!
-//! Workers have a lower priority than the async threads ([`lower_priority`]), so a worker may be preempted at any point for a long time, even while holding a lock. To keep async threads from blocking on a worker:
+//! Workers have a lower priority than the async threads ([`lower_priority`]), so a worker may be
+//! preempted at any point for a long time, even while holding a lock. To keep async threads from
+//! blocking on a worker:
 //! - A submitter only tries the queue's lock, and retries later if it is contended.
-//! - A worker that finishes a job posts a wakeup, which a task in the runtime delivers. Waking a task from outside the runtime would take runtime locks, which could block all async threads.
+//! - A worker that finishes a job posts a wakeup, which a task in the runtime delivers. Waking a
+//!   task from outside the runtime would take runtime locks, which could block all async threads.
 //!
-//! `tokio::task::spawn_blocking` is unsuitable: its queue is unbounded, its threads have no state or niceness, and a 25 µs job cost twice as much when measured on two cores.
+//! `tokio::task::spawn_blocking` is unsuitable: its queue is unbounded, its threads have no state
+//! or niceness, and a 25 µs job cost twice as much when measured on two cores.
 
 use std::collections::VecDeque;
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use tokio::sync::oneshot;
 
@@ -28,7 +31,8 @@ struct QueuedJob<S> {
 /// A unit of work that captures its reply channel and returns the wakeup for its caller.
 type Job<S> = Box<dyn FnOnce(&mut S) -> Wakeup + Send>;
 
-/// Number of attempts to acquire the lock before a submitter backs off. The lock is normally held for less time than these take.
+/// Number of attempts to acquire the lock before a submitter backs off. The lock is normally held
+/// for less time than these take.
 const LOCK_ATTEMPTS: u32 = 64;
 /// Delay before a submitter tries the lock again.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -36,10 +40,12 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Worker threads, each with a state `S`, that take jobs from one FIFO queue.
 ///
 /// Invariants:
-/// - Queued jobs total at most `waiting_max` caller-defined units, but an empty queue accepts any job. Further jobs are rejected, not delayed.
+/// - Queued jobs total at most `waiting_max` caller-defined units, but an empty queue accepts any
+///   job. Further jobs are rejected, not delayed.
 /// - If there are several jobs per thread, a thread takes a batch and signals its completion once.
 /// - A job whose caller has been dropped is skipped.
-/// - A panicking job terminates neither its thread nor the process. Its caller gets [`JobError::Lost`].
+/// - A panicking job terminates neither its thread nor the process. Its caller gets
+///   [`JobError::Lost`].
 pub(super) struct Workers<S> {
     queue: Arc<Queue<S>>,
     wakeups: Wakeups,
@@ -76,7 +82,9 @@ pub(super) enum JobError {
 }
 
 impl<S: Send + 'static> Workers<S> {
-    /// Starts one thread named `name` for each of `states`, with `niceness` added to this process's nice value. Batching makes microsecond jobs cheaper, but each job then waits for the rest of its batch.
+    /// Starts one thread named `name` for each of `states`, with `niceness` added to this process's
+    /// nice value. Batching makes microsecond jobs cheaper, but each job then waits for the rest of
+    /// its batch.
     pub(super) fn start(
         name: &str,
         niceness: i32,
@@ -84,20 +92,38 @@ impl<S: Send + 'static> Workers<S> {
         batch_max: usize,
         states: Vec<S>,
     ) -> io::Result<Self> {
-        let waiting = Mutex::new(QueueState { jobs: VecDeque::new(), units: 0, closed: false });
-        // One slot per queued job (each has at least one unit), one per running job, and one for an oversized job.
+        let waiting = Mutex::new(QueueState {
+            jobs: VecDeque::new(),
+            units: 0,
+            closed: false,
+        });
+        // One slot per queued job (each has at least one unit), one per running job, and one for an
+        // oversized job.
         let slots = waiting_max.saturating_add(states.len()).saturating_add(1);
-        // If a thread fails to spawn, dropping `workers` stops the threads that were already started.
+        // If a thread fails to spawn, dropping `workers` stops the threads that were already
+        // started.
         let unfinished = AtomicUsize::new(0);
         let threads = states.len();
-        let queue = Queue { waiting, changed: Condvar::new(), waiting_max, batch_max, threads, unfinished };
-        let workers = Self { queue: Arc::new(queue), wakeups: Wakeups::new(slots)? };
+        let queue = Queue {
+            waiting,
+            changed: Condvar::new(),
+            waiting_max,
+            batch_max,
+            threads,
+            unfinished,
+        };
+        let workers = Self {
+            queue: Arc::new(queue),
+            wakeups: Wakeups::new(slots)?,
+        };
         for state in states {
             let queue = workers.queue.clone();
-            thread::Builder::new().name(name.to_owned()).spawn(move || {
-                lower_priority(niceness);
-                queue.work(state);
-            })?;
+            thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || {
+                    lower_priority(niceness);
+                    queue.work(state);
+                })?;
         }
         Ok(workers)
     }
@@ -107,7 +133,8 @@ impl<S: Send + 'static> Workers<S> {
         self.queue.unfinished.load(Ordering::Relaxed) == 0
     }
 
-    /// Runs `work` on a worker thread. It counts as `units` while queued. Dropping the future before the job starts cancels it. Requires a Tokio runtime with I/O and time enabled.
+    /// Runs `work` on a worker thread. It counts as `units` while queued. Dropping the future
+    /// before the job starts cancels it. Requires a Tokio runtime with I/O and time enabled.
     ///
     /// The thread sleeps for `pause_after` after finishing the batch that contains this job.
     pub(super) async fn run<R: Send + 'static>(
@@ -129,7 +156,11 @@ impl<S: Send + 'static> Workers<S> {
             }
             wakeup
         };
-        let mut queued = QueuedJob { units, pause_after, job: Box::new(job) };
+        let mut queued = QueuedJob {
+            units,
+            pause_after,
+            job: Box::new(job),
+        };
         while let Err(returned) = self.queue.try_push(queued)? {
             queued = returned;
             tokio::time::sleep(LOCK_RETRY_DELAY).await;
@@ -169,7 +200,9 @@ impl<S> Queue<S> {
 
     /// Queues a job, or returns it if a worker holds the lock.
     fn try_push(&self, job: QueuedJob<S>) -> Result<Result<(), QueuedJob<S>>, JobError> {
-        let Some(mut waiting) = self.try_lock() else { return Ok(Err(job)) };
+        let Some(mut waiting) = self.try_lock() else {
+            return Ok(Err(job));
+        };
         let total_units = waiting.units.saturating_add(job.units);
         if total_units > self.waiting_max && !waiting.jobs.is_empty() {
             return Err(JobError::Full);
@@ -182,23 +215,33 @@ impl<S> Queue<S> {
         Ok(Ok(()))
     }
 
-    /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue is closed.
+    /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue
+    /// is closed.
     fn pop(&self, batch: &mut Vec<QueuedJob<S>>) -> bool {
         let mut waiting = self.lock();
         loop {
             if waiting.closed {
                 return false;
             }
-            let share = waiting.jobs.len().div_ceil(self.threads).min(self.batch_max);
+            let share = waiting
+                .jobs
+                .len()
+                .div_ceil(self.threads)
+                .min(self.batch_max);
             for _ in 0..share {
-                let Some(job) = waiting.jobs.pop_front() else { break };
+                let Some(job) = waiting.jobs.pop_front() else {
+                    break;
+                };
                 waiting.units -= job.units;
                 batch.push(job);
             }
             if share > 0 {
                 return true;
             }
-            waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
+            waiting = self
+                .changed
+                .wait(waiting)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -206,9 +249,13 @@ impl<S> Queue<S> {
         let (mut batch, mut done) = (Vec::new(), Vec::new());
         while self.pop(&mut batch) {
             let mut pause = Duration::ZERO;
-            for QueuedJob { pause_after, job, .. } in batch.drain(..) {
+            for QueuedJob {
+                pause_after, job, ..
+            } in batch.drain(..)
+            {
                 pause = pause.max(pause_after);
-                // The panic hook has already reported a panic. The state may be partly updated, but all state types in use remain valid.
+                // The panic hook has already reported a panic. The state may be partly updated, but
+                // all state types in use remain valid.
                 done.extend(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
                 self.unfinished.fetch_sub(1, Ordering::Relaxed);
             }
@@ -220,7 +267,8 @@ impl<S> Queue<S> {
     }
 }
 
-/// Lowers the priority of the calling thread if `niceness` is positive. A failure only affects latency.
+/// Lowers the priority of the calling thread if `niceness` is positive. A failure only affects
+/// latency.
 pub(super) fn lower_priority(niceness: i32) {
     if niceness > 0
         && let Err(error) = crate::sys::lower_thread_priority(niceness)
@@ -231,8 +279,9 @@ pub(super) fn lower_priority(niceness: i32) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::mpsc;
+
+    use super::*;
 
     #[tokio::test]
     async fn threads_keep_their_state() {
@@ -267,7 +316,10 @@ mod tests {
         let mut second = Box::pin(workers.run(1, Duration::ZERO, move |_| ran.send(()).unwrap()));
         let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(second.as_mut().poll(&mut no_waker).is_pending());
-        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::Full));
+        assert_eq!(
+            workers.run(1, Duration::ZERO, |_| ()).await,
+            Err(JobError::Full)
+        );
         assert!(!workers.is_idle());
         drop(second);
         release.send(()).unwrap();
@@ -282,7 +334,8 @@ mod tests {
         let workers = Workers::start("test", 0, 2, 4, vec![()]).unwrap();
         assert_eq!(workers.run(3, Duration::ZERO, |_| 7).await, Ok(7));
         let (release, held) = mpsc::channel::<()>();
-        let mut first = Box::pin(workers.run(1, Duration::ZERO, move |_| held.recv().unwrap_or_default()));
+        let mut first =
+            Box::pin(workers.run(1, Duration::ZERO, move |_| held.recv().unwrap_or_default()));
         let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(first.as_mut().poll(&mut no_waker).is_pending());
         while !workers.queue.lock().jobs.is_empty() {
@@ -290,7 +343,10 @@ mod tests {
         }
         let mut large = Box::pin(workers.run(3, Duration::ZERO, |_| 8));
         assert!(large.as_mut().poll(&mut no_waker).is_pending());
-        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::Full));
+        assert_eq!(
+            workers.run(1, Duration::ZERO, |_| ()).await,
+            Err(JobError::Full)
+        );
         release.send(()).unwrap();
         assert_eq!((first.await, large.await), (Ok(()), Ok(8)));
     }
@@ -310,7 +366,9 @@ mod tests {
     async fn panic_fails_only_one_job() {
         let workers = Workers::start("test", 0, 1, 4, vec![()]).unwrap();
         assert_eq!(
-            workers.run(1, Duration::ZERO, |_| panic!("on purpose")).await,
+            workers
+                .run(1, Duration::ZERO, |_| panic!("on purpose"))
+                .await,
             Err::<(), _>(JobError::Lost)
         );
         assert_eq!(workers.run(1, Duration::ZERO, |_| 7).await, Ok(7));

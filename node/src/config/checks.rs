@@ -17,7 +17,10 @@ pub(super) struct InvalidSetting {
 
 impl InvalidSetting {
     pub(super) fn new(key: &'static str, reason: impl Into<String>) -> Self {
-        Self { key, reason: reason.into() }
+        Self {
+            key,
+            reason: reason.into(),
+        }
     }
 }
 
@@ -32,13 +35,22 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.waiting_timeout", s.http_waiting_timeout),
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
         ("watch.heartbeat_interval", s.watch_heartbeat_interval),
-        ("compute.local_program.timeout", s.compute_local_program_timeout),
+        (
+            "compute.local_program.timeout",
+            s.compute_local_program_timeout,
+        ),
         ("compute.cpu.pool_age", s.compute_cpu_pool_age),
-        ("compute.local_program.pool_age", s.compute_local_program_pool_age),
+        (
+            "compute.local_program.pool_age",
+            s.compute_local_program_pool_age,
+        ),
     ];
     for (key, value) in durations {
         if value < Duration::from_millis(10) {
-            return Err(InvalidSetting::new(key, format!("must be at least 10ms, got {value:?}")));
+            return Err(InvalidSetting::new(
+                key,
+                format!("must be at least 10ms, got {value:?}"),
+            ));
         }
     }
     let positive = [
@@ -54,11 +66,17 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
         ("raft.proposals_max", s.raft_proposals_max as u64),
         ("storage.checkpoint_entries", s.storage_checkpoint_entries),
         ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
-        ("idempotency.keys_max", s.idempotency_keys_max.unwrap_or(u64::MAX)),
+        (
+            "idempotency.keys_max",
+            s.idempotency_keys_max.unwrap_or(u64::MAX),
+        ),
         ("watch.streams_max", s.watch_streams_max as u64),
         ("watch.history_events", s.watch_history_events as u64),
         ("watch.history_bytes", s.watch_history_bytes.as_u64()),
-        ("storage.checkpoint_bytes", s.storage_checkpoint_bytes.as_u64()),
+        (
+            "storage.checkpoint_bytes",
+            s.storage_checkpoint_bytes.as_u64(),
+        ),
         ("compute.cpu.threads", s.compute_cpu_threads as u64),
         ("compute.cpu.waiting_max", s.compute_cpu_waiting_max as u64),
     ];
@@ -68,32 +86,51 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
         }
     }
     // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
-    let (head, uri) = (s.http_head_bytes_max.as_u64(), s.http_uri_bytes_max.as_u64());
+    let (head, uri) = (
+        s.http_head_bytes_max.as_u64(),
+        s.http_uri_bytes_max.as_u64(),
+    );
     if !(1024..=1024 * 1024).contains(&head) {
-        return Err(InvalidSetting::new("http.head_bytes_max", "must be between 1KiB and 1MiB"));
+        return Err(InvalidSetting::new(
+            "http.head_bytes_max",
+            "must be between 1KiB and 1MiB",
+        ));
     }
     if uri > head || uri > 65_534 {
-        return Err(InvalidSetting::new("http.uri_bytes_max", "must be at most http.head_bytes_max and at most 65534"));
+        return Err(InvalidSetting::new(
+            "http.uri_bytes_max",
+            "must be at most http.head_bytes_max and at most 65534",
+        ));
     }
     if !(1..=100).contains(&s.http_bulk_share_percent) {
         return Err(InvalidSetting::new(
             "http.bulk_share_percent",
-            format!("must be between 1 and 100, got {}", s.http_bulk_share_percent),
+            format!(
+                "must be between 1 and 100, got {}",
+                s.http_bulk_share_percent
+            ),
         ));
     }
     if s.log_files_max < 2 {
-        return Err(InvalidSetting::new("log.files_max", "must be at least 2 (today's file and the previous file)"));
+        return Err(InvalidSetting::new(
+            "log.files_max",
+            "must be at least 2 (today's file and the previous file)",
+        ));
     }
     // More frequent hash checks cost more than they are worth.
     let verify_interval = s.cluster_verify_interval;
     if !verify_interval.is_zero() && verify_interval < Duration::from_secs(1) {
-        let reason = format!("must be at least 1s, or 0s to disable verification, got {verify_interval:?}");
+        let reason =
+            format!("must be at least 1s, or 0s to disable verification, got {verify_interval:?}");
         return Err(InvalidSetting::new("cluster.verify_interval", reason));
     }
     // A cached response must be kept for as long as this node or the leader may retry the write.
     let window_min = s.request_timeout.saturating_mul(2);
     if s.idempotency_window < window_min {
-        let reason = format!("{:?} is less than twice request_timeout ({window_min:?})", s.idempotency_window);
+        let reason = format!(
+            "{:?} is less than twice request_timeout ({window_min:?})",
+            s.idempotency_window
+        );
         return Err(InvalidSetting::new("idempotency.window", reason));
     }
     check_timeouts(s)?;
@@ -111,11 +148,16 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
     // The IPv6 wildcard also accepts IPv4 connections.
     let overlap = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() || b.is_unspecified();
     let is_taken = |peer: SocketAddr| {
-        peer.port() != 0 && http.iter().any(|http| http.port() == peer.port() && overlap(http.ip(), peer.ip()))
+        peer.port() != 0
+            && http
+                .iter()
+                .any(|http| http.port() == peer.port() && overlap(http.ip(), peer.ip()))
     };
     if addresses(&s.peer_listen).any(is_taken) {
         let (peer, http) = (&s.peer_listen, &s.http_listen);
-        let reason = format!("{peer} conflicts with http_listen ({http}). Use different ports for clients and peers");
+        let reason = format!(
+            "{peer} conflicts with http_listen ({http}). Use different ports for clients and peers"
+        );
         return Err(InvalidSetting::new("peer_listen", reason));
     }
     Ok(())
@@ -123,12 +165,17 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
 
 /// Validates the timeouts in whole milliseconds, which is openraft's resolution.
 fn check_timeouts(s: &Settings) -> Result<(), InvalidSetting> {
-    let ms = |time: Duration| Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    let (min, max) = (ms(s.raft_election_timeout_min), ms(s.raft_election_timeout_max));
+    let ms =
+        |time: Duration| Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let (min, max) = (
+        ms(s.raft_election_timeout_min),
+        ms(s.raft_election_timeout_max),
+    );
     let heartbeat = ms(s.raft_heartbeat_interval);
     if heartbeat < Duration::from_millis(10) || heartbeat.saturating_mul(2) > min {
-        let reason =
-            format!("{heartbeat:?} is not between 10ms and half of raft.election_timeout_min ({min:?})");
+        let reason = format!(
+            "{heartbeat:?} is not between 10ms and half of raft.election_timeout_min ({min:?})"
+        );
         return Err(InvalidSetting::new("raft.heartbeat_interval", reason));
     }
     if min >= max {
@@ -136,37 +183,58 @@ fn check_timeouts(s: &Settings) -> Result<(), InvalidSetting> {
         return Err(InvalidSetting::new("raft.election_timeout_max", reason));
     }
     if s.storage_stall_timeout < max {
-        let reason = format!("{:?} is less than raft.election_timeout_max ({max:?})", s.storage_stall_timeout);
+        let reason = format!(
+            "{:?} is less than raft.election_timeout_max ({max:?})",
+            s.storage_stall_timeout
+        );
         return Err(InvalidSetting::new("storage.stall_timeout", reason));
     }
     // A restart or a disk stall must not make a node count as dead.
     let dead_after_min = max.saturating_mul(10);
-    match s.cluster_remove_dead_after.filter(|after| *after < dead_after_min) {
+    match s
+        .cluster_remove_dead_after
+        .filter(|after| *after < dead_after_min)
+    {
         Some(after) => {
-            let reason = format!("{after:?} is less than ten times raft.election_timeout_max ({dead_after_min:?})");
+            let reason = format!(
+                "{after:?} is less than ten times raft.election_timeout_max ({dead_after_min:?})"
+            );
             Err(InvalidSetting::new("cluster.remove_dead_after", reason))
         }
         None => Ok(()),
     }
 }
 
-/// Rejects an `initial_cluster` that omits this node or cannot form a cluster. A joining node ignores the list.
+/// Rejects an `initial_cluster` that omits this node or cannot form a cluster. A joining node
+/// ignores the list.
 fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     if s.replace.is_some() && s.join.is_empty() {
-        return Err(InvalidSetting::new("replace", "requires join. Set join to the peer addresses of the cluster that contains the member to replace"));
+        return Err(InvalidSetting::new(
+            "replace",
+            "requires join. Set join to the peer addresses of the cluster that contains the \
+             member to replace",
+        ));
     }
     if s.bootstrap_backup.is_some() && (s.rejoin || !s.join.is_empty()) {
-        let reason = "creates a new cluster, but join and rejoin require an existing cluster. Remove bootstrap_backup, or remove join and rejoin";
+        let reason = "creates a new cluster, but join and rejoin require an existing cluster. Remove \
+            bootstrap_backup, or remove join and rejoin";
         return Err(InvalidSetting::new("bootstrap_backup", reason));
     }
-    let Some(list) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty()) else { return Ok(()) };
+    let Some(list) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty()) else {
+        return Ok(());
+    };
     let invalid = |reason: String| Err(InvalidSetting::new("initial_cluster", reason));
     if !list.0.iter().any(|member| member.name == s.name) {
         return invalid(format!("does not include this node ({})", s.name));
     }
-    // Detect a configuration copied from another node: peers would look for this node at that node's address.
+    // Detect a configuration copied from another node: peers would look for this node at that
+    // node's address.
     let advertised = s.peer_advertise.as_ref();
-    if let Some(other) = list.0.iter().find(|member| member.name != s.name && Some(&member.peer) == advertised) {
+    if let Some(other) = list
+        .0
+        .iter()
+        .find(|member| member.name != s.name && Some(&member.peer) == advertised)
+    {
         let reason = format!(
             "{} is the address of {} in initial_cluster, but this node is {}",
             other.peer, other.name, s.name
@@ -176,15 +244,25 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     if list.0.len() == 1 {
         return Ok(());
     }
-    if let Some(Member { name, peer, .. }) = list.0.iter().find(|member| member.peer.ends_with(":0")) {
+    if let Some(Member { name, peer, .. }) =
+        list.0.iter().find(|member| member.peer.ends_with(":0"))
+    {
         return invalid(format!("{name}={peer}: peers cannot connect to port 0"));
     }
-    // Reject a mix of local and remote addresses: every machine would resolve the local addresses to itself.
-    let remote = list.0.iter().find(|member| AddressScope::of(&member.peer) == AddressScope::Remote);
-    let local = list.0.iter().find(|member| AddressScope::of(&member.peer) != AddressScope::Remote);
+    // Reject a mix of local and remote addresses: every machine would resolve the local addresses
+    // to itself.
+    let remote = list
+        .0
+        .iter()
+        .find(|member| AddressScope::of(&member.peer) == AddressScope::Remote);
+    let local = list
+        .0
+        .iter()
+        .find(|member| AddressScope::of(&member.peer) != AddressScope::Remote);
     if let (Some(remote), Some(local)) = (remote, local) {
         return invalid(format!(
-            "{}={} is a loopback or wildcard address, but {} is on another machine ({}). Use an address that the other members can reach",
+            "{}={} is a loopback or wildcard address, but {} is on another machine ({}). Use an \
+             address that the other members can reach",
             local.name, local.peer, remote.name, remote.peer
         ));
     }
@@ -194,13 +272,48 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
 /// Rejects security settings that are incomplete or mutually exclusive.
 fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
     let dependencies = [
-        ("security.tls_cert", &s.security_tls_cert, "security.tls_key", &s.security_tls_key),
-        ("security.tls_key", &s.security_tls_key, "security.tls_cert", &s.security_tls_cert),
-        ("security.client_ca", &s.security_client_ca, "security.tls_cert", &s.security_tls_cert),
-        ("security.peer_cert", &s.security_peer_cert, "security.peer_key", &s.security_peer_key),
-        ("security.peer_cert", &s.security_peer_cert, "security.peer_ca", &s.security_peer_ca),
-        ("security.peer_key", &s.security_peer_key, "security.peer_cert", &s.security_peer_cert),
-        ("security.peer_ca", &s.security_peer_ca, "security.peer_cert", &s.security_peer_cert),
+        (
+            "security.tls_cert",
+            &s.security_tls_cert,
+            "security.tls_key",
+            &s.security_tls_key,
+        ),
+        (
+            "security.tls_key",
+            &s.security_tls_key,
+            "security.tls_cert",
+            &s.security_tls_cert,
+        ),
+        (
+            "security.client_ca",
+            &s.security_client_ca,
+            "security.tls_cert",
+            &s.security_tls_cert,
+        ),
+        (
+            "security.peer_cert",
+            &s.security_peer_cert,
+            "security.peer_key",
+            &s.security_peer_key,
+        ),
+        (
+            "security.peer_cert",
+            &s.security_peer_cert,
+            "security.peer_ca",
+            &s.security_peer_ca,
+        ),
+        (
+            "security.peer_key",
+            &s.security_peer_key,
+            "security.peer_cert",
+            &s.security_peer_cert,
+        ),
+        (
+            "security.peer_ca",
+            &s.security_peer_ca,
+            "security.peer_cert",
+            &s.security_peer_cert,
+        ),
     ];
     for (key, value, other, required) in dependencies {
         if value.is_some() && required.is_none() {
@@ -217,13 +330,15 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
     if s.no_auth && has_client_auth {
         return Err(InvalidSetting::new(
             "no_auth",
-            "conflicts with security.tokens and security.client_ca. Remove either no_auth or those settings",
+            "conflicts with security.tokens and security.client_ca. Remove either no_auth or \
+             those settings",
         ));
     }
     // A browser presents a client certificate on behalf of any page, but does not attach a token.
     let is_open = !has_client_auth || s.security_client_ca.is_some();
     if is_open && s.http_cors_origins.iter().any(|origin| origin == "*") {
-        let reason = "* would let any web page act with its visitor's access. List the allowed origins, or authenticate clients with security.tokens only";
+        let reason = "* would let any web page act with its visitor's access. List the allowed origins, or \
+            authenticate clients with security.tokens only";
         return Err(InvalidSetting::new("http.cors_origins", reason));
     }
     Ok(())
@@ -241,12 +356,24 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
     let peer_auth_ok = s.insecure || (has_peer_auth && !s.security_peer_plain);
     let for_clients = [
-        (tls_ok, "security.tls_cert and tls_key for TLS (or insecure)"),
-        (client_auth_ok, "security.tokens for client authentication (or no_auth)"),
+        (
+            tls_ok,
+            "security.tls_cert and tls_key for TLS (or insecure)",
+        ),
+        (
+            client_auth_ok,
+            "security.tokens for client authentication (or no_auth)",
+        ),
     ];
     let for_peers = match has_peer_auth {
-        true => [(peer_auth_ok, "insecure, because security.peer_plain allows unauthenticated peers")],
-        false => [(peer_auth_ok, "security.peer_secret for peer authentication (or insecure)")],
+        true => [(
+            peer_auth_ok,
+            "insecure, because security.peer_plain allows unauthenticated peers",
+        )],
+        false => [(
+            peer_auth_ok,
+            "security.peer_secret for peer authentication (or insecure)",
+        )],
     };
     let admin = s.http_admin_listen.as_ref();
     let addresses = [
@@ -257,15 +384,20 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     for (key, listen, requirements) in addresses {
         let Some(listen) = listen else { continue };
         let resolved = listen.to_socket_addrs();
-        let mut resolved = resolved.map_err(|error| InvalidSetting::new(key, format!("{listen}: {error}")))?;
+        let mut resolved =
+            resolved.map_err(|error| InvalidSetting::new(key, format!("{listen}: {error}")))?;
         if resolved.all(|address| address.ip().is_loopback()) {
             continue;
         }
-        let missing: Vec<&str> =
-            requirements.iter().filter(|(is_met, _)| !is_met).map(|(_, setting)| *setting).collect();
+        let missing: Vec<&str> = requirements
+            .iter()
+            .filter(|(is_met, _)| !is_met)
+            .map(|(_, setting)| *setting)
+            .collect();
         if !missing.is_empty() {
             let reason = format!(
-                "{listen} is reachable from outside this machine; set {}. Run hearth security init to generate the required files",
+                "{listen} is reachable from outside this machine; set {}. Run hearth security \
+                 init to generate the required files",
                 missing.join(", and ")
             );
             return Err(InvalidSetting::new(key, reason));
@@ -278,24 +410,41 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
 pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting> {
     let mut warnings = Vec::new();
     let members = s.initial_members();
-    let others = members.iter().filter(|member| member.name != s.name).map(|member| &member.peer);
-    let is_on_several_machines = others.chain(&s.join).any(|peer| AddressScope::of(peer) == AddressScope::Remote);
-    let wildcards = members.iter().filter(|member| AddressScope::of(&member.peer) == AddressScope::Wildcard);
+    let others = members
+        .iter()
+        .filter(|member| member.name != s.name)
+        .map(|member| &member.peer);
+    let is_on_several_machines = others
+        .chain(&s.join)
+        .any(|peer| AddressScope::of(peer) == AddressScope::Remote);
+    let wildcards = members
+        .iter()
+        .filter(|member| AddressScope::of(&member.peer) == AddressScope::Wildcard);
     for Member { name, peer, .. } in wildcards {
-        let key = if s.initial_cluster.is_some() { "initial_cluster" } else { "peer_advertise" };
-        let reason =
-            format!("{name} is advertised at {peer}, a wildcard address that other nodes cannot connect to");
+        let key = if s.initial_cluster.is_some() {
+            "initial_cluster"
+        } else {
+            "peer_advertise"
+        };
+        let reason = format!(
+            "{name} is advertised at {peer}, a wildcard address that other nodes cannot connect to"
+        );
         warnings.push(InvalidSetting::new(key, reason));
     }
     if is_on_several_machines && AddressScope::of(&s.peer_listen) == AddressScope::Loopback {
         let reason = format!(
             "{} accepts only local connections, but {} lists members on other machines",
             s.peer_listen,
-            if s.join.is_empty() { "initial_cluster" } else { "join" }
+            if s.join.is_empty() {
+                "initial_cluster"
+            } else {
+                "join"
+            }
         );
         warnings.push(InvalidSetting::new("peer_listen", reason));
     }
-    let is_used_remotely = is_on_several_machines || AddressScope::of(&s.http_listen) != AddressScope::Loopback;
+    let is_used_remotely =
+        is_on_several_machines || AddressScope::of(&s.http_listen) != AddressScope::Loopback;
     let is_unreachable = match AddressScope::of(http_advertise) {
         AddressScope::Remote => false,
         AddressScope::Loopback => is_used_remotely,
@@ -303,18 +452,25 @@ pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting
     };
     if is_unreachable {
         let reason = format!(
-            "this node advertises {http_advertise}, a loopback or wildcard address that other machines cannot connect to"
+            "this node advertises {http_advertise}, a loopback or wildcard address that other \
+             machines cannot connect to"
         );
         warnings.push(InvalidSetting::new("http_advertise", reason));
     }
     if s.security_peer_plain {
-        let reason = "anyone who can reach the peer port can join the cluster and read or modify all data. Remove this setting as soon as all nodes have peer credentials";
+        let reason = "anyone who can reach the peer port can join the cluster and read or modify all data. \
+            Remove this setting as soon as all nodes have peer credentials";
         warnings.push(InvalidSetting::new("security.peer_plain", reason));
     }
     let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
-    if requires_client_auth(s) && !has_peer_auth && AddressScope::of(&s.peer_listen) != AddressScope::Loopback {
+    if requires_client_auth(s)
+        && !has_peer_auth
+        && AddressScope::of(&s.peer_listen) != AddressScope::Loopback
+    {
         let reason = format!(
-            "client authentication is enabled, but peer port {} is unauthenticated. Anyone who can reach it can join the cluster and read or modify all data. Set security.peer_secret on all nodes",
+            "client authentication is enabled, but peer port {} is unauthenticated. Anyone who \
+             can reach it can join the cluster and read or modify all data. Set \
+             security.peer_secret on all nodes",
             s.peer_listen
         );
         warnings.push(InvalidSetting::new("peer_listen", reason));
@@ -322,7 +478,8 @@ pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting
     // PID 1 indicates that the node runs in a container.
     if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback {
         let reason = format!(
-            "{} is not reachable from outside this container. To publish the port, add --http-listen 0.0.0.0:8080 --insecure --no-auth",
+            "{} is not reachable from outside this container. To publish the port, add \
+             --http-listen 0.0.0.0:8080 --insecure --no-auth",
             s.http_listen
         );
         warnings.push(InvalidSetting::new("http_listen", reason));
@@ -331,21 +488,28 @@ pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting
     warnings
 }
 
-/// Warns if the local program is missing or not executable. This is not an error, because it may be installed later.
+/// Warns if the local program is missing or not executable. This is not an error, because it may be
+/// installed later.
 fn program_warning(s: &Settings) -> Option<InvalidSetting> {
     use std::os::unix::fs::PermissionsExt;
 
     let program = s.compute_local_program_path.as_deref()?;
     let reason = match std::fs::metadata(program) {
-        Ok(metadata) if metadata.is_file() && metadata.permissions().mode() & 0o111 != 0 => return None,
+        Ok(metadata) if metadata.is_file() && metadata.permissions().mode() & 0o111 != 0 => {
+            return None;
+        }
         Ok(_) => "is not an executable file".to_owned(),
         Err(error) => error.to_string(),
     };
-    let reason = format!("{}: {reason}; /local_program returns 502 until the program is installed", program.display());
+    let reason = format!(
+        "{}: {reason}; /local_program returns 502 until the program is installed",
+        program.display()
+    );
     Some(InvalidSetting::new("compute.local_program.path", reason))
 }
 
-/// The scope of an address, judged from its text alone. Names are not resolved, because a machine's own name often resolves to loopback on that machine.
+/// The scope of an address, judged from its text alone. Names are not resolved, because a machine's
+/// own name often resolves to loopback on that machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AddressScope {
     Remote,

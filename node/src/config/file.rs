@@ -53,9 +53,14 @@ fn flatten(
             DeValue::Array(items) => items.iter().map(scalar).collect::<Result<_, _>>(),
             _ => scalar(value).map(|value| vec![value]),
         };
-        let values =
-            values.map_err(|reason| format!("line {line_of_name}: {}: {reason}", documented_name(&key)))?;
-        entries.push(Entry { key, values, line: line_of_name });
+        let values = values.map_err(|reason| {
+            format!("line {line_of_name}: {}: {reason}", documented_name(&key))
+        })?;
+        entries.push(Entry {
+            key,
+            values,
+            line: line_of_name,
+        });
     }
     Ok(())
 }
@@ -75,7 +80,10 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
             .map_err(|error| error.to_string()),
         DeValue::Float(number) => Ok(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Ok(flag.to_string()),
-        other => Err(format!("a value of type {} is not allowed here", other.type_str())),
+        other => Err(format!(
+            "a value of type {} is not allowed here",
+            other.type_str()
+        )),
     }
 }
 
@@ -83,10 +91,17 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
 pub(super) fn suggestion(key: &str, keys: &clap::Command) -> String {
     let closest = keys
         .get_arguments()
-        .map(|arg| (strsim::jaro_winkler(key, arg.get_id().as_str()), arg.get_id().as_str()))
+        .map(|arg| {
+            (
+                strsim::jaro_winkler(key, arg.get_id().as_str()),
+                arg.get_id().as_str(),
+            )
+        })
         .max_by(|(a, _), (b, _)| a.total_cmp(b));
     match closest {
-        Some((similarity, name)) if similarity > 0.8 => format!("; did you mean {}?", documented_name(name)),
+        Some((similarity, name)) if similarity > 0.8 => {
+            format!("; did you mean {}?", documented_name(name))
+        }
         _ => String::new(),
     }
 }

@@ -1,19 +1,35 @@
-//! `hearth_limit{key}`: exports the configured limits, so that alerts and dashboards need not know a node's configuration.
+//! `hearth_limit{key}`: exports the configured limits, so that alerts and dashboards need not know
+//! a node's configuration.
 
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 use crate::config::options::NodeOptions;
 
 /// Registers the limits in `options`, labelled with their setting names.
-pub(crate) fn register(options: &NodeOptions, registry: &Registry) -> Result<(), prometheus::Error> {
-    let limits = IntGaugeVec::new(Opts::new("hearth_limit", "Configured value of a limit, by configuration key."), &["key"])?;
+pub(crate) fn register(
+    options: &NodeOptions,
+    registry: &Registry,
+) -> Result<(), prometheus::Error> {
+    let limits = IntGaugeVec::new(
+        Opts::new(
+            "hearth_limit",
+            "Configured value of a limit, by configuration key.",
+        ),
+        &["key"],
+    )?;
     registry.register(Box::new(limits.clone()))?;
     let store = &options.store;
-    let backup_interval = options.backups.as_ref().map_or(0, |schedule| schedule.interval.as_secs());
+    let backup_interval = options
+        .backups
+        .as_ref()
+        .map_or(0, |schedule| schedule.interval.as_secs());
     for (key, limit) in [
         // In seconds; 0 without backups.
         ("backup.interval", backup_interval),
-        ("http.buffer_bytes_max", options.admission.buffer_bytes_max as u64),
+        (
+            "http.buffer_bytes_max",
+            options.admission.buffer_bytes_max as u64,
+        ),
         ("http.connections_max", options.connections_max as u64),
         ("http.waiting_max", options.admission.waiting_max as u64),
         ("idempotency.bytes_max", store.idempotency_bytes_max),
@@ -22,7 +38,9 @@ pub(crate) fn register(options: &NodeOptions, registry: &Registry) -> Result<(),
         ("storage.disk_free_min", store.disk_free_min),
         ("watch.streams_max", options.streams.streams_max as u64),
     ] {
-        limits.with_label_values(&[key]).set(i64::try_from(limit).unwrap_or(i64::MAX));
+        limits
+            .with_label_values(&[key])
+            .set(i64::try_from(limit).unwrap_or(i64::MAX));
     }
     Ok(())
 }

@@ -1,6 +1,12 @@
-//! Configuration. Flags override environment variables, which override the file, which overrides the defaults.
+//! Configuration. Flags override environment variables, which override the file, which overrides
+//! the defaults.
 //!
-//! Each field of `Settings` fully defines one key. For example, the flag `--raft-heartbeat-interval` is also the variable `HEARTH_RAFT_HEARTBEAT_INTERVAL`, and in the file either `heartbeat_interval` under `[raft]` or `raft_heartbeat_interval` at the top level. Variables and file entries are converted to flags and passed to the same parser, so each key has one name, one validation and one help text. Errors name the source of the value: the flag, the variable or the line in the file. Unknown keys are errors.
+//! Each field of `Settings` fully defines one key. For example, the flag
+//! `--raft-heartbeat-interval` is also the variable `HEARTH_RAFT_HEARTBEAT_INTERVAL`, and in the
+//! file either `heartbeat_interval` under `[raft]` or `raft_heartbeat_interval` at the top level.
+//! Variables and file entries are converted to flags and passed to the same parser, so each key has
+//! one name, one validation and one help text. Errors name the source of the value: the flag, the
+//! variable or the line in the file. Unknown keys are errors.
 //!
 //! [`load`] builds the [`NodeOptions`] in the same way for startup and for `--check-config`.
 
@@ -32,9 +38,15 @@ use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
 
 /// Run one node of a Hearth cluster: a replicated key-value store and compute endpoints over HTTP.
 ///
-/// Without arguments, runs a single-node cluster with its data in ./hearth-data and HTTP on 127.0.0.1:8080.
+/// Without arguments, runs a single-node cluster with its data in ./hearth-data and HTTP on
+/// 127.0.0.1:8080.
 #[derive(Debug, Parser)]
-#[command(name = "hearthd", version, max_term_width = 100, args_conflicts_with_subcommands = true)]
+#[command(
+    name = "hearthd",
+    version,
+    max_term_width = 100,
+    args_conflicts_with_subcommands = true
+)]
 struct Cli {
     /// Subcommand to run instead of a node
     #[command(subcommand)]
@@ -116,16 +128,28 @@ pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Task, ConfigErro
     parse_task(args.into_iter().collect(), |name| std::env::var_os(name))
 }
 
-fn parse_task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>) -> Result<Task, ConfigError> {
+fn parse_task(
+    args: Vec<OsString>,
+    variable: impl Fn(&OsStr) -> Option<OsString>,
+) -> Result<Task, ConfigError> {
     // Variables are read manually below, so that errors can name them.
-    let without_variables = |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
+    let without_variables =
+        |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
     let command = without_variables(Cli::command()).mut_subcommands(without_variables);
     let no_sources = Sources::default();
     let matches = match command.clone().try_get_matches_from(&args) {
         Ok(matches) => matches,
-        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+            ) =>
+        {
             // Use the original command, so that the help lists the variables.
-            let full = Cli::command().try_get_matches_from(&args).err().unwrap_or(error);
+            let full = Cli::command()
+                .try_get_matches_from(&args)
+                .err()
+                .unwrap_or(error);
             return Ok(Task::Print(full.render().to_string()));
         }
         Err(error) => return Err(ConfigError(format_clap_error(&error, &no_sources))),
@@ -136,23 +160,46 @@ fn parse_task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>
     // `words` is the number of leading arguments that name the command.
     let (flags, words) = match matches.subcommand() {
         Some((name, matches)) => {
-            let keys = Cli::command().find_subcommand(name).cloned().unwrap_or_default();
-            (collect_flags(&keys, matches, env_value, &[], &mut sources)?, 2)
+            let keys = Cli::command()
+                .find_subcommand(name)
+                .cloned()
+                .unwrap_or_default();
+            (
+                collect_flags(&keys, matches, env_value, &[], &mut sources)?,
+                2,
+            )
         }
         None => {
-            let cli =
-                Cli::from_arg_matches(&matches).map_err(|error| ConfigError(format_clap_error(&error, &no_sources)))?;
+            let cli = Cli::from_arg_matches(&matches)
+                .map_err(|error| ConfigError(format_clap_error(&error, &no_sources)))?;
             let entries = match (&cli.config, env_value(CONFIG.as_ref())) {
                 (Some(path), _) => read(path, &path.display().to_string())?,
-                (None, Some(path)) => read(path.as_ref(), &format!("{CONFIG}: {}", path.display()))?,
+                (None, Some(path)) => {
+                    read(path.as_ref(), &format!("{CONFIG}: {}", path.display()))?
+                }
                 (None, None) => Vec::new(),
             };
-            (collect_flags(&Settings::keys(), &matches, env_value, &entries, &mut sources)?, 1)
+            (
+                collect_flags(
+                    &Settings::keys(),
+                    &matches,
+                    env_value,
+                    &entries,
+                    &mut sources,
+                )?,
+                1,
+            )
         }
     };
     let (before, rest) = args.split_at(args.len().min(words));
     let all_args = [before, &flags[..], rest].concat();
-    let Cli { command, mut settings, print_config, check_config, .. } = command
+    let Cli {
+        command,
+        mut settings,
+        print_config,
+        check_config,
+        ..
+    } = command
         .try_get_matches_from(all_args)
         .and_then(|matches| Cli::from_arg_matches(&matches))
         .map_err(|error| ConfigError(format_clap_error(&error, &sources)))?;
@@ -169,8 +216,13 @@ fn parse_task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>
         settings.name = settings.default_name();
     }
     fit_defaults_to_descriptor_limit(&mut settings, &sources);
-    let options = NodeOptions::new(&settings, |key| sources.name_of(key))
-        .map_err(|invalid| ConfigError(format!("{}: {}", sources.name_of(invalid.key), invalid.reason)))?;
+    let options = NodeOptions::new(&settings, |key| sources.name_of(key)).map_err(|invalid| {
+        ConfigError(format!(
+            "{}: {}",
+            sources.name_of(invalid.key),
+            invalid.reason
+        ))
+    })?;
     Ok(if print_config {
         Task::Print(print::to_toml(&settings, Secrets::Include))
     } else if check_config {
@@ -180,8 +232,8 @@ fn parse_task(args: Vec<OsString>, variable: impl Fn(&OsStr) -> Option<OsString>
     })
 }
 
-/// Lowers the defaults that need more file descriptors than are available. Explicit values are kept, so that
-/// the node can warn about them at startup.
+/// Lowers the defaults that need more file descriptors than are available. Explicit values are
+/// kept, so that the node can warn about them at startup.
 fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) {
     let available = descriptors::available(
         settings.http_admin_listen.as_deref(),
@@ -198,7 +250,8 @@ fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) 
     }
 }
 
-/// Converts to flags the `keys` that are set in the environment or in the file's `entries` but not on the command line. Records the source of each key.
+/// Converts to flags the `keys` that are set in the environment or in the file's `entries` but not
+/// on the command line. Records the source of each key.
 fn collect_flags(
     keys: &clap::Command,
     matches: &ArgMatches,
@@ -216,8 +269,8 @@ fn collect_flags(
         let in_variable = key.get_env().and_then(|name| Some((name, variable(name)?)));
         let values = if let Some((name, value)) = in_variable {
             let name = name.to_string_lossy().into_owned();
-            let values =
-                parse_env_value(key, value).map_err(|reason| ConfigError(format!("{name}: {reason}")))?;
+            let values = parse_env_value(key, value)
+                .map_err(|reason| ConfigError(format!("{name}: {reason}")))?;
             sources.insert(id, Source::Variable(name));
             values
         } else if let Some((file, entry)) = entries.iter().find(|(_, entry)| entry.key == id) {
@@ -227,12 +280,16 @@ fn collect_flags(
             continue;
         };
         let converted = as_flags(key, values);
-        flags.extend(converted.map_err(|reason| ConfigError(format!("{}: {reason}", sources.name_of(id))))?);
+        flags.extend(
+            converted
+                .map_err(|reason| ConfigError(format!("{}: {reason}", sources.name_of(id))))?,
+        );
     }
     Ok(flags)
 }
 
-/// Returns the entries of the file, each paired with the file's name. `label` identifies the file in read errors.
+/// Returns the entries of the file, each paired with the file's name. `label` identifies the file
+/// in read errors.
 fn read(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, ConfigError> {
     let file = path.display();
     let keys = Settings::keys();
@@ -241,7 +298,9 @@ fn read(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, ConfigError> {
         let Entry { key, line, .. } = &entry;
         if !keys.get_arguments().any(|arg| arg.get_id() == key.as_str()) {
             let (unknown, suggestion) = (documented_name(key), file::suggestion(key, &keys));
-            return Err(ConfigError(format!("{file}: line {line}: unknown key {unknown}{suggestion}")));
+            return Err(ConfigError(format!(
+                "{file}: line {line}: unknown key {unknown}{suggestion}"
+            )));
         }
         if let Some((_, first)) = entries.iter().find(|(_, other)| other.key == *key) {
             return Err(ConfigError(format!(
@@ -255,14 +314,18 @@ fn read(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, ConfigError> {
     Ok(entries)
 }
 
-/// Parses an environment variable into one value, or several for a list. Switches accept the usual spellings of true and false.
+/// Parses an environment variable into one value, or several for a list. Switches accept the usual
+/// spellings of true and false.
 fn parse_env_value(key: &Arg, value: OsString) -> Result<Vec<OsString>, String> {
-    let Some(text) = value.to_str() else { return Ok(vec![value]) };
+    let Some(text) = value.to_str() else {
+        return Ok(vec![value]);
+    };
     match key.get_action() {
         ArgAction::SetTrue => Ok(vec![values::parse_bool(text)?.to_string().into()]),
-        ArgAction::Append if text.trim_start().starts_with('[') => {
-            Ok(file::parse_list(text)?.into_iter().map(OsString::from).collect())
-        }
+        ArgAction::Append if text.trim_start().starts_with('[') => Ok(file::parse_list(text)?
+            .into_iter()
+            .map(OsString::from)
+            .collect()),
         // Do not trim program arguments, where whitespace may be significant.
         ArgAction::Append if key.get_id() == "compute_local_program_args" => {
             Ok(text.split(',').map(OsString::from).collect())
@@ -292,7 +355,12 @@ fn as_flags(key: &Arg, values: Vec<OsString>) -> Result<Vec<OsString>, String> {
 
 /// Formats a parser error as one line.
 fn format_clap_error(error: &clap::Error, sources: &Sources) -> String {
-    let context = |kind| error.get(kind).map(ToString::to_string).filter(|text| !text.is_empty());
+    let context = |kind| {
+        error
+            .get(kind)
+            .map(ToString::to_string)
+            .filter(|text| !text.is_empty())
+    };
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
     let name = sources.name_of_flag(argument.split(' ').next().unwrap_or_default());
     match (error.kind(), context(ContextKind::InvalidValue)) {
@@ -309,7 +377,8 @@ fn format_clap_error(error: &clap::Error, sources: &Sources) -> String {
         (ErrorKind::InvalidSubcommand, _) => {
             let command = context(ContextKind::InvalidSubcommand).unwrap_or_default();
             format!(
-                "unexpected argument {command}: expected a flag or one of the subcommands dev, bootstrap, restore and recover"
+                "unexpected argument {command}: expected a flag or one of the subcommands dev, \
+                 bootstrap, restore and recover"
             )
         }
         (ErrorKind::ArgumentConflict, _) => match context(ContextKind::PriorArg) {

@@ -25,18 +25,22 @@ use crate::config::values::Bootstrap;
 use crate::limits::{AdmissionLimits, RequestLimits, StreamLimits};
 use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 
-/// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6 runs per second, or 0.2% of a core.
+/// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6
+/// runs per second, or 0.2% of a core.
 const BUNDLED_PROGRAM_POOL: usize = 16;
 
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Time that a sole initial member listens for an existing cluster before it bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
+/// Time that a sole initial member listens for an existing cluster before it bootstraps. A leader
+/// contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
 const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
-/// The listen time for a node without `initial_cluster`, which runs on loopback and is usually a trial.
+/// The listen time for a node without `initial_cluster`, which runs on loopback and is usually a
+/// trial.
 const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
 
-/// The options a node is started with. They are fully validated, except for the state of the disk and the availability of ports.
+/// The options a node is started with. They are fully validated, except for the state of the disk
+/// and the availability of ports.
 #[derive(Debug)]
 pub struct NodeOptions {
     pub(crate) name: String,
@@ -77,25 +81,48 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    /// Returns warnings about settings that are valid but probably unintended. Each is one line and names the source of the setting.
+    /// Returns warnings about settings that are valid but probably unintended. Each is one line and
+    /// names the source of the setting.
     pub fn warnings(&self) -> impl Iterator<Item = &str> {
         self.warnings.iter().map(String::as_str)
     }
 
-    /// Returns the maximum duration of a graceful shutdown, measured from the signal. It covers the delay for load balancers, leadership transfer, draining requests, closing the store, and flushing traces and logs. A supervisor must wait longer than this before killing the process.
+    /// Returns the maximum duration of a graceful shutdown, measured from the signal. It covers the
+    /// delay for load balancers, leadership transfer, draining requests, closing the store, and
+    /// flushing traces and logs. A supervisor must wait longer than this before killing the
+    /// process.
     pub fn shutdown_duration_max(&self) -> Duration {
-        let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::CLOSE_WAIT_MAX);
-        let parts =
-            [self.stop_delay, TRANSFER_TIMEOUT, self.stop_timeout, self.stop_timeout, logs::FLUSH_WAIT_MAX];
-        parts.into_iter().chain([traces]).fold(Duration::ZERO, Duration::saturating_add)
+        let traces = self
+            .traces
+            .as_ref()
+            .map_or(Duration::ZERO, |_| traces::CLOSE_WAIT_MAX);
+        let parts = [
+            self.stop_delay,
+            TRANSFER_TIMEOUT,
+            self.stop_timeout,
+            self.stop_timeout,
+            logs::FLUSH_WAIT_MAX,
+        ];
+        parts
+            .into_iter()
+            .chain([traces])
+            .fold(Duration::ZERO, Duration::saturating_add)
     }
 
-    /// Validates `s` and groups it by component. `name_of` returns a key's name as the user specified it.
-    pub(super) fn new(s: &Settings, name_of: impl Fn(&str) -> String) -> Result<Self, InvalidSetting> {
+    /// Validates `s` and groups it by component. `name_of` returns a key's name as the user
+    /// specified it.
+    pub(super) fn new(
+        s: &Settings,
+        name_of: impl Fn(&str) -> String,
+    ) -> Result<Self, InvalidSetting> {
         checks::check(s)?;
-        let http_advertise = s.http_advertise.clone().or_else(|| derive_http_advertise(s));
+        let http_advertise = s
+            .http_advertise
+            .clone()
+            .or_else(|| derive_http_advertise(s));
         let warnings = checks::warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
-        let format_warning = |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
+        let format_warning =
+            |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
         Ok(Self {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
@@ -135,24 +162,33 @@ impl NodeOptions {
     }
 }
 
-/// Derives the advertised HTTP address for a wildcard listener from the host of the advertised peer address.
+/// Derives the advertised HTTP address for a wildcard listener from the host of the advertised peer
+/// address.
 fn derive_http_advertise(s: &Settings) -> Option<String> {
     let peer = s.advertised_peer_address();
     let (host, _) = peer.rsplit_once(':')?;
     let (_, port) = s.http_listen.rsplit_once(':')?;
-    let is_useful = AddressScope::of(&s.http_listen) == AddressScope::Wildcard && AddressScope::of(&peer) == AddressScope::Remote;
+    let is_useful = AddressScope::of(&s.http_listen) == AddressScope::Wildcard
+        && AddressScope::of(&peer) == AddressScope::Remote;
     (is_useful && port != "0").then(|| format!("{host}:{port}"))
 }
 
 /// Returns this node's listen and advertised HTTP hosts, plus those in `http.hosts`.
 fn allowed_hosts(s: &Settings) -> Vec<String> {
     let addresses = [Some(&s.http_listen), s.http_advertise.as_ref()];
-    let host_ports = addresses.into_iter().flatten().filter_map(|address| address.rsplit_once(':'));
-    host_ports.map(|(host, _)| host.to_owned()).chain(s.http_hosts.iter().cloned()).collect()
+    let host_ports = addresses
+        .into_iter()
+        .flatten()
+        .filter_map(|address| address.rsplit_once(':'));
+    host_ports
+        .map(|(host, _)| host.to_owned())
+        .chain(s.http_hosts.iter().cloned())
+        .collect()
 }
 
 fn bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSetting> {
-    usize::try_from(size.as_u64()).map_err(|_| InvalidSetting::new(key, "exceeds the address space of this machine"))
+    usize::try_from(size.as_u64())
+        .map_err(|_| InvalidSetting::new(key, "exceeds the address space of this machine"))
 }
 
 fn requests(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
@@ -179,9 +215,13 @@ fn admission(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
     })
 }
 
-/// Returns host names, of which the HTTPS certificate must cover at least one. Empty if the node does not know its address.
+/// Returns host names, of which the HTTPS certificate must cover at least one. Empty if the node
+/// does not know its address.
 fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
-    let host = http_address.rsplit_once(':').map_or(http_address, |(host, _)| host).trim_matches(['[', ']']);
+    let host = http_address
+        .rsplit_once(':')
+        .map_or(http_address, |(host, _)| host)
+        .trim_matches(['[', ']']);
     let mut hosts = match AddressScope::of(http_address) {
         AddressScope::Wildcard => return Vec::new(),
         AddressScope::Remote => vec![host.to_owned()],
@@ -196,7 +236,10 @@ fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
 fn security(s: &Settings, http_address: &str) -> SecurityFiles {
     let (hosts, node_name) = (certificate_hosts(s, http_address), s.name.clone());
     let https = s.security_tls_cert.clone().zip(s.security_tls_key.clone());
-    let certificate = s.security_peer_cert.clone().zip(s.security_peer_key.clone());
+    let certificate = s
+        .security_peer_cert
+        .clone()
+        .zip(s.security_peer_key.clone());
     let certificate = certificate.zip(s.security_peer_ca.clone());
     let secret = s.security_peer_secret.clone().map(PeerFiles::Secret);
     SecurityFiles {
@@ -219,10 +262,15 @@ fn security(s: &Settings, http_address: &str) -> SecurityFiles {
 
 /// Returns the backup schedule, if one is configured.
 fn backups(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
-    let Some(interval) = s.backup_interval else { return Ok(None) };
+    let Some(interval) = s.backup_interval else {
+        return Ok(None);
+    };
     let invalid = |key, reason: &str| Err(InvalidSetting::new(key, reason));
     let Some(directory) = s.backup_directory.clone() else {
-        return invalid("backup.directory", "is required when backup.interval is set");
+        return invalid(
+            "backup.directory",
+            "is required when backup.interval is set",
+        );
     };
     if interval < BACKUP_INTERVAL_MIN {
         return invalid("backup.interval", "must be at least 1s");
@@ -231,7 +279,12 @@ fn backups(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
         return invalid("backup.keep", "must be at least 1");
     }
     let disk_free_min = s.storage_disk_free_min.as_u64();
-    Ok(Some(BackupSchedule { interval, directory, keep: s.backup_keep, disk_free_min }))
+    Ok(Some(BackupSchedule {
+        interval,
+        directory,
+        keep: s.backup_keep,
+        disk_free_min,
+    }))
 }
 
 fn log(s: &Settings) -> Result<LogConfig, InvalidSetting> {
@@ -254,12 +307,22 @@ fn log(s: &Settings) -> Result<LogConfig, InvalidSetting> {
 fn traces(s: &Settings) -> Option<TraceOptions> {
     let endpoint = s.trace_endpoint.clone()?;
     let (percent, node) = (s.trace_percent, s.name.clone());
-    Some(TraceOptions { endpoint, percent, node, version: env!("CARGO_PKG_VERSION") })
+    Some(TraceOptions {
+        endpoint,
+        percent,
+        node,
+        version: env!("CARGO_PKG_VERSION"),
+    })
 }
 
 /// Expands a bare level into filter directives. Any other value is returned unchanged.
 ///
-/// A bare level applies to Hearth's own crates, and libraries log only problems. openraft's warnings are suppressed because it warns on every retry, whereas hearth_raft logs once when a peer is lost and once when it returns. `raft_inner` and `stream_append` only log that Raft has stopped, which the caller receives as an error and hearth_raft logs once. Peer requests during shutdown trigger this harmlessly. `management` only logs that leadership has changed, which the caller of a membership change also receives as an error.
+/// A bare level applies to Hearth's own crates, and libraries log only problems. openraft's
+/// warnings are suppressed because it warns on every retry, whereas hearth_raft logs once when a
+/// peer is lost and once when it returns. `raft_inner` and `stream_append` only log that Raft has
+/// stopped, which the caller receives as an error and hearth_raft logs once. Peer requests during
+/// shutdown trigger this harmlessly. `management` only logs that leadership has changed, which the
+/// caller of a membership change also receives as an error.
 fn log_directives(level: &str) -> String {
     match level.parse::<tracing::Level>() {
         Ok(_) => {
@@ -287,15 +350,24 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
     let (program, args) = match &s.compute_local_program_path {
         Some(program) => (program.clone(), s.compute_local_program_args.clone()),
         None => very_important_value::command(&s.compute_local_program_args).map_err(|error| {
-            let reason = format!("cannot locate the bundled program next to this executable: {error}");
+            let reason =
+                format!("cannot locate the bundled program next to this executable: {error}");
             InvalidSetting::new("compute.local_program.path", reason)
         })?,
     };
     let is_bundled = s.compute_local_program_path.is_none();
     let pool_default = if is_bundled { BUNDLED_PROGRAM_POOL } else { 0 };
     // The default must not make another setting invalid.
-    let pool_default = if s.compute_local_program_running_max < 4 { 0 } else { pool_default };
-    let env = s.compute_local_program_env.iter().map(|v| (v.name.clone(), v.value.clone())).collect();
+    let pool_default = if s.compute_local_program_running_max < 4 {
+        0
+    } else {
+        pool_default
+    };
+    let env = s
+        .compute_local_program_env
+        .iter()
+        .map(|v| (v.name.clone(), v.value.clone()))
+        .collect();
     let config = LocalProgramConfig {
         program,
         args,
@@ -317,7 +389,9 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
             cpu_percent: s.compute_pool_cpu_percent,
         },
     };
-    config.check().map_err(|error| InvalidSetting::new(error.key, error.reason))?;
+    config
+        .check()
+        .map_err(|error| InvalidSetting::new(error.key, error.reason))?;
     Ok(config)
 }
 
@@ -325,15 +399,25 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
 fn lock_file(s: &Settings) -> Option<PathBuf> {
     let argument = s.compute_local_program_args.first().map(OsString::from);
     let variables = || s.compute_local_program_env.iter().rev();
-    let variable = || variables().find(|v| v.name == LOCK_VARIABLE).map(|v| OsString::from(&v.value));
+    let variable = || {
+        variables()
+            .find(|v| v.name == LOCK_VARIABLE)
+            .map(|v| OsString::from(&v.value))
+    };
     let lock = very_important_value::lock_file(argument, variable);
-    s.compute_local_program_path.is_none().then(|| s.compute_local_program_working_dir.join(lock))
+    s.compute_local_program_path
+        .is_none()
+        .then(|| s.compute_local_program_working_dir.join(lock))
 }
 
-/// Returns the members that an empty node bootstraps a cluster with. The list is empty if none are configured and other machines can reach this node, because it may be an existing member whose disk is lost or not mounted.
+/// Returns the members that an empty node bootstraps a cluster with. The list is empty if none are
+/// configured and other machines can reach this node, because it may be an existing member whose
+/// disk is lost or not mounted.
 fn bootstrap_members(s: &Settings) -> Vec<Member> {
     match &s.initial_cluster {
-        None if AddressScope::of(&s.advertised_peer_address()) != AddressScope::Loopback => Vec::new(),
+        None if AddressScope::of(&s.advertised_peer_address()) != AddressScope::Loopback => {
+            Vec::new()
+        }
         _ => s.initial_members(),
     }
 }

@@ -35,7 +35,9 @@ pub(super) fn to_toml(settings: &Settings, secrets: Secrets) -> String {
             Some(Value::Array(values)) if id == "join" && values.is_empty() => {
                 writeln!(out, "# {help}\n# {key} =")
             }
-            Some(Value::Array(values)) if secrets == Secrets::Redact && SECRET_KEYS.contains(&id) => {
+            Some(Value::Array(values))
+                if secrets == Secrets::Redact && SECRET_KEYS.contains(&id) =>
+            {
                 let hidden = Value::Array(vec!["hidden".into(); values.len()]);
                 writeln!(out, "# {help}\n{key} = {hidden}")
             }

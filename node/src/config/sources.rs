@@ -29,18 +29,23 @@ impl Sources {
         self.0.contains_key(id)
     }
 
-    /// Returns a key's name as the user specified it: `--http-listen`, `HEARTH_HTTP_LISTEN` or `hearth.toml: line 3: http.listen`. For a key that was not set, returns its documented name. `key` may be a documented name or a field name.
+    /// Returns a key's name as the user specified it: `--http-listen`, `HEARTH_HTTP_LISTEN` or
+    /// `hearth.toml: line 3: http.listen`. For a key that was not set, returns its documented name.
+    /// `key` may be a documented name or a field name.
     pub(super) fn name_of(&self, key: &str) -> String {
         let id = key.replace('.', "_");
         match self.0.get(&id) {
             Some(Source::Flag) => format!("--{}", id.replace('_', "-")),
             Some(Source::Variable(name)) => name.clone(),
-            Some(Source::Line(file, line)) => format!("{file}: line {line}: {}", documented_name(&id)),
+            Some(Source::Line(file, line)) => {
+                format!("{file}: line {line}: {}", documented_name(&id))
+            }
             None => documented_name(&id),
         }
     }
 
-    /// Returns the original source of a flag, because variables and file entries reach the parser as flags.
+    /// Returns the original source of a flag, because variables and file entries reach the parser
+    /// as flags.
     pub(super) fn name_of_flag(&self, flag: &str) -> String {
         let id = flag.trim_start_matches('-').replace('-', "_");
         match self.0.get(&id) {
@@ -50,18 +55,23 @@ impl Sources {
     }
 }
 
-/// Returns a field's documented name, such as `raft.heartbeat_interval` for `raft_heartbeat_interval`.
+/// Returns a field's documented name, such as `raft.heartbeat_interval` for
+/// `raft_heartbeat_interval`.
 pub(super) fn documented_name(id: &str) -> String {
     // These are top-level keys, like their `peer_` counterparts.
     if ["http_listen", "http_advertise"].contains(&id) {
         return id.to_owned();
     }
-    for (field, part) in
-        [("compute_local_program_", "compute.local_program"), ("compute_cpu_", "compute.cpu")]
-    {
+    for (field, part) in [
+        ("compute_local_program_", "compute.local_program"),
+        ("compute_cpu_", "compute.cpu"),
+    ] {
         if let Some(key) = id.strip_prefix(field) {
             return format!("{part}.{key}");
         }
     }
-    section(id).map_or_else(|| id.to_owned(), |(index, key)| format!("{}.{key}", SECTIONS[index]))
+    section(id).map_or_else(
+        || id.to_owned(),
+        |(index, key)| format!("{}.{key}", SECTIONS[index]),
+    )
 }

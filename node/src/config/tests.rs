@@ -5,9 +5,16 @@ use super::*;
 
 /// Parses `hearthd ARGS` with the given environment variables.
 fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Task, ConfigError> {
-    let args = std::iter::once("hearthd").chain(args.iter().copied()).map(OsString::from).collect();
-    let value =
-        |name: &OsStr| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+    let args = std::iter::once("hearthd")
+        .chain(args.iter().copied())
+        .map(OsString::from)
+        .collect();
+    let value = |name: &OsStr| {
+        variables
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.into())
+    };
     parse_task(args, value)
 }
 
@@ -34,10 +41,20 @@ fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
 #[test]
 fn flags_override_environment_overrides_file() {
     let file = file(
-        "name = 'file'\nrequest_timeout = '2s'\nlog.level = 'debug'\n[raft]\nlog_keep_entries = 0x5\n[compute.local_program]\nargs = ['-x', 'y']\n",
+        "name = 'file'\n\
+         request_timeout = '2s'\n\
+         log.level = 'debug'\n\
+         [raft]\n\
+         log_keep_entries = 0x5\n\
+         [compute.local_program]\n\
+         args = ['-x', 'y']\n",
     );
     let path = file.path().to_str().unwrap();
-    let variables = [("HEARTH_CONFIG", path), ("HEARTH_NAME", "variable"), ("HEARTH_LOG_LEVEL", "warn")];
+    let variables = [
+        ("HEARTH_CONFIG", path),
+        ("HEARTH_NAME", "variable"),
+        ("HEARTH_LOG_LEVEL", "warn"),
+    ];
     let text = print_config(&variables, &["--name", "flag"]);
     for line in [
         "name = \"flag\"",
@@ -48,7 +65,10 @@ fn flags_override_environment_overrides_file() {
         "listen = \"127.0.0.1:8080\"",
         "data_bytes_max = \"4GiB\"",
     ] {
-        assert!(text.contains(&format!("\n{line}\n")), "{line} is not in\n{text}");
+        assert!(
+            text.contains(&format!("\n{line}\n")),
+            "{line} is not in\n{text}"
+        );
     }
 }
 
@@ -58,12 +78,23 @@ fn name_defaults_to_stored_name_or_hostname() {
     let data_dir = dir.path().to_str().unwrap();
     let name_for = |args: &[&str]| {
         let text = print_config(&[("HEARTH_DATA_DIR", data_dir)], args);
-        text.lines().find_map(|line| line.strip_prefix("name = ")).unwrap().to_owned()
+        text.lines()
+            .find_map(|line| line.strip_prefix("name = "))
+            .unwrap()
+            .to_owned()
     };
     assert_eq!(name_for(&[]), "\"n1\"");
-    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hostname = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
     assert_eq!(
-        name_for(&["--join", "10.0.0.1:7080", "--peer-advertise", "10.0.0.2:7080"]),
+        name_for(&[
+            "--join",
+            "10.0.0.1:7080",
+            "--peer-advertise",
+            "10.0.0.2:7080"
+        ]),
         format!("{hostname:?}")
     );
 
@@ -75,11 +106,19 @@ fn name_defaults_to_stored_name_or_hostname() {
 
 #[test]
 fn parses_switches_and_lists_from_environment() {
-    for (value, expected) in
-        [("1", true), ("yes", true), ("On", true), ("TRUE", true), ("0", false), ("", false)]
-    {
+    for (value, expected) in [
+        ("1", true),
+        ("yes", true),
+        ("On", true),
+        ("TRUE", true),
+        ("0", false),
+        ("", false),
+    ] {
         let text = print_config(&[("HEARTH_INSECURE", value)], &[]);
-        assert!(text.contains(&format!("\ninsecure = {expected}\n")), "{value}");
+        assert!(
+            text.contains(&format!("\ninsecure = {expected}\n")),
+            "{value}"
+        );
     }
     for (value, expected) in [
         ("-c,exit 3", r#"["-c", "exit 3"]"#),
@@ -87,48 +126,114 @@ fn parses_switches_and_lists_from_environment() {
         ("-v", r#"["-v"]"#),
     ] {
         let text = print_config(&[("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", value)], &[]);
-        assert!(text.contains(&format!("\nlocal_program_args = {expected}\n")), "{value}: {text}");
+        assert!(
+            text.contains(&format!("\nlocal_program_args = {expected}\n")),
+            "{value}: {text}"
+        );
     }
     for (name, value, expected) in [
-        ("HEARTH_HTTP_PROXIES", "10.0.0.0/8, ::1", r#"proxies = ["10.0.0.0/8", "::1/128"]"#),
-        ("HEARTH_COMPUTE_LOCAL_PROGRAM_ENV", "A=1, B=2", r#"local_program_env = ["A=1", "B=2"]"#),
-        ("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", "a, b", r#"local_program_args = ["a", " b"]"#),
+        (
+            "HEARTH_HTTP_PROXIES",
+            "10.0.0.0/8, ::1",
+            r#"proxies = ["10.0.0.0/8", "::1/128"]"#,
+        ),
+        (
+            "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV",
+            "A=1, B=2",
+            r#"local_program_env = ["A=1", "B=2"]"#,
+        ),
+        (
+            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS",
+            "a, b",
+            r#"local_program_args = ["a", " b"]"#,
+        ),
     ] {
         let text = print_config(&[(name, value)], &[]);
-        assert!(text.contains(&format!("\n{expected}\n")), "{name}={value}: {text}");
+        assert!(
+            text.contains(&format!("\n{expected}\n")),
+            "{name}={value}: {text}"
+        );
     }
     // A flag's value is one argument, even if it contains commas.
     let text = print_config(&[], &["--compute-local-program-args=a,b"]);
-    assert!(text.contains("\nlocal_program_args = [\"a,b\"]\n"), "{text}");
+    assert!(
+        text.contains("\nlocal_program_args = [\"a,b\"]\n"),
+        "{text}"
+    );
 }
 
 #[test]
 fn errors_name_the_flag() {
     let cases: [(&[&str], &str); 59] = [
-        (&["--idempotency-window", "9s"], "--idempotency-window: 9s is less than twice request_timeout (10s)"),
-        (&["--backup-interval", "1h"], "backup.directory: is required when backup.interval is set"),
-        (&["--compute-pool-cpu-percent", "0"], "invalid value \"0\" for --compute-pool-cpu-percent: "),
-        (&["--compute-cpu-pool", "1000001"], "must be a number from 0 to 1000000"),
-        (&["--trace-percent", "101"], "must be a number from 0 to 100"),
-        (&["--trace-endpoint", "https://h"], "must begin with http://"),
-        (&["--compute-cpu-pool-age", "1ms"], "--compute-cpu-pool-age: must be at least 10ms, got 1ms"),
-        (&["--nmae", "x"], "unexpected argument --nmae; did you mean --name?"),
+        (
+            &["--idempotency-window", "9s"],
+            "--idempotency-window: 9s is less than twice request_timeout (10s)",
+        ),
+        (
+            &["--backup-interval", "1h"],
+            "backup.directory: is required when backup.interval is set",
+        ),
+        (
+            &["--compute-pool-cpu-percent", "0"],
+            "invalid value \"0\" for --compute-pool-cpu-percent: ",
+        ),
+        (
+            &["--compute-cpu-pool", "1000001"],
+            "must be a number from 0 to 1000000",
+        ),
+        (
+            &["--trace-percent", "101"],
+            "must be a number from 0 to 100",
+        ),
+        (
+            &["--trace-endpoint", "https://h"],
+            "must begin with http://",
+        ),
+        (
+            &["--compute-cpu-pool-age", "1ms"],
+            "--compute-cpu-pool-age: must be at least 10ms, got 1ms",
+        ),
+        (
+            &["--nmae", "x"],
+            "unexpected argument --nmae; did you mean --name?",
+        ),
         (&["--name"], "--name requires a value"),
-        (&["--name", "a", "--name", "b"], "--name is given more than once"),
+        (
+            &["--name", "a", "--name", "b"],
+            "--name is given more than once",
+        ),
         (&["--insecure=1"], "--insecure takes no value, got \"1\""),
         (&["start"], "unexpected argument start"),
         (&["--name", "a b"], "invalid value \"a b\" for --name: "),
         (&["--request-timeout", "5"], "for --request-timeout: "),
-        (&["--request-timeout", "1ms"], "--request-timeout: must be at least 10ms, got 1ms"),
-        (&["--storage-data-bytes-max", "much"], "for --storage-data-bytes-max: "),
-        (&["--log-level", "warning"], "for --log-level: \"warning\" is not a level"),
+        (
+            &["--request-timeout", "1ms"],
+            "--request-timeout: must be at least 10ms, got 1ms",
+        ),
+        (
+            &["--storage-data-bytes-max", "much"],
+            "for --storage-data-bytes-max: ",
+        ),
+        (
+            &["--log-level", "warning"],
+            "for --log-level: \"warning\" is not a level",
+        ),
         (
             &["--compute-local-program-path", "bin/x"],
             "--compute-local-program-path: bin/x is not an absolute path",
         ),
-        (&["--compute-local-program-running-max", "0"], "--compute-local-program-running-max: must be greater than zero"),
-        (&["--http-listen", "::1:80"], "enclose an IPv6 address in brackets"),
-        (&["--http-listen", "0.0.0.0:8080"], "--http-listen: 0.0.0.0:8080 is reachable from outside"),
+        (
+            &["--compute-local-program-running-max", "0"],
+            "--compute-local-program-running-max: must be greater than zero",
+        ),
+        (
+            &["--http-listen", "::1:80"],
+            "enclose an IPv6 address in brackets",
+        ),
+        (
+            &["--http-listen", "0.0.0.0:8080"],
+            "--http-listen: 0.0.0.0:8080 is reachable from outside",
+        ),
         (
             &["--http-listen", "0.0.0.0:8080", "--insecure"],
             "set security.tokens for client authentication (or no_auth)",
@@ -141,18 +246,36 @@ fn errors_name_the_flag() {
             &["--peer-listen", "[::]:1", "--no-auth"],
             "set security.peer_secret for peer authentication (or insecure)",
         ),
-        (&["--http-admin-listen", "0.0.0.0:1"], "--http-admin-listen: 0.0.0.0:1 is reachable from outside"),
         (
-            &["--peer-listen", "[::]:1", "--security-peer-secret", "s", "--security-peer-plain"],
+            &["--http-admin-listen", "0.0.0.0:1"],
+            "--http-admin-listen: 0.0.0.0:1 is reachable from outside",
+        ),
+        (
+            &[
+                "--peer-listen",
+                "[::]:1",
+                "--security-peer-secret",
+                "s",
+                "--security-peer-plain",
+            ],
             "set insecure, because security.peer_plain allows unauthenticated peers",
         ),
-        (&["--security-tls-cert", "c"], "--security-tls-cert: requires security.tls_key"),
-        (&["--security-client-ca", "c"], "--security-client-ca: requires security.tls_cert"),
+        (
+            &["--security-tls-cert", "c"],
+            "--security-tls-cert: requires security.tls_key",
+        ),
+        (
+            &["--security-client-ca", "c"],
+            "--security-client-ca: requires security.tls_cert",
+        ),
         (
             &["--security-peer-cert", "c", "--security-peer-key", "k"],
             "--security-peer-cert: requires security.peer_ca",
         ),
-        (&["--security-tokens", "t", "--no-auth"], "--no-auth: conflicts with security.tokens"),
+        (
+            &["--security-tokens", "t", "--no-auth"],
+            "--no-auth: conflicts with security.tokens",
+        ),
         (
             &["--http-cors-origins", "*"],
             "--http-cors-origins: * would let any web page act with its visitor's access",
@@ -161,46 +284,125 @@ fn errors_name_the_flag() {
             &["--http-listen", "127.0.0.1:7080"],
             "peer_listen: 127.0.0.1:7080 conflicts with http_listen (127.0.0.1:7080)",
         ),
-        (&["--peer-listen", "127.0.0.1:8080"], "--peer-listen: 127.0.0.1:8080 conflicts with http_listen"),
         (
-            &["--http-listen", "[::]:1", "--peer-listen", "127.0.0.1:1", "--insecure", "--no-auth"],
+            &["--peer-listen", "127.0.0.1:8080"],
+            "--peer-listen: 127.0.0.1:8080 conflicts with http_listen",
+        ),
+        (
+            &[
+                "--http-listen",
+                "[::]:1",
+                "--peer-listen",
+                "127.0.0.1:1",
+                "--insecure",
+                "--no-auth",
+            ],
             "--peer-listen: 127.0.0.1:1 conflicts with http_listen ([::]:1)",
         ),
-        (&["--http-writes-max", "0"], "--http-writes-max: must be at least 1"),
-        (&["--watch-history-events", "0"], "--watch-history-events: must be at least 1"),
-        (&["--watch-heartbeat-interval", "1ms"], "--watch-heartbeat-interval: must be at least 10ms, got 1ms"),
-        (&["--http-uri-bytes-max", "64KiB"], "--http-uri-bytes-max: must be at most http.head_bytes_max"),
-        (&["--http-cors-origins", "https://App.example"], "in lower case and without a path"),
-        (&["--http-hosts", "node.example:80"], "without a port"),
-        (&["--http-proxies", "10.0.0.0/40"], "or a CIDR block such as 10.0.0.0/8"),
-        (&["--initial-cluster", "n1=a:1,n1=b:2"], "n1 is listed twice"),
-        (&["--initial-cluster", "n1=a:1,n2=a:1"], "n1 and n2 have the same address"),
-        (&["--initial-cluster", "n2=a:1"], "--initial-cluster: does not include this node (n1)"),
         (
-            &["--initial-cluster", "n1=a:1,n2=b:1", "--peer-advertise", "b:1"],
+            &["--http-writes-max", "0"],
+            "--http-writes-max: must be at least 1",
+        ),
+        (
+            &["--watch-history-events", "0"],
+            "--watch-history-events: must be at least 1",
+        ),
+        (
+            &["--watch-heartbeat-interval", "1ms"],
+            "--watch-heartbeat-interval: must be at least 10ms, got 1ms",
+        ),
+        (
+            &["--http-uri-bytes-max", "64KiB"],
+            "--http-uri-bytes-max: must be at most http.head_bytes_max",
+        ),
+        (
+            &["--http-cors-origins", "https://App.example"],
+            "in lower case and without a path",
+        ),
+        (&["--http-hosts", "node.example:80"], "without a port"),
+        (
+            &["--http-proxies", "10.0.0.0/40"],
+            "or a CIDR block such as 10.0.0.0/8",
+        ),
+        (
+            &["--initial-cluster", "n1=a:1,n1=b:2"],
+            "n1 is listed twice",
+        ),
+        (
+            &["--initial-cluster", "n1=a:1,n2=a:1"],
+            "n1 and n2 have the same address",
+        ),
+        (
+            &["--initial-cluster", "n2=a:1"],
+            "--initial-cluster: does not include this node (n1)",
+        ),
+        (
+            &[
+                "--initial-cluster",
+                "n1=a:1,n2=b:1",
+                "--peer-advertise",
+                "b:1",
+            ],
             "--peer-advertise: b:1 is the address of n2 in initial_cluster, but this node is n1",
         ),
-        (&["--initial-cluster", "n1=a:1,n2=b:0"], "--initial-cluster: n2=b:0: peers cannot connect to port 0"),
+        (
+            &["--initial-cluster", "n1=a:1,n2=b:0"],
+            "--initial-cluster: n2=b:0: peers cannot connect to port 0",
+        ),
         (
             &["--initial-cluster", "n1=0.0.0.0:1,n2=10.0.0.2:1"],
-            "--initial-cluster: n1=0.0.0.0:1 is a loopback or wildcard address, but n2 is on another machine",
+            "--initial-cluster: n1=0.0.0.0:1 is a loopback or wildcard address, but n2 is on \
+             another machine",
         ),
-        (&["--initial-cluster", "n1=a:1,n2=localhost:1"], "n2=localhost:1 is a loopback or wildcard address"),
+        (
+            &["--initial-cluster", "n1=a:1,n2=localhost:1"],
+            "n2=localhost:1 is a loopback or wildcard address",
+        ),
         // A joining node ignores `initial_cluster`.
-        (&["--join", "a:1", "--initial-cluster", "n2=a:1", "--raft-heartbeat-interval=1s"], "is not between"),
-        (&["--join", "a:1,b"], "invalid value \"b\" for --join: \"b\" is not HOST:PORT"),
+        (
+            &[
+                "--join",
+                "a:1",
+                "--initial-cluster",
+                "n2=a:1",
+                "--raft-heartbeat-interval=1s",
+            ],
+            "is not between",
+        ),
+        (
+            &["--join", "a:1,b"],
+            "invalid value \"b\" for --join: \"b\" is not HOST:PORT",
+        ),
         (&["--join", "a:0"], "for --join: cannot connect to port 0"),
         (&["--replace", "n2"], "--replace: requires join"),
-        (&["--cluster-role", "leader"], "for --cluster-role: must be voter or learner"),
-        (&["--cluster-auto-promote", "maybe"], "for --cluster-auto-promote"),
+        (
+            &["--cluster-role", "leader"],
+            "for --cluster-role: must be voter or learner",
+        ),
+        (
+            &["--cluster-auto-promote", "maybe"],
+            "for --cluster-auto-promote",
+        ),
         (
             &["--cluster-remove-dead-after", "5s"],
             "--cluster-remove-dead-after: 5s is less than ten times raft.election_timeout_max (6s)",
         ),
-        (&["--raft-heartbeat-interval", "200ms"], "--raft-heartbeat-interval: 200ms is not between"),
-        (&["--raft-election-timeout-max", "300ms"], "--raft-election-timeout-max: 300ms must be greater than"),
-        (&["--raft-election-timeout-max", "300ms 9us"], "300ms must be greater than"),
-        (&["--storage-stall-timeout", "500ms"], "--storage-stall-timeout: 500ms is less than"),
+        (
+            &["--raft-heartbeat-interval", "200ms"],
+            "--raft-heartbeat-interval: 200ms is not between",
+        ),
+        (
+            &["--raft-election-timeout-max", "300ms"],
+            "--raft-election-timeout-max: 300ms must be greater than",
+        ),
+        (
+            &["--raft-election-timeout-max", "300ms 9us"],
+            "300ms must be greater than",
+        ),
+        (
+            &["--storage-stall-timeout", "500ms"],
+            "--storage-stall-timeout: 500ms is less than",
+        ),
     ];
     for (args, message) in cases {
         // Startup and --check-config report the same error.
@@ -218,13 +420,41 @@ fn errors_name_the_flag() {
 #[test]
 fn errors_name_the_environment_variable() {
     for (name, value, message) in [
-        ("HEARTH_INSECURE", "maybe", "HEARTH_INSECURE: \"maybe\" is neither true nor false"),
-        ("HEARTH_NAME", "a b", "invalid value \"a b\" for HEARTH_NAME: "),
-        ("HEARTH_HTTP_WRITES_MAX", "0", "HEARTH_HTTP_WRITES_MAX: must be at least 1"),
-        ("HEARTH_HTTP_WRITES_MAX", "-1", "invalid value \"-1\" for HEARTH_HTTP_WRITES_MAX: "),
-        ("HEARTH_HTTP_LISTEN", "0.0.0.0:80", "HEARTH_HTTP_LISTEN: 0.0.0.0:80 is reachable from outside"),
-        ("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", "[\"a", "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS: "),
-        ("HEARTH_CONFIG", "/nowhere.toml", "HEARTH_CONFIG: /nowhere.toml: No such file or directory"),
+        (
+            "HEARTH_INSECURE",
+            "maybe",
+            "HEARTH_INSECURE: \"maybe\" is neither true nor false",
+        ),
+        (
+            "HEARTH_NAME",
+            "a b",
+            "invalid value \"a b\" for HEARTH_NAME: ",
+        ),
+        (
+            "HEARTH_HTTP_WRITES_MAX",
+            "0",
+            "HEARTH_HTTP_WRITES_MAX: must be at least 1",
+        ),
+        (
+            "HEARTH_HTTP_WRITES_MAX",
+            "-1",
+            "invalid value \"-1\" for HEARTH_HTTP_WRITES_MAX: ",
+        ),
+        (
+            "HEARTH_HTTP_LISTEN",
+            "0.0.0.0:80",
+            "HEARTH_HTTP_LISTEN: 0.0.0.0:80 is reachable from outside",
+        ),
+        (
+            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS",
+            "[\"a",
+            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS: ",
+        ),
+        (
+            "HEARTH_CONFIG",
+            "/nowhere.toml",
+            "HEARTH_CONFIG: /nowhere.toml: No such file or directory",
+        ),
     ] {
         let error = parse_error(&[(name, value)], &[]);
         assert!(error.starts_with(message), "{name}={value}: {error}");
@@ -236,8 +466,13 @@ fn errors_name_the_environment_variable() {
 
 #[test]
 fn subcommands_read_environment_variables() {
-    let variables = [("HEARTH_NAME", "n7"), ("HEARTH_DATA_DIR", ""), ("HEARTH_PEER_ADVERTISE", "h:1")];
-    let Ok(Task::Restore(options)) = parse(&variables, &["restore", "file", "--peer-advertise", "i:2"])
+    let variables = [
+        ("HEARTH_NAME", "n7"),
+        ("HEARTH_DATA_DIR", ""),
+        ("HEARTH_PEER_ADVERTISE", "h:1"),
+    ];
+    let Ok(Task::Restore(options)) =
+        parse(&variables, &["restore", "file", "--peer-advertise", "i:2"])
     else {
         panic!("expected a restore task")
     };
@@ -246,8 +481,14 @@ fn subcommands_read_environment_variables() {
         assert!(options.contains(part), "no {part} in {options}");
     }
     for (variable, message) in [
-        (("HEARTH_NAME", "a b"), "invalid value \"a b\" for HEARTH_NAME: "),
-        (("HEARTH_PEER_ADVERTISE", "h"), "invalid value \"h\" for HEARTH_PEER_ADVERTISE: "),
+        (
+            ("HEARTH_NAME", "a b"),
+            "invalid value \"a b\" for HEARTH_NAME: ",
+        ),
+        (
+            ("HEARTH_PEER_ADVERTISE", "h"),
+            "invalid value \"h\" for HEARTH_PEER_ADVERTISE: ",
+        ),
     ] {
         let error = parse_error(&[variable], &["restore", "file"]);
         assert!(error.starts_with(message), "{error}");
@@ -255,7 +496,10 @@ fn subcommands_read_environment_variables() {
         parse(&[variable], &["recover"]).unwrap();
     }
     let error = parse_error(&[], &["restore", "file", "--name", "a b"]);
-    assert!(error.starts_with("invalid value \"a b\" for --name: "), "{error}");
+    assert!(
+        error.starts_with("invalid value \"a b\" for --name: "),
+        "{error}"
+    );
 }
 
 #[test]
@@ -266,11 +510,23 @@ fn errors_name_the_line_in_the_file() {
             "[raft]\nheartbeet_interval = '1s'",
             "line 2: unknown key raft.heartbeet_interval; did you mean raft.heartbeat_interval?",
         ),
-        ("name = 2026-12-22", "line 1: name: a value of type datetime is not allowed here"),
+        (
+            "name = 2026-12-22",
+            "line 1: name: a value of type datetime is not allowed here",
+        ),
         ("\nname = 'x", "line 2: "),
-        ("insecure = 'yes'", "line 1: insecure: must be true or false"),
-        ("\n[log]\nformat = 'xml'", "log.format: must be text or json"),
-        ("[http]\n\nwrites_max = 0", "line 3: http.writes_max: must be at least 1"),
+        (
+            "insecure = 'yes'",
+            "line 1: insecure: must be true or false",
+        ),
+        (
+            "\n[log]\nformat = 'xml'",
+            "log.format: must be text or json",
+        ),
+        (
+            "[http]\n\nwrites_max = 0",
+            "line 3: http.writes_max: must be at least 1",
+        ),
         (
             "raft_proposals_max = 1\n[raft]\nproposals_max = 2",
             "line 3: duplicate key raft.proposals_max, first defined on line 1",
@@ -279,7 +535,10 @@ fn errors_name_the_line_in_the_file() {
         let file = file(content);
         let path = file.path().to_str().unwrap();
         let error = parse_error(&[], &["--config", path]);
-        assert!(error.contains(message) && error.contains(path), "{content}: {error}");
+        assert!(
+            error.contains(message) && error.contains(path),
+            "{content}: {error}"
+        );
     }
 }
 
@@ -299,7 +558,10 @@ fn warns_about_suspicious_settings() {
             &["--compute-local-program-path", "/no/program"],
             "--compute-local-program-path: /no/program: No such file",
         ),
-        (&["--compute-local-program-path", "/etc/passwd"], "/etc/passwd: is not an executable file"),
+        (
+            &["--compute-local-program-path", "/etc/passwd"],
+            "/etc/passwd: is not an executable file",
+        ),
         (
             &[&open[..], &["--http-listen", "0.0.0.0:1"]].concat(),
             "advertises 0.0.0.0:1, a loopback or wildcard address",
@@ -312,17 +574,45 @@ fn warns_about_suspicious_settings() {
             &["--initial-cluster", "n1=0.0.0.0:1,n2=0.0.0.0:2"],
             "--initial-cluster: n1 is advertised at",
         ),
-        (&three_members, "peer_listen: 127.0.0.1:7080 accepts only local connections"),
-        (&[&open[..], &three_members, &["--peer-listen", "0.0.0.0:1", "--http-listen", "0.0.0.0:2"]].concat(), ""),
-        (&["--join", "127.0.0.1:7081"], ""),
-        (&["--join", "b:1"], "127.0.0.1:7080 accepts only local connections, but join lists members"),
         (
-            &[&open[..], &["--name", "n1", "--join", "b:1", "--peer-listen", "0.0.0.0:1"]].concat(),
+            &three_members,
+            "peer_listen: 127.0.0.1:7080 accepts only local connections",
+        ),
+        (
+            &[
+                &open[..],
+                &three_members,
+                &["--peer-listen", "0.0.0.0:1", "--http-listen", "0.0.0.0:2"],
+            ]
+            .concat(),
+            "",
+        ),
+        (&["--join", "127.0.0.1:7081"], ""),
+        (
+            &["--join", "b:1"],
+            "127.0.0.1:7080 accepts only local connections, but join lists members",
+        ),
+        (
+            &[
+                &open[..],
+                &[
+                    "--name",
+                    "n1",
+                    "--join",
+                    "b:1",
+                    "--peer-listen",
+                    "0.0.0.0:1",
+                ],
+            ]
+            .concat(),
             "peer_advertise: n1 is advertised at 0.0.0.0:1",
         ),
     ] {
         let warnings = warnings_for(args);
-        assert!(warnings.contains(message) && warnings.is_empty() == message.is_empty(), "{args:?}: {warnings}");
+        assert!(
+            warnings.contains(message) && warnings.is_empty() == message.is_empty(),
+            "{args:?}: {warnings}"
+        );
     }
 }
 
@@ -335,7 +625,10 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
     };
     assert_eq!(member_count(&[]), 1);
     assert_eq!(member_count(&["--peer-advertise", "h:1"]), 0);
-    assert_eq!(member_count(&["--peer-advertise", "h:1", "--initial-cluster", "n1=h:1"]), 1);
+    assert_eq!(
+        member_count(&["--peer-advertise", "h:1", "--initial-cluster", "n1=h:1"]),
+        1
+    );
 }
 
 #[test]
@@ -379,14 +672,20 @@ fn printed_config_round_trips() {
     ];
     let text = print_config(&[], &args);
     let file = file(&text);
-    assert_eq!(print_config(&[], &["--config", file.path().to_str().unwrap()]), text);
+    assert_eq!(
+        print_config(&[], &["--config", file.path().to_str().unwrap()]),
+        text
+    );
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
         if ["security_peer_secret", "bootstrap_backup"].contains(&id) {
             // These exclude the peer certificate and `join`.
             continue;
         }
-        let key = id.trim_start_matches("log_").trim_start_matches("raft_").trim_start_matches("cluster_");
+        let key = id
+            .trim_start_matches("log_")
+            .trim_start_matches("raft_")
+            .trim_start_matches("cluster_");
         let key = key
             .trim_start_matches("cluster_")
             .trim_start_matches("storage_")
@@ -397,16 +696,21 @@ fn printed_config_round_trips() {
             .trim_start_matches("security_")
             .trim_start_matches("trace_")
             .trim_start_matches("http_");
-        assert!(text.contains(&format!("\n{key} = ")), "{id} has no value in\n{text}");
+        assert!(
+            text.contains(&format!("\n{key} = ")),
+            "{id} has no value in\n{text}"
+        );
     }
 }
 
-/// Every key in the documented table must exist, and setting it to its documented default must change nothing.
+/// Every key in the documented table must exist, and setting it to its documented default must
+/// change nothing.
 #[test]
 fn documented_keys_and_defaults_match() {
     let documentation = include_str!("../../../docs/configuration.md");
     let keys = Settings::keys();
-    let default_settings = Settings::from_arg_matches(&keys.clone().get_matches_from(["hearthd"])).unwrap();
+    let default_settings =
+        Settings::from_arg_matches(&keys.clone().get_matches_from(["hearthd"])).unwrap();
     let default_config = print_config(&[], &[]);
     let mut compared = 0;
     for row in documentation.lines().filter(|line| line.starts_with("| `")) {
@@ -422,11 +726,21 @@ fn documented_keys_and_defaults_match() {
             };
             known.push(name);
         }
-        let defaults: Vec<&str> = cells[2].split(", ").map(|default| default.trim_matches('`')).collect();
+        let defaults: Vec<&str> = cells[2]
+            .split(", ")
+            .map(|default| default.trim_matches('`'))
+            .collect();
         for (index, id) in known.iter().map(|name| name.replace('.', "_")).enumerate() {
-            assert!(keys.get_arguments().any(|arg| arg.get_id() == id.as_str()), "{row}: {id} is not a configuration key");
-            let default = defaults.get(index).filter(|_| defaults.len() == known.len());
-            let Some(default) = default.filter(|_| default_settings.in_file(&id).is_some()) else { continue };
+            assert!(
+                keys.get_arguments().any(|arg| arg.get_id() == id.as_str()),
+                "{row}: {id} is not a configuration key"
+            );
+            let default = defaults
+                .get(index)
+                .filter(|_| defaults.len() == known.len());
+            let Some(default) = default.filter(|_| default_settings.in_file(&id).is_some()) else {
+                continue;
+            };
             // Skip defaults that are described in prose.
             if !default.contains(' ') && !["", "none", "never", "off"].contains(default) {
                 let flag = format!("--{}={default}", id.replace('_', "-"));
@@ -445,7 +759,10 @@ fn dev_cluster_and_node_use_separate_data_dirs() {
         panic!("expected a dev task and a node task")
     };
     let (dev, node) = (dev.data_dir, node.store.data_dir);
-    assert!(!dev.starts_with(&node) && !node.starts_with(&dev), "{dev:?}, {node:?}");
+    assert!(
+        !dev.starts_with(&node) && !node.starts_with(&dev),
+        "{dev:?}, {node:?}"
+    );
 }
 
 #[test]
@@ -477,7 +794,9 @@ fn help_and_version_are_not_errors() {
 /// Returns the word that follows `key` in `text`.
 fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
     let (_, rest) = text.split_once(key).unwrap_or_else(|| panic!("no {key:?}"));
-    rest.split(|c: char| c.is_whitespace() || c == '}').next().unwrap()
+    rest.split(|c: char| c.is_whitespace() || c == '}')
+        .next()
+        .unwrap()
 }
 
 #[test]
@@ -494,32 +813,73 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
     let compose = include_str!("../../../cluster/compose.yaml");
     let kubernetes = include_str!("../../../cluster/kubernetes/hearth.yaml");
     let unit = include_str!("../../../cluster/systemd/hearthd.service");
-    let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/systemd/hearthd.toml");
+    let toml = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../cluster/systemd/hearthd.toml"
+    );
     for file in [compose, kubernetes, unit] {
-        let is_set = ["STOP_TIMEOUT: ", "STOP_TIMEOUT, value"].iter().any(|setting| file.contains(setting));
-        assert!(!is_set, "the file sets STOP_TIMEOUT: update this test to read it");
+        let is_set = ["STOP_TIMEOUT: ", "STOP_TIMEOUT, value"]
+            .iter()
+            .any(|setting| file.contains(setting));
+        assert!(
+            !is_set,
+            "the file sets STOP_TIMEOUT: update this test to read it"
+        );
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
     for (grace_period, shutdown_time) in [
         (
             value_of(compose, "stop_grace_period: "),
-            stop_max(&[("HEARTH_STOP_DELAY", value_of(compose, "HEARTH_STOP_DELAY: "))], &[]),
+            stop_max(
+                &[(
+                    "HEARTH_STOP_DELAY",
+                    value_of(compose, "HEARTH_STOP_DELAY: "),
+                )],
+                &[],
+            ),
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
-            stop_max(&[("HEARTH_STOP_DELAY", value_of(kubernetes, "HEARTH_STOP_DELAY, value: "))], &[]),
+            stop_max(
+                &[(
+                    "HEARTH_STOP_DELAY",
+                    value_of(kubernetes, "HEARTH_STOP_DELAY, value: "),
+                )],
+                &[],
+            ),
         ),
-        (value_of(unit, "TimeoutStopSec="), stop_max(&[], &["--config", toml])),
+        (
+            value_of(unit, "TimeoutStopSec="),
+            stop_max(&[], &["--config", toml]),
+        ),
     ] {
-        assert!(seconds(grace_period) > shutdown_time, "the supervisor waits {grace_period}, but shutdown may take {shutdown_time:?}");
+        assert!(
+            seconds(grace_period) > shutdown_time,
+            "the supervisor waits {grace_period}, but shutdown may take {shutdown_time:?}"
+        );
     }
 }
 
 #[test]
 fn redacted_config_has_no_secrets() {
-    let args = ["--compute-local-program-args=--password=s3cret", "--compute-local-program-env=TOKEN=s3cret"];
-    let Ok(Task::Node(options)) = parse(&[], &args) else { panic!("expected a node task") };
+    let args = [
+        "--compute-local-program-args=--password=s3cret",
+        "--compute-local-program-env=TOKEN=s3cret",
+    ];
+    let Ok(Task::Node(options)) = parse(&[], &args) else {
+        panic!("expected a node task")
+    };
     assert!(print_config(&[], &args).contains("s3cret"));
-    assert!(!options.redacted_toml.contains("s3cret"), "{}", options.redacted_toml);
-    assert!(options.redacted_toml.contains("\nlocal_program_env = [\"hidden\"]\n"), "{}", options.redacted_toml);
+    assert!(
+        !options.redacted_toml.contains("s3cret"),
+        "{}",
+        options.redacted_toml
+    );
+    assert!(
+        options
+            .redacted_toml
+            .contains("\nlocal_program_env = [\"hidden\"]\n"),
+        "{}",
+        options.redacted_toml
+    );
 }

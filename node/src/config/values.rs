@@ -63,11 +63,22 @@ impl<T: ToToml> ToToml for Vec<T> {
     }
 }
 
-/// Formats a size in the largest unit that divides it exactly, such as `4GiB`, or else as a number of bytes.
+/// Formats a size in the largest unit that divides it exactly, such as `4GiB`, or else as a number
+/// of bytes.
 fn format_size(bytes: u64) -> String {
-    let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    let unit = units.into_iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
-    unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
+    let units = [
+        (1 << 40, "TiB"),
+        (1 << 30, "GiB"),
+        (1 << 20, "MiB"),
+        (1 << 10, "KiB"),
+    ];
+    let unit = units
+        .into_iter()
+        .find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
+    unit.map_or_else(
+        || bytes.to_string(),
+        |(unit, name)| format!("{}{name}", bytes / unit),
+    )
 }
 
 /// The value of `bootstrap`.
@@ -105,17 +116,30 @@ impl FromStr for InitialCluster {
 
     fn from_str(list: &str) -> Result<Self, String> {
         let member = |item: &str| {
-            let (name_part, peer) =
-                item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=HOST:PORT"))?;
-            Ok(Member::new(parse_name(name_part.trim())?, parse_address(peer.trim())?))
+            let (name_part, peer) = item
+                .split_once('=')
+                .ok_or_else(|| format!("{item:?} is not NAME=HOST:PORT"))?;
+            Ok(Member::new(
+                parse_name(name_part.trim())?,
+                parse_address(peer.trim())?,
+            ))
         };
         let members: Vec<Member> = list.split(',').map(member).collect::<Result<_, String>>()?;
         for (position, member) in members.iter().enumerate() {
-            if members[..position].iter().any(|other| other.name == member.name) {
+            if members[..position]
+                .iter()
+                .any(|other| other.name == member.name)
+            {
                 return Err(format!("{} is listed twice", member.name));
             }
-            if let Some(other) = members[..position].iter().find(|other| other.peer == member.peer) {
-                return Err(format!("{} and {} have the same address", other.name, member.name));
+            if let Some(other) = members[..position]
+                .iter()
+                .find(|other| other.peer == member.peer)
+            {
+                return Err(format!(
+                    "{} and {} have the same address",
+                    other.name, member.name
+                ));
             }
         }
         Ok(Self(members))
@@ -124,8 +148,11 @@ impl FromStr for InitialCluster {
 
 impl fmt::Display for InitialCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let items: Vec<String> =
-            self.0.iter().map(|member| format!("{}={}", member.name, member.peer)).collect();
+        let items: Vec<String> = self
+            .0
+            .iter()
+            .map(|member| format!("{}={}", member.name, member.peer))
+            .collect();
         f.write_str(&items.join(","))
     }
 }
@@ -156,24 +183,32 @@ pub(super) fn parse_role(text: &str) -> Result<Role, String> {
 }
 
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; use a duration such as 500ms or 5s"))
+    humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; use a duration such as 500ms or 5s"))
 }
 
 pub(super) fn parse_size(text: &str) -> Result<ByteSize, String> {
-    text.parse().map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
+    text.parse()
+        .map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
 }
 
-/// Parses `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case and without a path.
+/// Parses `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case and without
+/// a path.
 pub(super) fn parse_origin(text: &str) -> Result<String, String> {
     let is_valid_part = |host: &str| {
         !host.is_empty()
-            && host.bytes().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
             && !host.contains(['/', '?', '#', '@', ','])
     };
     match text.split_once("://") {
         Some((scheme, host)) if is_valid_part(scheme) && is_valid_part(host) => Ok(text.to_owned()),
         None if text == "*" => Ok(text.to_owned()),
-        _ => Err("must be * or an origin such as https://app.example, in lower case and without a path".to_owned()),
+        _ => Err(
+            "must be * or an origin such as https://app.example, in lower case and without a path"
+                .to_owned(),
+        ),
     }
 }
 
@@ -183,16 +218,20 @@ pub(super) fn parse_log_level(text: &str) -> Result<String, String> {
 
 pub(super) fn parse_variable(text: &str) -> Result<Variable, String> {
     match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => {
-            Ok(Variable { name: name.to_owned(), value: value.to_owned() })
-        }
+        Some((name, value)) if !name.is_empty() => Ok(Variable {
+            name: name.to_owned(),
+            value: value.to_owned(),
+        }),
         _ => Err("must be NAME=VALUE".to_owned()),
     }
 }
 
 /// Parses a percentage from 0 to 100.
 pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
-    let percent = text.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
+    let percent = text
+        .parse::<f64>()
+        .ok()
+        .filter(|percent| (0.0..=100.0).contains(percent));
     percent.ok_or_else(|| "must be a number from 0 to 100".to_owned())
 }
 

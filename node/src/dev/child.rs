@@ -1,8 +1,12 @@
 //! Runs a node as a child process.
 //!
-//! Invariant: no child outlives the supervisor, even if the supervisor is killed with SIGKILL. Each child receives SIGTERM when its parent exits ([`sys::spawn_supervised`]). On Linux the parent is the *thread* that forked, not the process. Tokio's worker threads can exit, so all children are spawned by one thread that lives as long as the [`Spawner`].
+//! Invariant: no child outlives the supervisor, even if the supervisor is killed with SIGKILL. Each
+//! child receives SIGTERM when its parent exits ([`sys::spawn_supervised`]). On Linux the parent is
+//! the *thread* that forked, not the process. Tokio's worker threads can exit, so all children are
+//! spawned by one thread that lives as long as the [`Spawner`].
 //!
-//! Each child leads its own process group, so Ctrl-C in the terminal reaches only the supervisor, which then shuts the children down gracefully.
+//! Each child leads its own process group, so Ctrl-C in the terminal reaches only the supervisor,
+//! which then shuts the children down gracefully.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -19,7 +23,8 @@ use tokio::time::timeout;
 use crate::dev::output::LineSender;
 use crate::sys;
 
-/// Maximum time to wait for output after a child exits, because its descendants may hold the pipes open.
+/// Maximum time to wait for output after a child exits, because its descendants may hold the pipes
+/// open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The requested kind of shutdown, in order of increasing urgency.
@@ -66,7 +71,9 @@ impl Spawner {
             let _context = runtime.enter();
             for mut request in queue {
                 // If the requester has been dropped, the child is killed on drop.
-                let _ = request.reply.send(sys::spawn_supervised(&mut request.command));
+                let _ = request
+                    .reply
+                    .send(sys::spawn_supervised(&mut request.command));
             }
         });
         Self { requests }
@@ -75,15 +82,24 @@ impl Spawner {
     async fn spawn(&self, command: Command) -> io::Result<Child> {
         let thread_exited = || io::Error::other("the spawner thread exited");
         let (reply, child) = oneshot::channel();
-        self.requests.send(Request { command, reply }).map_err(|_| thread_exited())?;
+        self.requests
+            .send(Request { command, reply })
+            .map_err(|_| thread_exited())?;
         child.await.map_err(|_| thread_exited())?
     }
 }
 
 impl ChildProcess {
     /// Starts `command` with its output forwarded to `source` and stdin set to `/dev/null`.
-    pub(super) async fn start(spawner: &Spawner, mut command: Command, source: &LineSender) -> io::Result<Self> {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    pub(super) async fn start(
+        spawner: &Spawner,
+        mut command: Command,
+        source: &LineSender,
+    ) -> io::Result<Self> {
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
         let mut child = spawner.spawn(command).await?;
         let mut output_tasks = JoinSet::new();
@@ -93,7 +109,10 @@ impl ChildProcess {
         if let Some(stderr) = child.stderr.take() {
             output_tasks.spawn(source.clone().copy(stderr));
         }
-        Ok(Self { child, output_tasks })
+        Ok(Self {
+            child,
+            output_tasks,
+        })
     }
 
     /// Returns the PID, or `None` once the child has been reaped.
@@ -109,8 +128,13 @@ impl ChildProcess {
         Ok(status)
     }
 
-    /// Sends SIGTERM to the child. Kills its process group if it has not exited after `grace`, or if `stop` requests an immediate stop. Returns whether the child exited without being killed.
-    pub(super) async fn stop(mut self, grace: Duration, stop: &mut watch::Receiver<StopMode>) -> bool {
+    /// Sends SIGTERM to the child. Kills its process group if it has not exited after `grace`, or
+    /// if `stop` requests an immediate stop. Returns whether the child exited without being killed.
+    pub(super) async fn stop(
+        mut self,
+        grace: Duration,
+        stop: &mut watch::Receiver<StopMode>,
+    ) -> bool {
         // Signalling fails if the child has just exited, which the wait below detects.
         if let Some(pid) = self.group() {
             let _ = kill_process(pid, Signal::TERM);
@@ -129,7 +153,8 @@ impl ChildProcess {
         in_time
     }
 
-    /// Returns the child's PID, which is also its process group ID. It is safe to signal, because it cannot be reused until the child is reaped.
+    /// Returns the child's PID, which is also its process group ID. It is safe to signal, because
+    /// it cannot be reused until the child is reaped.
     fn group(&self) -> Option<Pid> {
         Pid::from_raw(i32::try_from(self.child.id()?).ok()?)
     }

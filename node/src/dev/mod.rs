@@ -1,15 +1,19 @@
 //! `hearthd dev`: runs a multi-node cluster on this machine, with one process per node.
 //!
-//! The supervisor process starts this executable once per node, merges the nodes' output, waits until all are ready, and restarts nodes that exit. It is not part of the cluster: a node can be killed like any other process, and the nodes are unaware of the supervisor.
+//! The supervisor process starts this executable once per node, merges the nodes' output, waits
+//! until all are ready, and restarts nodes that exit. It is not part of the cluster: a node can be
+//! killed like any other process, and the nodes are unaware of the supervisor.
 //!
-//! - Nothing is started unless all ports are free and the data directory matches the options (`ports`, `data_dir`).
+//! - Nothing is started unless all ports are free and the data directory matches the options
+//!   (`ports`, `data_dir`).
 //! - No node outlives the supervisor, however the supervisor exits (`child`).
 //! - A line of output is printed completely or not at all (`output`).
 //!
-//! Known limitation: a data directory is tied to one node count and one range of peer ports, because member addresses are stored in the cluster's data.
+//! Known limitation: a data directory is tied to one node count and one range of peer ports,
+//! because member addresses are stored in the cluster's data.
 
 mod child;
-mod folder;
+mod data_dir;
 mod node;
 pub mod options;
 mod output;
@@ -31,19 +35,31 @@ use crate::dev::output::Output;
 use crate::dev::supervise::{Cluster, StopReason};
 use crate::dev::welcome::Welcome;
 
-/// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second signal kills any nodes that are still running. Must be called within a Tokio runtime.
+/// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second
+/// signal kills any nodes that are still running. Must be called within a Tokio runtime.
 ///
-/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the nodes are not all ready within 30 s, or a node exits with code 2 or five times within 10 s. The error is a single line that the caller must print.
+/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the
+/// nodes are not all ready within 30 s, or a node exits with code 2 or five times within 10 s. The
+/// error is a single line that the caller must print.
 pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let options = options.validated()?;
-    let executable = std::env::current_exe().context("cannot determine the path of the current executable")?;
+    let executable =
+        std::env::current_exe().context("cannot determine the path of the current executable")?;
     let output = Output::to_stdout();
-    ports::await_free(&options, ports::PORT_WAIT_TIMEOUT, &output.source("dev", None)).await?;
-    folder::prepare(&options)?;
+    ports::await_free(
+        &options,
+        ports::PORT_WAIT_TIMEOUT,
+        &output.source("dev", None),
+    )
+    .await?;
+    data_dir::prepare(&options)?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
     let welcome = Welcome::new(&options, &executable);
-    let program = Program { path: executable, leading_args: Vec::new() };
+    let program = Program {
+        path: executable,
+        leading_args: Vec::new(),
+    };
     let cluster = Cluster::new(&options, program, Limits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;

@@ -13,13 +13,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::dev::child::{ChildProcess, Spawner, StopMode};
-use crate::dev::folder::local_program_lock;
+use crate::dev::data_dir::local_program_lock;
 use crate::dev::options::{DevOptions, node_name};
-use crate::dev::output::{Output, LineSender};
+use crate::dev::output::{LineSender, Output};
 
 /// A node's exit code for an invalid command line or configuration. A restart would fail again.
 const EXIT_USAGE: i32 = 2;
-/// Node-specific environment variables, which are removed so that the nodes do not share them. All other variables are inherited.
+/// Node-specific environment variables, which are removed so that the nodes do not share them. All
+/// other variables are inherited.
 const PER_NODE_VARIABLES: [&str; 12] = [
     "HEARTH_CONFIG",
     "HEARTH_NAME",
@@ -53,7 +54,8 @@ pub(super) struct Limits {
     pub(super) restart_delay_max: Duration,
     /// Number of failures of one node within `failures_window` that stops the cluster.
     pub(super) failures_max: usize,
-    /// Period over which failures are counted. The restart delay is reset for a node that runs longer.
+    /// Period over which failures are counted. The restart delay is reset for a node that runs
+    /// longer.
     pub(super) failures_window: Duration,
     /// Maximum time for a node to exit after SIGTERM.
     pub(super) stop_timeout: Duration,
@@ -96,7 +98,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates the node with the zero-based `index`. `supervisor_output` receives the supervisor's messages about it.
+    /// Creates the node with the zero-based `index`. `supervisor_output` receives the supervisor's
+    /// messages about it.
     pub(super) fn new(
         options: &DevOptions,
         index: u16,
@@ -106,7 +109,9 @@ impl Node {
     ) -> Self {
         let name = node_name(index);
         let others = (0..options.nodes).filter(|other| *other != index);
-        let other_dirs: Vec<_> = others.map(|other| options.data_dir.join(node_name(other))).collect();
+        let other_dirs: Vec<_> = others
+            .map(|other| options.data_dir.join(node_name(other)))
+            .collect();
         Self {
             http: options.http_address(index),
             program,
@@ -134,15 +139,21 @@ impl Node {
         loop {
             let mut command = self.command();
             // Rejoin only if another node has data to recover from. Otherwise start from scratch.
-            if is_bootstrapped && !self.data_dir.exists() && self.other_dirs.iter().any(|dir| dir.exists()) {
-                self.supervisor_output.print(&format!("{name} has lost its data and is rejoining the cluster"));
+            if is_bootstrapped
+                && !self.data_dir.exists()
+                && self.other_dirs.iter().any(|dir| dir.exists())
+            {
+                self.supervisor_output.print(&format!(
+                    "{name} has lost its data and is rejoining the cluster"
+                ));
                 command.arg("--rejoin");
             }
             is_bootstrapped = true;
             let mut running = ChildProcess::start(&spawner, command, &self.node_output)
                 .await
                 .map_err(|error| format!("cannot start {name}: {error}"))?;
-            self.pid.store(running.pid().unwrap_or(0), Ordering::Relaxed);
+            self.pid
+                .store(running.pid().unwrap_or(0), Ordering::Relaxed);
             let started = Instant::now();
             let status = tokio::select! {
                 status = running.wait() => status,
@@ -155,8 +166,12 @@ impl Node {
             };
             self.pid.store(0, Ordering::Relaxed);
             let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
-            let delay = failures.record_exit(started, status).map_err(|reason| format!("{name} {reason}"))?;
-            self.supervisor_output.print(&format!("{name} exited ({status}); restarting in {delay:?}"));
+            let delay = failures
+                .record_exit(started, status)
+                .map_err(|reason| format!("{name} {reason}"))?;
+            self.supervisor_output.print(&format!(
+                "{name} exited ({status}); restarting in {delay:?}"
+            ));
             tokio::select! {
                 () = sleep(delay) => {}
                 () = StopMode::Graceful.wait(&mut stop) => return Ok(()),
@@ -185,13 +200,22 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
     let lock = local_program_lock(&options.data_dir);
     let flags = [
         ("--name", name.clone()),
-        ("--data-dir", options.data_dir.join(name).display().to_string()),
+        (
+            "--data-dir",
+            options.data_dir.join(name).display().to_string(),
+        ),
         ("--http-listen", options.http_address(index).to_string()),
         ("--peer-listen", options.peer_address(index).to_string()),
         ("--initial-cluster", initial_cluster.join(",")),
-        ("--compute-local-program-env", format!("VERY_IMPORTANT_LOCK={}", lock.display())),
+        (
+            "--compute-local-program-env",
+            format!("VERY_IMPORTANT_LOCK={}", lock.display()),
+        ),
     ];
-    flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+    flags
+        .into_iter()
+        .flat_map(|(flag, value)| [flag.to_owned(), value])
+        .collect()
 }
 
 /// A node's recent failures and its restart backoff.
@@ -205,19 +229,29 @@ struct RestartBackoff {
 
 impl RestartBackoff {
     fn new(limits: Limits) -> Self {
-        Self { recent: VecDeque::new(), delay: limits.restart_delay_min, limits }
+        Self {
+            recent: VecDeque::new(),
+            delay: limits.restart_delay_min,
+            limits,
+        }
     }
 
-    /// Records the exit of a node that was started at `started`. Returns the restart delay, or the reason for not restarting.
+    /// Records the exit of a node that was started at `started`. Returns the restart delay, or the
+    /// reason for not restarting.
     fn record_exit(&mut self, started: Instant, status: ExitStatus) -> Result<Duration, String> {
         if status.code() == Some(EXIT_USAGE) {
-            return Err(format!("exited ({status}) because of a configuration error. See its output above"));
+            return Err(format!(
+                "exited ({status}) because of a configuration error. See its output above"
+            ));
         }
         let window = self.limits.failures_window;
         self.recent.retain(|failure| failure.elapsed() < window);
         self.recent.push_back(Instant::now());
         if self.recent.len() >= self.limits.failures_max {
-            return Err(format!("exited {} times within {window:?}, most recently with {status}", self.recent.len()));
+            return Err(format!(
+                "exited {} times within {window:?}, most recently with {status}",
+                self.recent.len()
+            ));
         }
         if started.elapsed() >= window {
             self.delay = self.limits.restart_delay_min;

@@ -30,8 +30,14 @@ pub(super) fn node_name(index: u16) -> String {
 impl DevOptions {
     /// Validates the options and makes the data directory absolute.
     pub(super) fn validated(self) -> anyhow::Result<Self> {
-        ensure!((1..=9).contains(&self.nodes), "--nodes must be between 1 and 9");
-        for (flag, base) in [("--base-port", self.base_port), ("--peer-base-port", self.peer_base_port)] {
+        ensure!(
+            (1..=9).contains(&self.nodes),
+            "--nodes must be between 1 and 9"
+        );
+        for (flag, base) in [
+            ("--base-port", self.base_port),
+            ("--peer-base-port", self.peer_base_port),
+        ] {
             ensure!(base > 0, "{flag} must be at least 1");
             ensure!(
                 base.checked_add(self.nodes - 1).is_some(),
@@ -48,7 +54,11 @@ impl DevOptions {
         );
         let data_dir = path::absolute(&self.data_dir).context("--data-dir")?;
         // The path is passed to the nodes as a string.
-        ensure!(data_dir.to_str().is_some(), "--data-dir {} is not UTF-8", data_dir.display());
+        ensure!(
+            data_dir.to_str().is_some(),
+            "--data-dir {} is not UTF-8",
+            data_dir.display()
+        );
         Ok(Self { data_dir, ..self })
     }
 
@@ -59,6 +69,10 @@ impl DevOptions {
 
     /// Returns a node's peer address.
     pub(super) fn peer_address(&self, index: u16) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.peer_base_port.saturating_add(index)).into()
+        (
+            Ipv4Addr::LOCALHOST,
+            self.peer_base_port.saturating_add(index),
+        )
+            .into()
     }
 }

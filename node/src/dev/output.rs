@@ -1,6 +1,10 @@
 //! Merges the output of all nodes into one stream, line by line.
 //!
-//! Tasks read each node's streams and queue complete, prefixed lines, which one thread writes. A dedicated thread is used because a terminal can block (Ctrl-S) while the supervisor must still handle signals. The queue and then the nodes' pipes fill up in that case, so memory stays bounded. If the reader exits (`hearthd dev | head`), printing stops but the cluster keeps running.
+//! Tasks read each node's streams and queue complete, prefixed lines, which one thread writes. A
+//! dedicated thread is used because a terminal can block (Ctrl-S) while the supervisor must still
+//! handle signals. The queue and then the nodes' pipes fill up in that case, so memory stays
+//! bounded. If the reader exits (`hearthd dev | head`), printing stops but the cluster keeps
+//! running.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -53,7 +57,11 @@ impl Output {
             // The supervisor may have stopped waiting.
             let _ = done.send(());
         });
-        Self { lines, written, coloured }
+        Self {
+            lines,
+            written,
+            coloured,
+        }
     }
 
     /// Returns a sender whose lines are prefixed with `name`. `index` is `None` for the supervisor.
@@ -64,10 +72,14 @@ impl Output {
             None if self.coloured => format!("\x1b[1m{name:<3} |\x1b[0m "),
             _ => format!("{name:<3} | "),
         };
-        LineSender { lines: self.lines.clone(), prefix }
+        LineSender {
+            lines: self.lines.clone(),
+            prefix,
+        }
     }
 
-    /// Waits until all lines are written, with a short timeout in case the terminal is blocked. All senders should have been dropped.
+    /// Waits until all lines are written, with a short timeout in case the terminal is blocked. All
+    /// senders should have been dropped.
     pub(super) async fn finish(self) {
         drop(self.lines);
         let _ = tokio::time::timeout(FINISH_TIMEOUT, self.written).await;
@@ -90,7 +102,12 @@ impl LineSender {
             line.clear();
             match read_line(&mut stream, &mut line).await {
                 Ok(Some(truncated_bytes)) => {
-                    if self.lines.send(self.format_line(&line, truncated_bytes)).await.is_err() {
+                    if self
+                        .lines
+                        .send(self.format_line(&line, truncated_bytes))
+                        .await
+                        .is_err()
+                    {
                         return;
                     }
                 }
@@ -112,7 +129,8 @@ impl LineSender {
     }
 }
 
-/// Reads the next line into `line`, up to the length limit. Returns the number of bytes truncated, or `None` at the end of the stream. A final line needs no newline.
+/// Reads the next line into `line`, up to the length limit. Returns the number of bytes truncated,
+/// or `None` at the end of the stream. A final line needs no newline.
 async fn read_line(
     stream: &mut (impl AsyncBufRead + Unpin),
     line: &mut Vec<u8>,
@@ -124,7 +142,9 @@ async fn read_line(
             return Ok((!line.is_empty() || truncated_bytes > 0).then_some(truncated_bytes));
         }
         let end = available.iter().position(|byte| *byte == b'\n');
-        let part = available.get(..end.unwrap_or(available.len())).unwrap_or(available);
+        let part = available
+            .get(..end.unwrap_or(available.len()))
+            .unwrap_or(available);
         let kept = part.len().min(LINE_BYTES_MAX - line.len());
         line.extend(part.iter().take(kept));
         truncated_bytes += part.len() - kept;
@@ -166,7 +186,10 @@ mod tests {
         output.finish().await;
         for node in ["n1  | ", "n2  | "] {
             let text = sink.text();
-            let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix(node)).collect();
+            let lines: Vec<&str> = text
+                .lines()
+                .filter_map(|line| line.strip_prefix(node))
+                .collect();
             assert_eq!(lines, ["hello", "world", "", "last"], "{text}");
         }
         assert_eq!(sink.text().lines().count(), 8);
@@ -179,7 +202,10 @@ mod tests {
         let text = format!("{}\nshort\n", "x".repeat(LINE_BYTES_MAX + 5));
         output.source("n1", Some(0)).copy(text.as_bytes()).await;
         output.finish().await;
-        let expected = format!("n1  | {} … 5 more bytes\nn1  | short\n", "x".repeat(LINE_BYTES_MAX));
+        let expected = format!(
+            "n1  | {} … 5 more bytes\nn1  | short\n",
+            "x".repeat(LINE_BYTES_MAX)
+        );
         assert!(sink.text() == expected);
     }
 

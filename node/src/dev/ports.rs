@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 use crate::dev::options::{DevOptions, node_name};
 use crate::dev::output::LineSender;
 
-/// Maximum time to wait for a port to become free. The nodes of a killed supervisor take a moment to shut down.
+/// Maximum time to wait for a port to become free. The nodes of a killed supervisor take a moment
+/// to shut down.
 pub(super) const PORT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -24,7 +25,8 @@ struct BusyPort {
 
 /// Waits up to `timeout` until all ports can be bound, and reports the wait to `output`.
 ///
-/// The ports are released before this returns. If another process takes one before its node binds it, the node reports the error.
+/// The ports are released before this returns. If another process takes one before its node binds
+/// it, the node reports the error.
 ///
 /// # Errors
 /// The error names the first port that cannot be bound.
@@ -37,11 +39,17 @@ pub(super) async fn await_free(
     let mut is_reported = false;
     while let Some(BusyPort { port, flag }) = first_in_use(options)? {
         if Instant::now() >= deadline {
-            bail!("{port} is in use. Stop the process that is listening on it, or choose other ports with {flag}");
+            bail!(
+                "{port} is in use. Stop the process that is listening on it, or choose other \
+                 ports with {flag}"
+            );
         }
         if !is_reported {
             is_reported = true;
-            output.print(&format!("{port} is in use; waiting up to {timeout:?} in case previous nodes are still shutting down"));
+            output.print(&format!(
+                "{port} is in use; waiting up to {timeout:?} in case previous nodes are still \
+                 shutting down"
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -54,7 +62,11 @@ fn first_in_use(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
             (options.http_address(index), "HTTP", "--base-port"),
             (options.peer_address(index), "peers", "--peer-base-port"),
         ] {
-            let port = format!("port {} ({purpose} of {})", address.port(), node_name(index));
+            let port = format!(
+                "port {} ({purpose} of {})",
+                address.port(),
+                node_name(index)
+            );
             match TcpListener::bind(address) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {

@@ -1,4 +1,5 @@
-//! Polls `GET /readyz` on every node until it returns 200 or reports that the node was removed from the cluster.
+//! Polls `GET /readyz` on every node until it returns 200 or reports that the node was removed from
+//! the cluster.
 //!
 //! The HTTP/1.1 request is written by hand, because the node does not depend on the client crate.
 
@@ -16,10 +17,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of response bytes to read.
 const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
-/// The prefix of the `/readyz` check that fails permanently once the node has been removed from the cluster.
+/// The prefix of the `/readyz` check that fails permanently once the node has been removed from the
+/// cluster.
 const MEMBER_FAILED: &str = "member failed: ";
 
-/// Waits until all `nodes` (name and HTTP address) are ready, and returns the names of those that were removed from the cluster. Fails after `ready_timeout`, or if all were removed, with the reason why each node is not ready.
+/// Waits until all `nodes` (name and HTTP address) are ready, and returns the names of those that
+/// were removed from the cluster. Fails after `ready_timeout`, or if all were removed, with the
+/// reason why each node is not ready.
 pub(super) async fn wait(
     nodes: &[(String, SocketAddr)],
     poll_interval: Duration,
@@ -31,15 +35,26 @@ pub(super) async fn wait(
         Some((name, reason))
     });
     let failing: Vec<_> = join_all(waiting).await.into_iter().flatten().collect();
-    if failing.len() < nodes.len() && failing.iter().all(|(_, reason)| reason.starts_with(MEMBER_FAILED)) {
+    if failing.len() < nodes.len()
+        && failing
+            .iter()
+            .all(|(_, reason)| reason.starts_with(MEMBER_FAILED))
+    {
         return Ok(failing.into_iter().map(|(name, _)| name.clone()).collect());
     }
-    let failing: Vec<String> = failing.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
+    let failing: Vec<String> = failing
+        .iter()
+        .map(|(name, reason)| format!("{name}: {reason}"))
+        .collect();
     Err(failing.join("; "))
 }
 
 /// Waits for one node. After the deadline, returns the reason from its last probe.
-async fn wait_for(address: SocketAddr, poll_interval: Duration, deadline: Instant) -> Result<(), String> {
+async fn wait_for(
+    address: SocketAddr,
+    poll_interval: Duration,
+    deadline: Instant,
+) -> Result<(), String> {
     loop {
         let reason = match timeout(RESPONSE_TIMEOUT, get_readyz(address)).await {
             Err(_) => "no response".to_owned(),
@@ -59,21 +74,36 @@ async fn wait_for(address: SocketAddr, poll_interval: Duration, deadline: Instan
 /// Returns the raw response, up to the size limit.
 async fn get_readyz(address: SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /readyz?verbose HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("GET /readyz?verbose HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
+    stream
+        .take(RESPONSE_BYTES_MAX)
+        .read_to_end(&mut response)
+        .await?;
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Succeeds if the status is 200. Otherwise returns the failing checks, from lines of the form `[-]name failed: reason`.
+/// Succeeds if the status is 200. Otherwise returns the failing checks, from lines of the form
+/// `[-]name failed: reason`.
 fn parse_readiness(response: &str) -> Result<(), String> {
-    let status = response.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).unwrap_or("none");
+    let status = response
+        .strip_prefix("HTTP/1.1 ")
+        .and_then(|rest| rest.get(..3))
+        .unwrap_or("none");
     if status == "200" {
         return Ok(());
     }
-    let failing: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
-    if failing.is_empty() { Err(format!("status {status}")) } else { Err(failing.join(", ")) }
+    let failing: Vec<&str> = response
+        .lines()
+        .filter_map(|line| line.strip_prefix("[-]"))
+        .collect();
+    if failing.is_empty() {
+        Err(format!("status {status}"))
+    } else {
+        Err(failing.join(", "))
+    }
 }
 
 #[cfg(test)]
@@ -84,7 +114,8 @@ mod tests {
     use super::{parse_readiness, wait};
     use crate::dev::tests::serve;
 
-    const NOT_READY: &str = "HTTP/1.1 503 Service Unavailable\r\n\r\n[+]storage ok\n[-]leader failed: none\n";
+    const NOT_READY: &str =
+        "HTTP/1.1 503 Service Unavailable\r\n\r\n[+]storage ok\n[-]leader failed: none\n";
 
     #[test]
     fn parses_readiness_and_failing_checks() {
@@ -99,7 +130,11 @@ mod tests {
             ("SSH-2.0-OpenSSH\r\n", Err("status none")),
             ("", Err("status none")),
         ] {
-            assert_eq!(parse_readiness(response), expected.map_err(str::to_owned), "{response}");
+            assert_eq!(
+                parse_readiness(response),
+                expected.map_err(str::to_owned),
+                "{response}"
+            );
         }
     }
 
@@ -107,25 +142,43 @@ mod tests {
     async fn waits_until_every_node_is_ready() {
         let probes = AtomicUsize::new(0);
         let slow = serve(move || {
-            if probes.fetch_add(1, Ordering::Relaxed) < 3 { NOT_READY } else { "HTTP/1.1 200 OK\r\n\r\n" }
+            if probes.fetch_add(1, Ordering::Relaxed) < 3 {
+                NOT_READY
+            } else {
+                "HTTP/1.1 200 OK\r\n\r\n"
+            }
         })
         .await;
         let quick = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
         let nodes = [("n1".to_owned(), slow), ("n2".to_owned(), quick)];
-        assert_eq!(wait(&nodes, Duration::from_millis(1), Duration::from_secs(30)).await.unwrap(), [""; 0]);
+        assert_eq!(
+            wait(&nodes, Duration::from_millis(1), Duration::from_secs(30))
+                .await
+                .unwrap(),
+            [""; 0]
+        );
     }
 
     #[tokio::test]
     async fn does_not_wait_for_removed_member() {
-        const REMOVED: &str =
-            "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]member failed: removed\n[-]leader failed: none\n";
+        const REMOVED: &str = "HTTP/1.1 503 Service Unavailable\r\n\
+            \r\n\
+            [-]member failed: removed\n\
+            [-]leader failed: none\n";
         let nodes = [
             ("n1".to_owned(), serve(|| "HTTP/1.1 200 OK\r\n\r\n").await),
             ("n2".to_owned(), serve(|| REMOVED).await),
         ];
         let ready_timeout = Duration::from_secs(30);
-        assert_eq!(wait(&nodes, Duration::from_millis(1), ready_timeout).await.unwrap(), ["n2"]);
-        let reason = wait(&nodes[1..], Duration::from_millis(1), ready_timeout).await.unwrap_err();
+        assert_eq!(
+            wait(&nodes, Duration::from_millis(1), ready_timeout)
+                .await
+                .unwrap(),
+            ["n2"]
+        );
+        let reason = wait(&nodes[1..], Duration::from_millis(1), ready_timeout)
+            .await
+            .unwrap_err();
         assert_eq!(reason, "n2: member failed: removed, leader failed: none");
     }
 
@@ -135,8 +188,14 @@ mod tests {
         let ready = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
         // Outside the ephemeral range, so no concurrent test can bind it.
         let closed = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-        let nodes = [("n1".to_owned(), failing), ("n2".to_owned(), ready), ("n3".to_owned(), closed)];
-        let reason = wait(&nodes, Duration::from_millis(1), Duration::from_millis(20)).await.unwrap_err();
+        let nodes = [
+            ("n1".to_owned(), failing),
+            ("n2".to_owned(), ready),
+            ("n3".to_owned(), closed),
+        ];
+        let reason = wait(&nodes, Duration::from_millis(1), Duration::from_millis(20))
+            .await
+            .unwrap_err();
         assert_eq!(reason, "n1: leader failed: none; n3: connection refused");
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::dev::child::{Spawner, StopMode};
 use crate::dev::node::{Limits, Node, Program};
 use crate::dev::options::DevOptions;
-use crate::dev::output::{Output, LineSender};
+use crate::dev::output::{LineSender, Output};
 use crate::dev::ready;
 use crate::dev::welcome::Welcome;
 
@@ -33,11 +33,29 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Creates the cluster described by `options`, whose nodes run `program`.
-    pub(super) fn new(options: &DevOptions, program: Program, limits: Limits, output: &Output) -> Self {
+    pub(super) fn new(
+        options: &DevOptions,
+        program: Program,
+        limits: Limits,
+        output: &Output,
+    ) -> Self {
         let supervisor_output = output.source("dev", None);
-        let node = |index| Node::new(options, index, program.clone(), output, supervisor_output.clone());
+        let node = |index| {
+            Node::new(
+                options,
+                index,
+                program.clone(),
+                output,
+                supervisor_output.clone(),
+            )
+        };
         let nodes = (0..options.nodes).map(node).collect();
-        Self { nodes, limits, supervisor_output, started: Instant::now() }
+        Self {
+            nodes,
+            limits,
+            supervisor_output,
+            started: Instant::now(),
+        }
     }
 
     #[cfg(test)]
@@ -45,7 +63,8 @@ impl Cluster {
         &mut self.nodes
     }
 
-    /// Runs the cluster until a stop request arrives or the cluster fails. All children have exited when this returns.
+    /// Runs the cluster until a stop request arrives or the cluster fails. All children have exited
+    /// when this returns.
     pub(super) async fn run(
         self,
         welcome: &Welcome,
@@ -59,7 +78,9 @@ impl Cluster {
         }
         drop(spawner);
 
-        let outcome = self.supervise(&mut nodes, welcome, &mut stop_requests).await;
+        let outcome = self
+            .supervise(&mut nodes, welcome, &mut stop_requests)
+            .await;
         // This cannot fail, because `stopped` is a live receiver.
         let _ = stop.send(StopMode::Graceful);
         loop {
@@ -80,8 +101,16 @@ impl Cluster {
         welcome: &Welcome,
         stop_requests: &mut mpsc::Receiver<&'static str>,
     ) -> StopReason {
-        let addresses: Vec<_> = self.nodes.iter().map(|node| (node.name.clone(), node.http)).collect();
-        let mut readiness = pin!(ready::wait(&addresses, self.limits.ready_poll, self.limits.ready_timeout));
+        let addresses: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| (node.name.clone(), node.http))
+            .collect();
+        let mut readiness = pin!(ready::wait(
+            &addresses,
+            self.limits.ready_poll,
+            self.limits.ready_timeout
+        ));
         let mut starting = true;
         loop {
             tokio::select! {

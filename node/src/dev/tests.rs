@@ -18,13 +18,18 @@ use crate::dev::options::DevOptions;
 use crate::dev::output::Output;
 use crate::dev::supervise::{Cluster, StopReason};
 use crate::dev::welcome::Welcome;
-use crate::dev::{folder, ports};
+use crate::dev::{data_dir, ports};
 
 /// Timeout for conditions, far longer than any should take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn options(nodes: u16) -> DevOptions {
-    DevOptions { nodes, base_port: 8080, peer_base_port: 7080, data_dir: "/d".into() }
+    DevOptions {
+        nodes,
+        base_port: 8080,
+        peer_base_port: 7080,
+        data_dir: "/d".into(),
+    }
 }
 
 /// Serves every request with the result of `response`.
@@ -69,9 +74,19 @@ async fn per_node_variables_are_not_inherited() {
     let output = Output::start(io::sink(), false);
     let mut cluster = Cluster::new(&options(3), fake_node("true"), Limits::default(), &output);
     let command = cluster.nodes_mut()[0].command();
-    let removed: Vec<_> =
-        command.as_std().get_envs().filter(|(_, value)| value.is_none()).map(|(name, _)| name).collect();
-    for name in ["HEARTH_NAME", "HEARTH_HTTP_ADVERTISE", "HEARTH_CONFIG", "HEARTH_JOIN", "HEARTH_REJOIN"] {
+    let removed: Vec<_> = command
+        .as_std()
+        .get_envs()
+        .filter(|(_, value)| value.is_none())
+        .map(|(name, _)| name)
+        .collect();
+    for name in [
+        "HEARTH_NAME",
+        "HEARTH_HTTP_ADVERTISE",
+        "HEARTH_CONFIG",
+        "HEARTH_JOIN",
+        "HEARTH_REJOIN",
+    ] {
         assert!(removed.contains(&name.as_ref()), "{name}");
     }
     assert!(!removed.contains(&"HEARTH_LOG_LEVEL".as_ref()));
@@ -80,7 +95,13 @@ async fn per_node_variables_are_not_inherited() {
 #[test]
 fn rejects_inconsistent_options() {
     let with = |nodes, base_port, peer_base_port| {
-        DevOptions { nodes, base_port, peer_base_port, data_dir: "d".into() }.validated()
+        DevOptions {
+            nodes,
+            base_port,
+            peer_base_port,
+            data_dir: "d".into(),
+        }
+        .validated()
     };
     assert!(with(3, 8080, 7080).unwrap().data_dir.is_absolute());
     assert!(with(9, 65527, 65518).is_ok());
@@ -88,11 +109,31 @@ fn rejects_inconsistent_options() {
         (0, 8080, 7080, "--nodes must be between 1 and 9"),
         (10, 8080, 7080, "--nodes must be between 1 and 9"),
         (3, 0, 7080, "--base-port must be at least 1"),
-        (3, 8080, 65534, "--peer-base-port 65534 is too high: 3 consecutive ports must fit below 65536"),
-        (3, 8080, 8082, "--base-port 8080 and --peer-base-port 8082 overlap with 3 nodes"),
-        (3, 8082, 8080, "--base-port 8082 and --peer-base-port 8080 overlap with 3 nodes"),
+        (
+            3,
+            8080,
+            65534,
+            "--peer-base-port 65534 is too high: 3 consecutive ports must fit below 65536",
+        ),
+        (
+            3,
+            8080,
+            8082,
+            "--base-port 8080 and --peer-base-port 8082 overlap with 3 nodes",
+        ),
+        (
+            3,
+            8082,
+            8080,
+            "--base-port 8082 and --peer-base-port 8080 overlap with 3 nodes",
+        ),
     ] {
-        assert_eq!(with(nodes, base_port, peer_base_port).unwrap_err().to_string(), expected);
+        assert_eq!(
+            with(nodes, base_port, peer_base_port)
+                .unwrap_err()
+                .to_string(),
+            expected
+        );
     }
 }
 
@@ -102,32 +143,52 @@ async fn error_names_port_in_use() {
     let port = taken.local_addr().unwrap().port();
     let output = Output::start(io::sink(), false).source("dev", None);
     let error = async |base_port, peer_base_port| {
-        let options = DevOptions { base_port, peer_base_port, ..options(1) };
-        ports::await_free(&options, Duration::ZERO, &output).await.unwrap_err().to_string()
+        let options = DevOptions {
+            base_port,
+            peer_base_port,
+            ..options(1)
+        };
+        ports::await_free(&options, Duration::ZERO, &output)
+            .await
+            .unwrap_err()
+            .to_string()
     };
     assert_eq!(
         error(port, 1).await,
         format!(
-            "port {port} (HTTP of n1) is in use. Stop the process that is listening on it, or choose other ports with --base-port"
+            "port {port} (HTTP of n1) is in use. Stop the process that is listening on it, or \
+             choose other ports with --base-port"
         )
     );
     // Another test may take a port that was just free, so retry with a different port.
     let mut message = String::new();
     for _ in 0..100 {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let free = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
         message = error(free, port).await;
         if !message.contains("(HTTP of n1)") {
             break;
         }
     }
-    assert!(message.starts_with(&format!("port {port} (peers of n1) is in use")), "{message}");
+    assert!(
+        message.starts_with(&format!("port {port} (peers of n1) is in use")),
+        "{message}"
+    );
 }
 
 #[tokio::test]
 async fn waits_for_ports_to_become_free() {
     let [http, peers] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [base_port, peer_base_port] = [&http, &peers].map(|taken| taken.local_addr().unwrap().port());
-    let options = DevOptions { base_port, peer_base_port, ..options(1) };
+    let [base_port, peer_base_port] =
+        [&http, &peers].map(|taken| taken.local_addr().unwrap().port());
+    let options = DevOptions {
+        base_port,
+        peer_base_port,
+        ..options(1)
+    };
     let printed = Sink::default();
     let output = Output::start(printed.clone(), false).source("dev", None);
     let stop = async {
@@ -136,25 +197,36 @@ async fn waits_for_ports_to_become_free() {
     };
     let (free, ()) = tokio::join!(ports::await_free(&options, TIMEOUT, &output), stop);
     free.unwrap();
-    assert_eq!(printed.text().matches("waiting").count(), 1, "{}", printed.text());
+    assert_eq!(
+        printed.text().matches("waiting").count(),
+        1,
+        "{}",
+        printed.text()
+    );
 }
 
 #[test]
 fn data_dir_is_tied_to_one_layout() {
     let root = tempfile::tempdir().unwrap();
-    let mut options = DevOptions { data_dir: root.path().join("a/b"), ..options(3) };
-    folder::prepare(&options).unwrap();
+    let mut options = DevOptions {
+        data_dir: root.path().join("a/b"),
+        ..options(3)
+    };
+    data_dir::prepare(&options).unwrap();
     assert!(root.path().join("a/b/very_important_value.lock").is_file());
-    folder::prepare(&options).unwrap();
+    data_dir::prepare(&options).unwrap();
     options.base_port = 9090;
-    folder::prepare(&options).unwrap();
+    data_dir::prepare(&options).unwrap();
     options.nodes = 5;
-    folder::prepare(&options).unwrap();
+    data_dir::prepare(&options).unwrap();
     std::fs::create_dir(root.path().join("a/b/n1")).unwrap();
-    folder::prepare(&options).unwrap();
+    data_dir::prepare(&options).unwrap();
     options.nodes = 3;
-    let error = folder::prepare(&options).unwrap_err().to_string();
-    assert!(error.contains("created with --nodes 5 --peer-base-port 7080. Use the same flags"), "{error}");
+    let error = data_dir::prepare(&options).unwrap_err().to_string();
+    assert!(
+        error.contains("created with --nodes 5 --peer-base-port 7080. Use the same flags"),
+        "{error}"
+    );
 }
 
 /// A cluster whose nodes are `/bin/sh -c SCRIPT`, with `$1` set to the node's name.
@@ -187,12 +259,19 @@ impl Fixture {
         change(&mut limits);
         let printed = Sink::default();
         let output = Output::start(printed.clone(), false);
-        let options = DevOptions { data_dir: dir.path().to_owned(), ..options(nodes) };
+        let options = DevOptions {
+            data_dir: dir.path().to_owned(),
+            ..options(nodes)
+        };
         let mut cluster = Cluster::new(&options, fake_node(script), limits, &output);
         for node in cluster.nodes_mut() {
             node.http = serve(readyz.clone()).await;
         }
-        let pids = cluster.nodes_mut().iter().map(|node| node.pid.clone()).collect();
+        let pids = cluster
+            .nodes_mut()
+            .iter()
+            .map(|node| node.pid.clone())
+            .collect();
         let (stop, stop_requests) = mpsc::channel(2);
         let welcome = Welcome::new(&options, Path::new("/bin/hearthd"));
         let running = tokio::spawn(async move {
@@ -200,7 +279,13 @@ impl Fixture {
             output.finish().await;
             outcome
         });
-        Self { running, stop, pids, printed, dir }
+        Self {
+            running,
+            stop,
+            pids,
+            printed,
+            dir,
+        }
     }
 
     /// Waits until the nodes or the supervisor have printed `text`.
@@ -215,18 +300,28 @@ impl Fixture {
 
     /// Waits for the cluster to stop, and returns the reason and all output.
     async fn join(self) -> (StopReason, String) {
-        let outcome = tokio::time::timeout(TIMEOUT, self.running).await.unwrap().unwrap();
+        let outcome = tokio::time::timeout(TIMEOUT, self.running)
+            .await
+            .unwrap()
+            .unwrap();
         for pid in self.pids {
-            assert!(!is_running(pid.load(Ordering::Relaxed)), "a child is still running");
+            assert!(
+                !is_running(pid.load(Ordering::Relaxed)),
+                "a child is still running"
+            );
         }
         (outcome, self.printed.text())
     }
 }
 
-/// Returns a program that runs `script` with `/bin/sh`. A newly written script file could fail to execute, because a process forked by another test may still have it open for writing.
+/// Returns a program that runs `script` with `/bin/sh`. A newly written script file could fail to
+/// execute, because a process forked by another test may still have it open for writing.
 fn fake_node(script: &str) -> Program {
     // The node's own arguments follow: $0 is "--name", $1 its value.
-    Program { path: "/bin/sh".into(), leading_args: vec!["-c".to_owned(), script.to_owned()] }
+    Program {
+        path: "/bin/sh".into(),
+        leading_args: vec!["-c".to_owned(), script.to_owned()],
+    }
 }
 
 /// A script that runs until SIGTERM, and prints a line at start and at exit.
@@ -240,7 +335,9 @@ async fn starts_nodes_forwards_output_and_stops() {
     let cluster = Fixture::start(3, EXITS_ON_SIGTERM).await;
     cluster.wait_for_output("3 nodes are ready after ").await;
     for name in ["n1", "n2", "n3"] {
-        cluster.wait_for_output(&format!("{name}  | hello from {name}\n")).await;
+        cluster
+            .wait_for_output(&format!("{name}  | hello from {name}\n"))
+            .await;
     }
     let data_dir = cluster.dir.path().display().to_string();
     cluster.stop.send("Ctrl-C").await.unwrap();
@@ -264,7 +361,9 @@ async fn restarts_killed_node() {
     cluster.wait_for_output("hello from n2").await;
     let (first, other) = (cluster.pid(0), cluster.pid(1));
     kill(first, Signal::KILL);
-    cluster.wait_for_output("dev | n1 exited (signal: 9 (SIGKILL)); restarting in 1ms\n").await;
+    cluster
+        .wait_for_output("dev | n1 exited (signal: 9 (SIGKILL)); restarting in 1ms\n")
+        .await;
     assert!(eventually(|| cluster.pid(0) != 0 && cluster.pid(0) != first).await);
     assert_eq!(cluster.pid(1), other);
     assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
@@ -283,7 +382,10 @@ async fn node_without_data_rejoins_if_peers_have_data() {
         std::fs::remove_dir(cluster.dir.path().join("n1")).unwrap();
         kill(cluster.pid(0), Signal::KILL);
         assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
-        assert_eq!(cluster.printed.text().matches("--rejoin.").count(), usize::from(nodes) - 1);
+        assert_eq!(
+            cluster.printed.text().matches("--rejoin.").count(),
+            usize::from(nodes) - 1
+        );
         cluster.stop.send("SIGTERM").await.unwrap();
         assert_eq!(cluster.join().await.0, StopReason::Requested);
     }
@@ -291,11 +393,17 @@ async fn node_without_data_rejoins_if_peers_have_data() {
 
 #[tokio::test]
 async fn invalid_configuration_stops_cluster_immediately() {
-    let script = format!("if [ $1 = n2 ]; then echo unknown flag >&2; exit 2; fi; {EXITS_ON_SIGTERM}");
+    let script =
+        format!("if [ $1 = n2 ]; then echo unknown flag >&2; exit 2; fi; {EXITS_ON_SIGTERM}");
     let (outcome, printed) = Fixture::start(3, &script).await.join().await;
-    let reason = "n2 exited (exit status: 2) because of a configuration error. See its output above";
+    let reason =
+        "n2 exited (exit status: 2) because of a configuration error. See its output above";
     assert_eq!(outcome, StopReason::Failed(reason.to_owned()));
-    assert_eq!(printed.matches("n2  | unknown flag\n").count(), 1, "{printed}");
+    assert_eq!(
+        printed.matches("n2  | unknown flag\n").count(),
+        1,
+        "{printed}"
+    );
 }
 
 #[tokio::test]
@@ -314,11 +422,16 @@ async fn crash_loop_stops_cluster() {
 #[tokio::test]
 async fn missing_executable_is_an_error() {
     let output = Output::start(io::sink(), false);
-    let program = Program { path: PathBuf::from("/does/not/exist"), leading_args: Vec::new() };
+    let program = Program {
+        path: PathBuf::from("/does/not/exist"),
+        leading_args: Vec::new(),
+    };
     let cluster = Cluster::new(&options(1), program, Limits::default(), &output);
     let welcome = Welcome::new(&options(1), Path::new("/bin/hearthd"));
     let (_stop, stop_requests) = mpsc::channel(1);
-    let outcome = tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests)).await.unwrap();
+    let outcome = tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests))
+        .await
+        .unwrap();
     let reason = "cannot start n1: No such file or directory (os error 2)";
     assert_eq!(outcome, StopReason::Failed(reason.to_owned()));
 }
@@ -327,8 +440,14 @@ async fn missing_executable_is_an_error() {
 async fn readiness_timeout_stops_cluster() {
     let not_ready = || "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]leader failed: none\n";
     let set_timeout = |limits: &mut Limits| limits.ready_timeout = Duration::from_millis(50);
-    let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, not_ready).await.join().await;
-    assert_eq!(outcome, StopReason::Failed("not ready: n1: leader failed: none".to_owned()));
+    let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, not_ready)
+        .await
+        .join()
+        .await;
+    assert_eq!(
+        outcome,
+        StopReason::Failed("not ready: n1: leader failed: none".to_owned())
+    );
 }
 
 #[tokio::test]
@@ -340,7 +459,10 @@ async fn kills_node_that_ignores_sigterm() {
     cluster.stop.send("Ctrl-C").await.unwrap();
     let (outcome, printed) = cluster.join().await;
     assert_eq!(outcome, StopReason::Requested);
-    assert!(printed.contains("dev | n1 did not stop and was killed\n"), "{printed}");
+    assert!(
+        printed.contains("dev | n1 did not stop and was killed\n"),
+        "{printed}"
+    );
 }
 
 #[tokio::test]
@@ -358,7 +480,10 @@ async fn second_signal_kills_immediately() {
 /// Supervises one node, which writes its process ID to `file`, until this process is killed.
 async fn supervise_until_killed(file: &Path) -> ! {
     // `exec` replaces the shell, so that no other process is left that could exit by itself.
-    let script = format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600", file.display());
+    let script = format!(
+        "echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600",
+        file.display()
+    );
     let outcome = Fixture::start(1, &script).await.running.await;
     panic!("the supervisor stopped before it was killed: {outcome:?}");
 }
@@ -375,7 +500,11 @@ async fn children_do_not_outlive_a_killed_supervisor() {
     let file = dir.path().join("pid");
     let mut supervisor = KillOnDrop(
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "dev::tests::children_do_not_outlive_a_killed_supervisor", "--nocapture"])
+            .args([
+                "--exact",
+                "dev::tests::children_do_not_outlive_a_killed_supervisor",
+                "--nocapture",
+            ])
             .env(PID_FILE, &file)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -383,11 +512,18 @@ async fn children_do_not_outlive_a_killed_supervisor() {
             .unwrap(),
     );
     assert!(eventually(|| file.exists()).await);
-    let child: u32 = std::fs::read_to_string(&file).unwrap().trim().parse().unwrap();
+    let child: u32 = std::fs::read_to_string(&file)
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
     assert!(is_running(child));
     supervisor.0.kill().unwrap();
     supervisor.0.wait().unwrap();
-    assert!(eventually(|| !is_running(child)).await, "the child outlives its supervisor");
+    assert!(
+        eventually(|| !is_running(child)).await,
+        "the child outlives its supervisor"
+    );
 }
 
 struct KillOnDrop(Child);

@@ -21,26 +21,43 @@ impl Welcome {
         let mut status_command = client_command(executable);
         // The client uses ports 8080 to 8082 by default.
         if options.base_port != 8080 || options.nodes > 3 {
-            let addresses: Vec<String> =
-                (0..options.nodes).map(|index| options.http_address(index).to_string()).collect();
+            let addresses: Vec<String> = (0..options.nodes)
+                .map(|index| options.http_address(index).to_string())
+                .collect();
             status_command.push_str(&format!(" --endpoints {}", addresses.join(",")));
         }
         status_command.push_str(" status");
-        Self { data_dir: options.data_dir.clone(), status_command }
+        Self {
+            data_dir: options.data_dir.clone(),
+            status_command,
+        }
     }
 
     /// Returns the message, with the node addresses and example commands.
     pub(super) fn text(&self, elapsed: Duration, nodes: &[Node]) -> String {
         let mut text = String::new();
-        let plural = if nodes.len() == 1 { "node is" } else { "nodes are" };
+        let plural = if nodes.len() == 1 {
+            "node is"
+        } else {
+            "nodes are"
+        };
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{} {plural} ready after {:.2} s", nodes.len(), elapsed.as_secs_f64());
+        let _ = writeln!(
+            text,
+            "{} {plural} ready after {:.2} s",
+            nodes.len(),
+            elapsed.as_secs_f64()
+        );
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
             let _ = writeln!(text, "  {}  http://{}  pid {pid}", node.name, node.http);
         }
         let at = |index: usize| {
-            nodes.get(index).or(nodes.last()).map(|node| node.http.to_string()).unwrap_or_default()
+            nodes
+                .get(index)
+                .or(nodes.last())
+                .map(|node| node.http.to_string())
+                .unwrap_or_default()
         };
         let _ = writeln!(text, "try:");
         let json = "-H 'Content-Type: application/json' -d '{\"name\":\"Ann\",\"age\":41}'";
@@ -50,13 +67,24 @@ impl Welcome {
         let _ = writeln!(text, "  curl {}/local_program", at(0));
         let _ = writeln!(text, "  {}", self.status_command);
         let _ = writeln!(text, "  http://{}/docs in a browser", at(0));
-        let _ = writeln!(text, "data is in {}; Ctrl-C stops all nodes", self.data_dir.display());
+        let _ = writeln!(
+            text,
+            "data is in {}; Ctrl-C stops all nodes",
+            self.data_dir.display()
+        );
         text
     }
 }
 
-/// Returns the command that runs the client: `cargo run` in a build directory, or else `hearth`, which is installed next to the node.
+/// Returns the command that runs the client: `cargo run` in a build directory, or else `hearth`,
+/// which is installed next to the node.
 fn client_command(executable: &Path) -> String {
-    let in_build_dir = executable.components().any(|part| part.as_os_str() == "target");
-    if in_build_dir { "cargo run --release -p hearth-cli --".to_owned() } else { "hearth".to_owned() }
+    let in_build_dir = executable
+        .components()
+        .any(|part| part.as_os_str() == "target");
+    if in_build_dir {
+        "cargo run --release -p hearth-cli --".to_owned()
+    } else {
+        "hearth".to_owned()
+    }
 }

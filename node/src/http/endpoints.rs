@@ -5,26 +5,35 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::backups;
-use crate::http::api::logs::{self, question};
+use crate::http::api::logs::rpc;
 use crate::http::api::{
-    age, backup, batch, cluster, compute, console, diagnose, docs, health, kv, list, locks, metrics,
-    sessions, tokens, txn, watch,
+    age, backup, batch, cluster, compute, console, diagnose, docs, health, kv, list, locks, logs,
+    metrics, sessions, tokens, txn, watch,
 };
 use crate::http::app::App;
-use crate::http::rights::Permission::{self, Keys, Public, Operator};
-use crate::http::rights::KeySource::{Body, Key, Lock, Name, Prefix};
+use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix};
+use crate::http::permissions::Permission;
+use crate::http::permissions::Permission::{Keys, Operator, Public};
 use crate::http::routes::{EndpointDefinition, define};
 use crate::security::grant::Role::{Admin, Read, Write};
 
 /// Paths whose last parameter matches the rest of the path, including slashes.
-pub(crate) const WILDCARD_PATHS: [&str; 4] =
-    ["/age/{name}", "/v1/kv/{key}", "/v1/locks/{name}", "/v1/elections/{name}"];
+pub(crate) const WILDCARD_PATHS: [&str; 4] = [
+    "/age/{name}",
+    "/v1/kv/{key}",
+    "/v1/locks/{name}",
+    "/v1/elections/{name}",
+];
 
-/// Returns all endpoints with their required permissions. Paths and methods come from the handlers' annotations. See [`openapi`](crate::http::openapi) for how to add an endpoint.
+/// Returns all endpoints with their required permissions. Paths and methods come from the handlers'
+/// annotations. See [`openapi`](crate::http::openapi) for how to add an endpoint.
 pub(crate) fn all() -> Vec<EndpointDefinition> {
     vec![
         define::<compute::__path_cpu, _, _>(compute::cpu, Permission::Role(Read)),
-        define::<compute::__path_local_program, _, _>(compute::local_program, Permission::Role(Write)),
+        define::<compute::__path_local_program, _, _>(
+            compute::local_program,
+            Permission::Role(Write),
+        ),
         define::<age::__path_append, _, _>(age::append, Keys(Write, Body)),
         define::<age::__path_list, _, _>(age::list, Keys(Read, Name)),
         define::<age::__path_delete, _, _>(age::delete, Keys(Write, Name)),
@@ -47,18 +56,30 @@ pub(crate) fn all() -> Vec<EndpointDefinition> {
         define::<locks::__path_delete, _, _>(locks::delete, Keys(Write, Lock)),
         define::<locks::elections::__path_get, _, _>(locks::elections::get, Keys(Read, Lock)),
         define::<locks::elections::__path_put, _, _>(locks::elections::put, Keys(Write, Lock)),
-        define::<locks::elections::__path_delete, _, _>(locks::elections::delete, Keys(Write, Lock)),
+        define::<locks::elections::__path_delete, _, _>(
+            locks::elections::delete,
+            Keys(Write, Lock),
+        ),
         define::<cluster::__path_status, _, _>(cluster::status, Permission::Role(Read)),
         define::<cluster::members::__path_add, _, _>(cluster::members::add, Operator(Admin)),
         define::<cluster::members::__path_remove, _, _>(cluster::members::remove, Operator(Admin)),
-        define::<cluster::members::__path_promote, _, _>(cluster::members::promote, Operator(Admin)),
+        define::<cluster::members::__path_promote, _, _>(
+            cluster::members::promote,
+            Operator(Admin),
+        ),
         define::<cluster::members::__path_demote, _, _>(cluster::members::demote, Operator(Admin)),
         define::<cluster::members::__path_update_address, _, _>(
             cluster::members::update_address,
             Operator(Admin),
         ),
-        define::<cluster::leader::__path_transfer, _, _>(cluster::leader::transfer, Operator(Admin)),
-        define::<cluster::upgrade::__path_upgrade, _, _>(cluster::upgrade::upgrade, Operator(Admin)),
+        define::<cluster::leader::__path_transfer, _, _>(
+            cluster::leader::transfer,
+            Operator(Admin),
+        ),
+        define::<cluster::upgrade::__path_upgrade, _, _>(
+            cluster::upgrade::upgrade,
+            Operator(Admin),
+        ),
         define::<tokens::__path_create, _, _>(tokens::create, Operator(Admin)),
         define::<tokens::__path_list, _, _>(tokens::list, Operator(Admin)),
         define::<tokens::__path_revoke, _, _>(tokens::revoke, Operator(Admin)),
@@ -80,14 +101,20 @@ pub(crate) fn all() -> Vec<EndpointDefinition> {
 ///
 /// # Errors
 /// Returns a message that describes the failure.
-pub(crate) async fn handle_member_request(app: &Arc<App>, topic: &str, request: &Bytes) -> Result<Bytes, String> {
+pub(crate) async fn handle_member_request(
+    app: &Arc<App>,
+    topic: &str,
+    request: &Bytes,
+) -> Result<Bytes, String> {
     match topic {
-        question::TOPIC => question::handle_request(&app.diagnostics.recent_logs, request),
+        rpc::TOPIC => rpc::handle_request(&app.diagnostics.recent_logs, request),
         diagnose::TOPIC => diagnose::collect_local(app).await,
         backups::TOPIC => {
             let store = app.store.get().ok_or("the node is starting")?;
             Ok(backups::unavailable_reason(store).into())
         }
-        _ => Err(format!("the node does not support RPC topic {topic:?}. Upgrade it")),
+        _ => Err(format!(
+            "the node does not support RPC topic {topic:?}. Upgrade it"
+        )),
     }
 }

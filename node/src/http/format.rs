@@ -1,4 +1,5 @@
-//! Body formats: JSON and, where supported, CBOR (RFC 8949), which has the same fields but carries raw bytes.
+//! Body formats: JSON and, where supported, CBOR (RFC 8949), which has the same fields but carries
+//! raw bytes.
 
 use axum::http::HeaderMap;
 use axum::http::header::HeaderName;
@@ -21,9 +22,13 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Returns the format that header `name` (`Content-Type` or `Accept`) specifies. If it lists both formats, the first wins.
+    /// Returns the format that header `name` (`Content-Type` or `Accept`) specifies. If it lists
+    /// both formats, the first wins.
     pub(crate) fn from_header(headers: &HeaderMap, name: &HeaderName) -> Self {
-        let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+        let texts = headers
+            .get_all(name)
+            .iter()
+            .filter_map(|value| value.to_str().ok());
         let mut types = texts
             .flat_map(|text| text.split(','))
             .map(|media_type| media_type.split(';').next().unwrap_or_default().trim());
@@ -40,11 +45,13 @@ impl Format {
 pub(crate) fn read_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| {
         let mut deserializer = serde_json::Deserializer::from_slice(body);
-        error_with_path::<T, _>(&mut deserializer, |error| error.to_string()).unwrap_or_else(|| error.to_string())
+        error_with_path::<T, _>(&mut deserializer, |error| error.to_string())
+            .unwrap_or_else(|| error.to_string())
     })
 }
 
-/// Deserializes again to prefix the error with its path, as in `operations[3].by: …`. Paths are tracked only after a failure.
+/// Deserializes again to prefix the error with its path, as in `operations[3].by: …`. Paths are
+/// tracked only after a failure.
 fn error_with_path<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
     deserializer: D,
     reason: impl Fn(D::Error) -> String,
@@ -52,7 +59,11 @@ fn error_with_path<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
     let error = serde_path_to_error::deserialize::<D, T>(deserializer).err()?;
     let field_path = error.path().to_string();
     let reason = reason(error.into_inner());
-    Some(if field_path == "." { reason } else { format!("{field_path}: {reason}") })
+    Some(if field_path == "." {
+        reason
+    } else {
+        format!("{field_path}: {reason}")
+    })
 }
 
 /// Parses a complete CBOR body. An error includes the path of the offending field.
@@ -64,7 +75,9 @@ pub(crate) fn read_cbor<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
             format!("expected {name}, found byte {found:#04x}")
         }
         DecodeError::Core(CborError::Eof { .. }) => "unexpected end of input".to_owned(),
-        DecodeError::Core(CborError::RequireUtf8 { .. }) => "text string is not valid UTF-8".to_owned(),
+        DecodeError::Core(CborError::RequireUtf8 { .. }) => {
+            "text string is not valid UTF-8".to_owned()
+        }
         DecodeError::Core(error) => error.to_string(),
     };
     let mut deserializer = Deserializer::new(SliceReader::new(body));
@@ -90,7 +103,10 @@ mod tests {
         for (accept, expected) in [
             ("", Format::Json),
             ("application/cbor", Format::Cbor),
-            ("text/html, Application/CBOR;q=0.9, application/json", Format::Cbor),
+            (
+                "text/html, Application/CBOR;q=0.9, application/json",
+                Format::Cbor,
+            ),
             ("application/json, application/cbor", Format::Json),
             ("*/*", Format::Json),
             ("application/cbor-seq", Format::Json),
@@ -98,7 +114,10 @@ mod tests {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
             assert_eq!(Format::from_header(&headers, &ACCEPT), expected, "{accept}");
         }
-        assert_eq!(Format::from_header(&HeaderMap::new(), &ACCEPT), Format::Json);
+        assert_eq!(
+            Format::from_header(&HeaderMap::new(), &ACCEPT),
+            Format::Json
+        );
     }
 
     #[test]

@@ -1,20 +1,29 @@
 //! The HTTP API and its server.
 //!
-//! A request passes through these modules in order. [`edge`] accepts the connection, assigns a request ID, enforces limits and records metrics. [`routes`] finds the handler in [`api`], which has one file per resource. The handler parses its input with [`request`] and makes a single call to the store or the compute endpoints. [`problem`] converts errors to problem details. [`endpoints`] lists all endpoints with their required permissions, and is the source of the OpenAPI document.
+//! A request passes through these modules in order. [`server`] accepts the connection, assigns a
+//! request ID, enforces limits and records metrics. [`routes`] finds the handler in [`api`], which
+//! has one file per resource. The handler parses its input with [`request`] and makes a single call
+//! to the store or the compute endpoints. [`problem`] converts errors to problem details.
+//! [`endpoints`] lists all endpoints with their required permissions, and is the source of the
+//! OpenAPI document.
 //!
-//! Dependencies also run in one direction: [`edge`] → [`endpoints`] → [`api`] → [`openapi`] → [`routes`] → [`rights`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
+//! Dependencies also run in one direction: [`server`] → [`endpoints`] → [`api`] → [`openapi`] →
+//! [`routes`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
 //!
-//! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is `application/problem+json` and states whether the request was applied, even if the request was not valid HTTP. Limits on headers, bodies, waits and store operations are enforced before memory is allocated for them.
+//! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is
+//! `application/problem+json` and states whether the request was applied, even if the request was
+//! not valid HTTP. Limits on headers, bodies, waits and store operations are enforced before memory
+//! is allocated for them.
 
-mod answer;
 mod api;
 pub(crate) mod app;
-pub(crate) mod edge;
 pub(crate) mod endpoints;
 mod format;
 mod openapi;
+mod permissions;
 mod problem;
-mod refusals;
+mod rejections;
 mod request;
-mod rights;
+mod response;
 mod routes;
+pub(crate) mod server;

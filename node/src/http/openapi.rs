@@ -19,11 +19,17 @@
 //! pub(crate) async fn put(…) -> Result<Response, Problem> { … }
 //! ```
 //!
-//! Then add the handler and its required permission to the list in [`endpoints`](crate::http::endpoints). The path, method and `body` schemas are taken from the annotation. If the last path parameter may contain slashes, also add the path to `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers, `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
+//! Then add the handler and its required permission to the list in
+//! [`endpoints`](crate::http::endpoints). The path, method and `body` schemas are taken from the
+//! annotation. If the last path parameter may contain slashes, also add the path to
+//! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,
+//! `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
 
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
-use utoipa::openapi::path::{HttpMethod, Operation, Parameter, ParameterBuilder, ParameterIn, PathItem};
+use utoipa::openapi::path::{
+    HttpMethod, Operation, Parameter, ParameterBuilder, ParameterIn, PathItem,
+};
 use utoipa::openapi::response::{Response, ResponseBuilder};
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
@@ -50,7 +56,10 @@ const COMMON_ERRORS: [Code; 6] = [
 #[openapi(
     info(
         title = "Hearth",
-        description = "A replicated key-value store with compute endpoints. Any node can serve any request. Every error is a problem details object (RFC 9457): `code` identifies the error, `retryable` indicates whether the same request may succeed later, and `outcome` indicates whether it was applied.",
+        description = "A replicated key-value store with compute endpoints. Any node can serve \
+            any request. Every error is a problem details object (RFC 9457): `code` identifies \
+            the error, `retryable` indicates whether the same request may succeed later, and \
+            `outcome` indicates whether it was applied.",
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
     tags(
@@ -69,7 +78,8 @@ const COMMON_ERRORS: [Code; 6] = [
 )]
 struct Document;
 
-/// Declares a handler's error responses, for use in `responses(…)`: `errors!(GetErrors: KeyNotFound, NoLeader)`.
+/// Declares a handler's error responses, for use in `responses(…)`:
+/// `errors!(GetErrors: KeyNotFound, NoLeader)`.
 macro_rules! errors {
     ($name:ident: $($code:ident),+ $(,)?) => {
         pub(super) struct $name;
@@ -92,13 +102,23 @@ pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
     let mut responses = ResponsesBuilder::new();
     for status in statuses {
         let descriptions = codes.iter().filter(|code| code.status() == status);
-        let descriptions: Vec<_> = descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
-        let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
-        let mut response =
-            ResponseBuilder::new().description(descriptions.join("; ")).content(PROBLEM_JSON, content);
+        let descriptions: Vec<_> = descriptions
+            .map(|code| format!("`{}`: {}", code.as_str(), code.title()))
+            .collect();
+        let content = ContentBuilder::new()
+            .schema(Some(Ref::from_schema_name("Problem")))
+            .build();
+        let mut response = ResponseBuilder::new()
+            .description(descriptions.join("; "))
+            .content(PROBLEM_JSON, content);
         if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
-            let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
-            response = response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
+            let seconds = ObjectBuilder::new()
+                .schema_type(Type::Integer)
+                .minimum(Some(1));
+            response = response.header(
+                "retry-after",
+                header(seconds, "Seconds to wait before retrying"),
+            );
         }
         responses = responses.response(status.as_str(), response);
     }
@@ -112,13 +132,29 @@ pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyho
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
     if requires_auth {
-        let bearer = Http::builder().scheme(HttpAuthScheme::Bearer).bearer_format("hearth_ID_SECRET");
+        let bearer = Http::builder()
+            .scheme(HttpAuthScheme::Bearer)
+            .bearer_format("hearth_ID_SECRET");
         components.add_security_scheme(TOKEN, SecurityScheme::Http(bearer.build()));
     }
-    for OperationSpec { path, method, mut operation, permission: right, schemas } in operations {
+    for OperationSpec {
+        path,
+        method,
+        mut operation,
+        permission: right,
+        schemas,
+    } in operations
+    {
         components.schemas.extend(schemas);
         if let Some(role) = right.role().filter(|_| requires_auth) {
-            merge(&mut operation, problems(&[Code::Unauthenticated, Code::Forbidden, Code::TooManyAttempts]));
+            merge(
+                &mut operation,
+                problems(&[
+                    Code::Unauthenticated,
+                    Code::Forbidden,
+                    Code::TooManyAttempts,
+                ]),
+            );
             operation.security = Some(vec![SecurityRequirement::new(TOKEN, [role.to_string()])]);
         }
         if method != HttpMethod::Get || path == MUTATING_GET_PATH {
@@ -130,18 +166,30 @@ pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyho
             item.head = Some(head(&operation));
         }
         item.merge_operations(PathItem::new(method, operation));
-        document.paths.paths.entry(path).or_default().merge_operations(item);
+        document
+            .paths
+            .paths
+            .entry(path)
+            .or_default()
+            .merge_operations(item);
     }
-    document.components.iter_mut().flat_map(|components| components.schemas.values_mut()).for_each(deny_additional_properties);
+    document
+        .components
+        .iter_mut()
+        .flat_map(|components| components.schemas.values_mut())
+        .for_each(deny_additional_properties);
     for (path, item) in &mut document.paths.paths {
         item.options = Some(options(path));
     }
     Ok(document.to_json()?.into_bytes())
 }
 
-/// Sets `additionalProperties: false` on each variant of an enum. utoipa does this only for structs, but every request enum here rejects unknown fields.
+/// Sets `additionalProperties: false` on each variant of an enum. utoipa does this only for
+/// structs, but every request enum here rejects unknown fields.
 fn deny_additional_properties(schema: &mut RefOr<Schema>) {
-    let RefOr::T(Schema::OneOf(variants)) = schema else { return };
+    let RefOr::T(Schema::OneOf(variants)) = schema else {
+        return;
+    };
     for variant in &mut variants.items {
         if let RefOr::T(Schema::Object(object)) = variant
             && !object.properties.is_empty()
@@ -157,59 +205,94 @@ fn add_common_parts(operation: &mut Operation) {
         .name("X-Request-Id")
         .parameter_in(ParameterIn::Header)
         .required(Required::False)
-        .description(Some("Used as Hearth-Request-Id if it consists of 1 to 128 visible ASCII characters"))
+        .description(Some(
+            "Used as Hearth-Request-Id if it consists of 1 to 128 visible ASCII characters",
+        ))
         .schema(Some(text()))
         .build();
-    operation.parameters.get_or_insert_default().push(RefOr::<Parameter>::T(id));
+    operation
+        .parameters
+        .get_or_insert_default()
+        .push(RefOr::<Parameter>::T(id));
     if operation.request_body.is_some() {
         merge(
             operation,
-            problems(&[Code::ClientTimeout, Code::UnsupportedEncoding, Code::UnsupportedMediaType]),
+            problems(&[
+                Code::ClientTimeout,
+                Code::UnsupportedEncoding,
+                Code::UnsupportedMediaType,
+            ]),
         );
     } else {
         merge(operation, problems(&[Code::InvalidBody]));
     }
     merge(operation, problems(&COMMON_ERRORS));
-    let is_data = operation.tags.iter().flatten().any(|tag| DATA_TAGS.contains(&tag.as_str()));
-    let has_idempotency_key = operation
-        .parameters
+    let is_data = operation
+        .tags
         .iter()
         .flatten()
-        .any(|parameter| matches!(parameter, RefOr::T(parameter) if parameter.name == "Idempotency-Key"));
+        .any(|tag| DATA_TAGS.contains(&tag.as_str()));
+    let has_idempotency_key = operation.parameters.iter().flatten().any(
+        |parameter| matches!(parameter, RefOr::T(parameter) if parameter.name == "Idempotency-Key"),
+    );
     for (status, response) in &mut operation.responses.responses {
-        let RefOr::T(response) = response else { continue };
+        let RefOr::T(response) = response else {
+            continue;
+        };
         add_header(
             response,
             "cache-control",
-            header(text(), "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`"),
+            header(
+                text(),
+                "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`",
+            ),
         );
         add_header(
             response,
             "hearth-cluster-id",
-            header(text(), "The ID of the cluster; absent while the node is starting"),
+            header(
+                text(),
+                "The ID of the cluster; absent while the node is starting",
+            ),
         );
-        add_header(response, "hearth-node", header(text(), "The node that served the request"));
-        add_header(response, "hearth-request-id", header(text(), "Identifies this request in the logs"));
+        add_header(
+            response,
+            "hearth-node",
+            header(text(), "The node that served the request"),
+        );
+        add_header(
+            response,
+            "hearth-request-id",
+            header(text(), "Identifies this request in the logs"),
+        );
         if has_idempotency_key && status != "400" {
             let replayed = header(
                 text().enum_values(Some(["true"])),
-                "Present if this is the cached response to an earlier request with the same Idempotency-Key",
+                "Present if this is the cached response to an earlier request with the same \
+                 Idempotency-Key",
             );
             add_header(response, "hearth-idempotent-replay", replayed);
         }
         if is_data && (status.starts_with('2') || status == "304") {
-            let revision = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0));
+            let revision = ObjectBuilder::new()
+                .schema_type(Type::Integer)
+                .minimum(Some(0));
             add_header(
                 response,
                 "hearth-revision",
                 header(revision, "The store revision that this response reflects"),
             );
-            add_header(response, "hearth-leader", header(text(), "The current leader, if known"));
+            add_header(
+                response,
+                "hearth-leader",
+                header(text(), "The current leader, if known"),
+            );
         }
     }
 }
 
-/// Adds responses to `operation`. If a status already exists, the new codes are appended to its description.
+/// Adds responses to `operation`. If a status already exists, the new codes are appended to its
+/// description.
 fn merge(operation: &mut Operation, additional: utoipa::openapi::Responses) {
     for (status, response) in additional.responses {
         match (operation.responses.responses.get_mut(&status), response) {
@@ -239,7 +322,8 @@ fn options(path: &str) -> Operation {
     let mut operation = Operation::new();
     operation.operation_id = Some(format!(
         "options{}",
-        path.replace(|c: char| !c.is_ascii_alphanumeric(), "_").trim_end_matches('_')
+        path.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+            .trim_end_matches('_')
     ));
     operation.summary = Some("List the supported methods".to_owned());
     operation.tags = Some(vec!["documentation".to_owned()]);
@@ -252,12 +336,18 @@ fn options(path: &str) -> Operation {
                     .name(name)
                     .parameter_in(ParameterIn::Path)
                     .required(Required::True)
-                    .schema(Some(ObjectBuilder::new().schema_type(Type::String).min_length(Some(1))));
+                    .schema(Some(
+                        ObjectBuilder::new()
+                            .schema_type(Type::String)
+                            .min_length(Some(1)),
+                    ));
                 RefOr::T(parameter.build())
             })
             .collect(),
     );
-    let response = ResponseBuilder::new().description("The Allow header lists the supported methods").header("allow", allow);
+    let response = ResponseBuilder::new()
+        .description("The Allow header lists the supported methods")
+        .header("allow", allow);
     operation.responses = ResponsesBuilder::new().response("204", response).build();
     add_common_parts(&mut operation);
     operation
@@ -291,9 +381,14 @@ mod tests {
     fn document() -> (Value, Routes) {
         let metrics = HttpMetrics::register(&prometheus::Registry::new()).unwrap();
         let (routes, operations) =
-            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, |template| metrics.route(template))
-                .unwrap();
-        (serde_json::from_slice(&json(operations, true).unwrap()).unwrap(), routes)
+            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, |template| {
+                metrics.route(template)
+            })
+            .unwrap();
+        (
+            serde_json::from_slice(&json(operations, true).unwrap()).unwrap(),
+            routes,
+        )
     }
 
     #[test]
@@ -301,7 +396,12 @@ mod tests {
         fn references(value: &Value, found: &mut BTreeSet<String>) {
             match value {
                 Value::Object(fields) => {
-                    found.extend(fields.get("$ref").and_then(Value::as_str).map(str::to_owned));
+                    found.extend(
+                        fields
+                            .get("$ref")
+                            .and_then(Value::as_str)
+                            .map(str::to_owned),
+                    );
                     fields.values().for_each(|value| references(value, found));
                 }
                 Value::Array(items) => items.iter().for_each(|item| references(item, found)),
@@ -314,7 +414,10 @@ mod tests {
         assert!(!found.is_empty());
         for reference in found {
             let pointer = reference.strip_prefix('#').unwrap();
-            assert!(document.pointer(pointer).is_some(), "{reference} is not in the document");
+            assert!(
+                document.pointer(pointer).is_some(),
+                "{reference} is not in the document"
+            );
         }
     }
 
@@ -323,11 +426,24 @@ mod tests {
         let (document, routes) = document();
         let paths = document["paths"].as_object().unwrap();
         let served = endpoints::all();
-        assert_eq!(paths.len(), served.iter().map(|served| served.path()).collect::<BTreeSet<_>>().len());
+        assert_eq!(
+            paths.len(),
+            served
+                .iter()
+                .map(|served| served.path())
+                .collect::<BTreeSet<_>>()
+                .len()
+        );
         for (path, item) in paths {
-            let route = routes.find(&path.replace(['{', '}'], "x")).unwrap_or_else(|| panic!("{path}"));
-            let mut methods: Vec<String> =
-                item.as_object().unwrap().keys().map(|method| method.to_ascii_uppercase()).collect();
+            let route = routes
+                .find(&path.replace(['{', '}'], "x"))
+                .unwrap_or_else(|| panic!("{path}"));
+            let mut methods: Vec<String> = item
+                .as_object()
+                .unwrap()
+                .keys()
+                .map(|method| method.to_ascii_uppercase())
+                .collect();
             let allow = route.allow();
             let mut allowed: Vec<&str> = allow.to_str().unwrap().split(", ").collect();
             methods.sort_unstable();
@@ -343,9 +459,15 @@ mod tests {
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {
                 let id = operation["operationId"].as_str().unwrap_or_default();
-                assert!(!id.is_empty() && ids.insert(id.to_owned()), "{method} {path}: {id:?}");
+                assert!(
+                    !id.is_empty() && ids.insert(id.to_owned()),
+                    "{method} {path}: {id:?}"
+                );
                 for status in ["400", "414", "431"] {
-                    assert!(operation["responses"][status].is_object(), "{method} {path}: {status}");
+                    assert!(
+                        operation["responses"][status].is_object(),
+                        "{method} {path}: {status}"
+                    );
                 }
                 for (status, response) in operation["responses"].as_object().unwrap() {
                     assert!(

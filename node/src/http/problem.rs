@@ -1,4 +1,5 @@
-//! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is retryable, and whether it was applied.
+//! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is
+//! retryable, and whether it was applied.
 //!
 //! [`Code`] is the single table of codes and statuses.
 
@@ -15,8 +16,8 @@ use utoipa::ToSchema;
 
 use crate::compute::cpu::CpuError;
 use crate::compute::local_program::error::LocalProgramError;
-use crate::http::answer::RequestedWait;
-use crate::http::refusals::Limit;
+use crate::http::rejections::Limit;
+use crate::http::response::RequestedWait;
 
 /// The media type of problem details.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -27,7 +28,8 @@ const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldes
 /// On 409 `risky_change`: the name that the client passes to accept the risk.
 const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 
-/// Declares [`Code`] from a table of variant, code string, status, title, and whether the same request may succeed later.
+/// Declares [`Code`] from a table of variant, code string, status, title, and whether the same
+/// request may succeed later.
 macro_rules! codes {
     ($($variant:ident $code:literal $status:ident $title:literal $retry:ident)*) => {
         /// Stable, machine-readable error code.
@@ -133,9 +135,10 @@ impl Code {
     pub(super) fn outcome(self) -> Outcome {
         match self {
             // A local program that started may have had side effects.
-            Self::OutcomeUnknown | Self::WaitInterrupted | Self::ProgramFailed | Self::ProgramTimeout => {
-                Outcome::Unknown
-            }
+            Self::OutcomeUnknown
+            | Self::WaitInterrupted
+            | Self::ProgramFailed
+            | Self::ProgramTimeout => Outcome::Unknown,
             _ => Outcome::NotApplied,
         }
     }
@@ -175,9 +178,15 @@ impl utoipa::PartialSchema for Code {
         let metadata: serde_json::Map<_, _> = metadata.collect();
         utoipa::openapi::ObjectBuilder::new()
             .schema_type(utoipa::openapi::Type::String)
-            .description(Some("`x-codes` lists for each code its HTTP status, whether the same request may succeed later, whether the request was applied, and whether the response includes `Retry-After`."))
+            .description(Some(
+                "`x-codes` lists for each code its HTTP status, whether the same request may \
+                 succeed later, whether the request was applied, and whether the response \
+                 includes `Retry-After`.",
+            ))
             .enum_values(Some(Self::ALL.iter().map(|code| code.as_str())))
-            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([("x-codes", metadata)])))
+            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([
+                ("x-codes", metadata),
+            ])))
             .into()
     }
 }
@@ -217,7 +226,8 @@ pub(super) struct ProblemDetails<'a> {
     request_id: &'a str,
 }
 
-/// An error to return to the client. Its body is written later by [`render_body`], which has the request ID.
+/// An error to return to the client. Its body is written later by [`render_body`], which has the
+/// request ID.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     code: Code,
@@ -236,7 +246,11 @@ impl Problem {
     pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_BYTES_MAX {
-            detail = format!("{}…", &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]).into();
+            detail = format!(
+                "{}…",
+                &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]
+            )
+            .into();
         }
         Self {
             code,
@@ -262,12 +276,19 @@ impl Problem {
 
     /// Returns the error for a store response that does not match the write, which indicates a bug.
     pub(crate) fn unexpected_response() -> Self {
-        Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")
+        Self::new(
+            Code::OutcomeUnknown,
+            "the store returned an unexpected response type",
+        )
     }
 
-    /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates a bug.
+    /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates
+    /// a bug.
     pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
-        Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
+        Self::new(
+            Code::Internal,
+            format!("cannot serialize the response: {error}"),
+        )
     }
 
     /// Sets the `Retry-After` delay.
@@ -341,7 +362,9 @@ impl IntoResponse for Problem {
 
 /// Writes the body of a response that carries a [`Problem`].
 pub(super) fn render_body(response: &mut Response, request_id: &HeaderValue) {
-    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else { return };
+    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else {
+        return;
+    };
     let headers = response.headers_mut();
     if let Some(extra) = problem.headers.take() {
         headers.extend(*extra);
@@ -364,12 +387,21 @@ impl From<WriteError> for Problem {
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
             WriteError::DiskLow { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
-            WriteError::IdempotencyTableFull { .. } => (Code::IdempotencyFull, Some(Limit::IdempotencyBytes)),
+            WriteError::IdempotencyTableFull { .. } => {
+                (Code::IdempotencyFull, Some(Limit::IdempotencyBytes))
+            }
             WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
             WriteError::Invalid(_) => (Code::InvalidBody, None),
         };
-        let mut problem = Self { limit, ..Self::new(code, error.to_string()) };
-        if let WriteError::IdempotencyTableFull { retry_after: ends_in, .. } = error {
+        let mut problem = Self {
+            limit,
+            ..Self::new(code, error.to_string())
+        };
+        if let WriteError::IdempotencyTableFull {
+            retry_after: ends_in,
+            ..
+        } = error
+        {
             problem.retry_after = Some(ends_in);
         }
         problem
@@ -382,7 +414,9 @@ impl From<Rejection> for Problem {
         match rejection {
             Rejection::TokenRevoked | Rejection::TokenExpired => Self::unauthenticated(detail),
             Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
-            Rejection::QuotaExceeded(_) => Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes),
+            Rejection::QuotaExceeded(_) => {
+                Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes)
+            }
             Rejection::TooManySessions(_) => Self::new(Code::Overloaded, detail),
             Rejection::TooManyTokens(_) => Self::new(Code::TokensFull, detail),
             Rejection::TokenNameTaken => Self::new(Code::NameTaken, detail),
@@ -406,7 +440,8 @@ impl From<WatchError> for Problem {
         match error {
             WatchError::Read(error) => error.into(),
             WatchError::Compacted { oldest, .. } => {
-                let headers = HeaderMap::from_iter([(HEARTH_OLDEST_REVISION, HeaderValue::from(oldest))]);
+                let headers =
+                    HeaderMap::from_iter([(HEARTH_OLDEST_REVISION, HeaderValue::from(oldest))]);
                 Self::new(Code::Compacted, format!("after: {error}")).with_headers(headers)
             }
         }
@@ -484,9 +519,17 @@ mod tests {
     /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
     #[test]
     fn formats_errors_not_covered_by_transcripts() {
-        let difference = Divergence { index: 77, local_hash: 0xab, majority_hash: 0xaa };
+        let difference = Divergence {
+            index: 77,
+            local_hash: 0xab,
+            majority_hash: 0xaa,
+        };
         let level = "the cluster is at level 5, and n4 knows 4 at most: upgrade it first";
-        let lagging = ChangeError::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };
+        let lagging = ChangeError::NotCaughtUp {
+            member: "n4".to_owned(),
+            lag_entries: 5000,
+            lag_max: 1000,
+        };
         for (problem, status, code, title, detail, is_retryable) in [
             (
                 Problem::from(ChangeError::LevelTooLow(level.to_owned())),
@@ -501,7 +544,8 @@ mod tests {
                 409,
                 "not_caught_up",
                 "Member not caught up",
-                "n4 lags by 5000 log entries, but the maximum for promotion is 1000. Retry after it has caught up",
+                "n4 lags by 5000 log entries, but the maximum for promotion is 1000. Retry after \
+                 it has caught up",
                 true,
             ),
             (
@@ -517,8 +561,8 @@ mod tests {
                 503,
                 "state_damaged",
                 "Node out of service due to data corruption",
-                "this node is out of service: state hash 00000000000000ab differs from \
-                 the majority's hash 00000000000000aa at log index 77; replace this node",
+                "this node is out of service: state hash 00000000000000ab differs from the \
+                 majority's hash 00000000000000aa at log index 77; replace this node",
                 true,
             ),
         ] {

@@ -1,4 +1,5 @@
-//! Request routing. Paths and methods come from the handlers' OpenAPI annotations, so the router and the document cannot disagree.
+//! Request routing. Paths and methods come from the handlers' OpenAPI annotations, so the router
+//! and the document cannot disagree.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -18,10 +19,10 @@ use utoipa::openapi::{RefOr, Schema};
 use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
 use crate::http::format::{CBOR, Format};
+use crate::http::permissions::Permission;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{check_json_type, reject_body};
-use crate::http::request::conditions::SupportedPreconditions;
-use crate::http::rights::Permission;
+use crate::http::request::preconditions::SupportedPreconditions;
 
 /// Path on which even a GET may have side effects, because the local program can do anything.
 pub(crate) const MUTATING_GET_PATH: &str = "/local_program";
@@ -50,10 +51,17 @@ impl Endpoint {
         {
             return problem.into_response();
         }
-        let checked = self.preconditions.check(request.method(), request.headers());
+        let checked = self
+            .preconditions
+            .check(request.method(), request.headers());
         let checked = checked.and_then(|()| {
-            let is_cbor = self.takes_cbor && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
-            if self.takes_json && !is_cbor { check_json_type(request.headers()) } else { Ok(()) }
+            let is_cbor = self.takes_cbor
+                && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
+            if self.takes_json && !is_cbor {
+                check_json_type(request.headers())
+            } else {
+                Ok(())
+            }
         });
         match checked {
             Ok(()) => (self.handler)(request, Arc::clone(app)).await,
@@ -78,9 +86,12 @@ pub(crate) struct EndpointDefinition {
     endpoint: Endpoint,
 }
 
-/// Combines a handler with its annotation and required permission: `define::<kv::__path_get, _, _>(kv::get, permission)`, where `__path_get` is the type that `#[utoipa::path]` generates for `get`.
+/// Combines a handler with its annotation and required permission: `define::<kv::__path_get, _,
+/// _>(kv::get,
+/// permission)`, where `__path_get` is the type that `#[utoipa::path]` generates for `get`.
 ///
-/// The two `__dev` traits are the only way to get a handler's tags and schemas. utoipa's own axum router uses them too.
+/// The two `__dev` traits are the only way to get a handler's tags and schemas. utoipa's own axum
+/// router uses them too.
 pub(crate) fn define<P, T, H>(handler: H, permission: Permission) -> EndpointDefinition
 where
     P: utoipa::Path + SchemaReferences + Tags<'static>,
@@ -112,7 +123,13 @@ where
         takes_cbor,
         handler: Box::new(move |request, app| handler.clone().call(request, app)),
     };
-    let spec = OperationSpec { path: P::path(), method, operation, permission, schemas };
+    let spec = OperationSpec {
+        path: P::path(),
+        method,
+        operation,
+        permission,
+        schemas,
+    };
     EndpointDefinition { spec, endpoint }
 }
 
@@ -144,9 +161,12 @@ fn slot(method: &Method) -> Option<usize> {
 }
 
 impl Route {
-    /// Returns the permission that `method` requires, or `None` for OPTIONS and unsupported methods.
+    /// Returns the permission that `method` requires, or `None` for OPTIONS and unsupported
+    /// methods.
     pub(crate) fn permission(&self, method: &Method) -> Option<Permission> {
-        slot(method).and_then(|slot| self.endpoints[slot].as_ref()).map(|endpoint| endpoint.permission)
+        slot(method)
+            .and_then(|slot| self.endpoints[slot].as_ref())
+            .map(|endpoint| endpoint.permission)
     }
 
     /// Dispatches a request for this path.
@@ -155,7 +175,11 @@ impl Route {
             Some(endpoint) => endpoint.handle(request, app).await,
             None if request.method() == Method::OPTIONS => options_response(self.allow()),
             None => {
-                let detail = format!("{} does not support {}", request.uri().path(), request.method());
+                let detail = format!(
+                    "{} does not support {}",
+                    request.uri().path(),
+                    request.method()
+                );
                 let mut response = Problem::new(Code::MethodNotAllowed, detail).into_response();
                 response.headers_mut().insert(ALLOW, self.allow());
                 response
@@ -185,7 +209,8 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Builds the routing table. In `wildcard_paths`, the last parameter matches the rest of the path, including slashes.
+    /// Builds the routing table. In `wildcard_paths`, the last parameter matches the rest of the
+    /// path, including slashes.
     pub(crate) fn new(
         definitions: Vec<EndpointDefinition>,
         wildcard_paths: &[&str],
@@ -210,7 +235,13 @@ impl Routes {
             let route = build_route(handlers, metrics)?;
             tree.insert(template, route)?;
         }
-        Ok((Self { tree, unknown: metrics("unknown") }, specs))
+        Ok((
+            Self {
+                tree,
+                unknown: metrics("unknown"),
+            },
+            specs,
+        ))
     }
 
     /// Returns the route that matches `path`.
@@ -219,7 +250,10 @@ impl Routes {
     }
 }
 
-fn build_route(handlers: Vec<(HttpMethod, Endpoint)>, metrics: RouteMetrics) -> anyhow::Result<Route> {
+fn build_route(
+    handlers: Vec<(HttpMethod, Endpoint)>,
+    metrics: RouteMetrics,
+) -> anyhow::Result<Route> {
     let mut endpoints = [const { None }; 4];
     let mut allow = Vec::new();
     for (method, endpoint) in handlers {
@@ -228,17 +262,31 @@ fn build_route(handlers: Vec<(HttpMethod, Endpoint)>, metrics: RouteMetrics) -> 
             HttpMethod::Put => (1, "PUT"),
             HttpMethod::Post => (2, "POST"),
             HttpMethod::Delete => (3, "DELETE"),
-            _ => anyhow::bail!("unsupported handler method: only GET, PUT, POST and DELETE are allowed"),
+            _ => anyhow::bail!(
+                "unsupported handler method: only GET, PUT, POST and DELETE are allowed"
+            ),
         };
-        anyhow::ensure!(endpoints[slot].replace(endpoint).is_none(), "duplicate {names} handlers for the same path");
+        anyhow::ensure!(
+            endpoints[slot].replace(endpoint).is_none(),
+            "duplicate {names} handlers for the same path"
+        );
         allow.push(names);
     }
-    if LATENCY_ALERT_PREFIXES.iter().any(|prefix| metrics.template.starts_with(prefix)) {
-        let methods = [Method::GET, Method::PUT, Method::POST, Method::DELETE].into_iter().zip(&endpoints);
+    if LATENCY_ALERT_PREFIXES
+        .iter()
+        .any(|prefix| metrics.template.starts_with(prefix))
+    {
+        let methods = [Method::GET, Method::PUT, Method::POST, Method::DELETE]
+            .into_iter()
+            .zip(&endpoints);
         methods
             .filter(|(_, endpoint)| endpoint.is_some())
             .for_each(|(method, _)| metrics.initialize(&method));
     }
     allow.push("OPTIONS");
-    Ok(Route { endpoints, allow: HeaderValue::try_from(allow.join(", "))?, metrics })
+    Ok(Route {
+        endpoints,
+        allow: HeaderValue::try_from(allow.join(", "))?,
+        metrics,
+    })
 }

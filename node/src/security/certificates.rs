@@ -20,7 +20,9 @@ use crate::security::grant::Grant;
 pub(crate) fn expires_at(certificate: &CertificateDer<'_>) -> anyhow::Result<SystemTime> {
     let (_, certificate) = parse_x509_certificate(certificate).context("not a certificate")?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).context("the expiry time is out of range")
+    SystemTime::UNIX_EPOCH
+        .checked_add(Duration::from_secs(seconds))
+        .context("the expiry time is out of range")
 }
 
 /// The purpose of a node certificate.
@@ -39,7 +41,10 @@ pub(super) fn validate_chain(
     purpose: Purpose,
     names: &[String],
 ) -> anyhow::Result<()> {
-    let parsed = chain.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
+    let parsed = chain
+        .iter()
+        .map(parse)
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let (Some(leaf_der), Some(leaf)) = (chain.first(), parsed.first()) else {
         bail!("the file has no certificate")
     };
@@ -53,16 +58,24 @@ pub(super) fn validate_chain(
     let allows_purpose = leaf.extended_key_usage()?.is_none_or(|usage| {
         usage.value.server_auth && (usage.value.client_auth || purpose == Purpose::Server)
     });
-    let allows_signing = leaf.key_usage()?.is_none_or(|usage| usage.value.digital_signature());
-    let required = if purpose == Purpose::Server { "serverAuth" } else { "serverAuth and clientAuth" };
+    let allows_signing = leaf
+        .key_usage()?
+        .is_none_or(|usage| usage.value.digital_signature());
+    let required = if purpose == Purpose::Server {
+        "serverAuth"
+    } else {
+        "serverAuth and clientAuth"
+    };
     ensure!(
         allows_purpose && allows_signing,
-        "the key usage of {} does not allow {required} with digitalSignature. Issue a certificate that does",
+        "the key usage of {} does not allow {required} with digitalSignature. Issue a certificate \
+         that does",
         leaf.subject()
     );
     let leaf_der = ParsedCertificate::try_from(leaf_der)?;
     let covers = |name: &String| {
-        ServerName::try_from(name.as_str()).is_ok_and(|name| verify_server_name(&leaf_der, &name).is_ok())
+        ServerName::try_from(name.as_str())
+            .is_ok_and(|name| verify_server_name(&leaf_der, &name).is_ok())
     };
     ensure!(
         names.is_empty() || names.iter().any(covers),
@@ -74,12 +87,20 @@ pub(super) fn validate_chain(
 }
 
 /// Follows the issuers of `leaf` through `bundle`, which may have any order and omit the root.
-fn check_issuers<'a>(leaf: &'a X509Certificate<'a>, bundle: &'a [X509Certificate<'a>]) -> anyhow::Result<()> {
+fn check_issuers<'a>(
+    leaf: &'a X509Certificate<'a>,
+    bundle: &'a [X509Certificate<'a>],
+) -> anyhow::Result<()> {
     let mut certificate = leaf;
     for depth in 0..bundle.len() {
-        let mut others = bundle.iter().filter(|other| other.subject() != certificate.subject()).peekable();
+        let mut others = bundle
+            .iter()
+            .filter(|other| other.subject() != certificate.subject())
+            .peekable();
         let has_others = others.peek().is_some();
-        let mut candidates = others.filter(|other| other.subject() == certificate.issuer()).peekable();
+        let mut candidates = others
+            .filter(|other| other.subject() == certificate.issuer())
+            .peekable();
         // Only the leaf must have its issuer in the file, and only if there is a chain at all.
         if candidates.peek().is_none() && (depth > 0 || !has_others) {
             break;
@@ -98,18 +119,27 @@ fn check_issuers<'a>(leaf: &'a X509Certificate<'a>, bundle: &'a [X509Certificate
     Ok(())
 }
 
-/// Accepts signatures that clients may support but x509-parser cannot verify, including some RSA-PSS variants.
+/// Accepts signatures that clients may support but x509-parser cannot verify, including some
+/// RSA-PSS variants.
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     let verified = certificate.verify_signature(Some(issuer.public_key()));
-    matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm))
-        || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
+    matches!(
+        verified,
+        Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
+    ) || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
 }
 
-/// Checks that a CA file holds a CA certificate that is valid now. It may hold expired ones during a rotation.
+/// Checks that a CA file holds a CA certificate that is valid now. It may hold expired ones during
+/// a rotation.
 pub(super) fn validate_roots(roots: &[CertificateDer<'_>]) -> anyhow::Result<()> {
-    let parsed = roots.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
+    let parsed = roots
+        .iter()
+        .map(parse)
+        .collect::<anyhow::Result<Vec<_>>>()?;
     // A self-signed certificate is a trust anchor even without the CA flag.
-    let authorities = parsed.iter().filter(|root| root.is_ca() || root.subject() == root.issuer());
+    let authorities = parsed
+        .iter()
+        .filter(|root| root.is_ca() || root.subject() == root.issuer());
     let checked = authorities.map(check_period).reduce(Result::or);
     checked.context("the file has no CA certificate. Use the certificate of the issuer")?
 }
@@ -130,21 +160,35 @@ fn check_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the identity and role in a client certificate. The common name (CN) is the client's name, and an organisational unit (OU) is its role.
+/// Returns the identity and role in a client certificate. The common name (CN) is the client's
+/// name, and an organisational unit (OU) is its role.
 ///
 /// # Errors
 /// Returns a message that states which attribute the subject is missing.
 pub(crate) fn client_grant(certificate: &CertificateDer<'_>) -> Result<Grant, String> {
     let parsed = parse_x509_certificate(certificate);
-    let (_, certificate) = parsed.map_err(|error| format!("cannot parse the certificate: {error}"))?;
+    let (_, certificate) =
+        parsed.map_err(|error| format!("cannot parse the certificate: {error}"))?;
     let subject = certificate.subject();
-    let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
-    let name = subject.iter_common_name().find_map(text).ok_or("the certificate subject has no common name (CN)")?;
+    let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| {
+        value.as_str().ok().map(str::to_owned)
+    };
+    let name = subject
+        .iter_common_name()
+        .find_map(text)
+        .ok_or("the certificate subject has no common name (CN)")?;
     let mut units = subject.iter_organizational_unit().filter_map(text);
     let role = units.find_map(|unit| unit.parse().ok()).ok_or_else(|| {
-        format!("the subject of {name} has no organisational unit (OU) that names a role: read, write or admin")
+        format!(
+            "the subject of {name} has no organisational unit (OU) that names a role: read, write \
+             or admin"
+        )
     })?;
-    Ok(Grant { name, role, prefixes: Vec::new() })
+    Ok(Grant {
+        name,
+        role,
+        prefixes: Vec::new(),
+    })
 }
 
 #[cfg(test)]
@@ -161,7 +205,11 @@ mod tests {
             params.distinguished_name.push(kind.clone(), *value);
         }
         params.not_after = rcgen::date_time_ymd(2040, 1, 2);
-        params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
+        params
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .der()
+            .clone()
     }
 
     #[test]
@@ -172,8 +220,10 @@ mod tests {
         let authority = |end_year| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "CA");
-            (params.is_ca, params.not_after) =
-                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(end_year, 1, 1));
+            (params.is_ca, params.not_after) = (
+                IsCa::Ca(BasicConstraints::Unconstrained),
+                date_time_ymd(end_year, 1, 1),
+            );
             CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
         };
         let (ca, other, expired) = (authority(3000), authority(3000), authority(2001));
@@ -181,14 +231,27 @@ mod tests {
             let mut params = CertificateParams::new(["n1".to_owned()]).unwrap();
             params.extended_key_usages = vec![ServerAuth];
             change(&mut params);
-            params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap().der().clone()
+            params
+                .signed_by(&KeyPair::generate().unwrap(), &ca)
+                .unwrap()
+                .der()
+                .clone()
         };
         let good = leaf(|_| {});
         let check = |chain: &[CertificateDer<'_>], purpose, name: &str| {
             validate_chain(chain, purpose, &[name.to_owned()])
         };
-        check(&[good.clone(), good.clone(), expired.der().clone(), ca.der().clone()], Purpose::Server, "n1")
-            .unwrap();
+        check(
+            &[
+                good.clone(),
+                good.clone(),
+                expired.der().clone(),
+                ca.der().clone(),
+            ],
+            Purpose::Server,
+            "n1",
+        )
+        .unwrap();
         for (chain, purpose, name, expected) in [
             (
                 vec![leaf(|params| params.not_after = date_time_ymd(2001, 1, 1))],
@@ -209,32 +272,69 @@ mod tests {
                 "key usage",
             ),
             (
-                vec![leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign])],
+                vec![leaf(|params| {
+                    params.key_usages = vec![KeyUsagePurpose::CrlSign]
+                })],
                 Purpose::Server,
                 "n1",
                 "key usage",
             ),
-            (vec![good.clone()], Purpose::Peer, "n1", "serverAuth and clientAuth"),
-            (vec![good.clone()], Purpose::Server, "n2", "not valid for n2"),
-            (vec![good.clone(), other.der().clone()], Purpose::Server, "n1", "no valid CA certificate"),
-            (vec![ca.der().clone()], Purpose::Server, "n1", "is a CA certificate"),
+            (
+                vec![good.clone()],
+                Purpose::Peer,
+                "n1",
+                "serverAuth and clientAuth",
+            ),
+            (
+                vec![good.clone()],
+                Purpose::Server,
+                "n2",
+                "not valid for n2",
+            ),
+            (
+                vec![good.clone(), other.der().clone()],
+                Purpose::Server,
+                "n1",
+                "no valid CA certificate",
+            ),
+            (
+                vec![ca.der().clone()],
+                Purpose::Server,
+                "n1",
+                "is a CA certificate",
+            ),
         ] {
             let error = check(&chain, purpose, name).unwrap_err().to_string();
             assert!(error.contains(expected), "{expected}: {error}");
         }
         validate_roots(&[expired.der().clone(), ca.der().clone()]).unwrap();
-        assert!(validate_roots(&[expired.der().clone()]).is_err() && validate_roots(&[good]).is_err());
+        assert!(
+            validate_roots(&[expired.der().clone()]).is_err() && validate_roots(&[good]).is_err()
+        );
     }
 
     #[test]
     fn reads_name_and_role_from_subject() {
         let (cn, ou) = (DnType::CommonName, DnType::OrganizationalUnitName);
         let good = certificate(&[(cn.clone(), "alice"), (ou.clone(), "write")]);
-        assert_eq!(client_grant(&good), Ok(Grant { name: "alice".into(), role: Role::Write, prefixes: vec![] }));
-        assert_eq!(humantime::format_rfc3339(expires_at(&good).unwrap()).to_string(), "2040-01-02T00:00:00Z");
+        assert_eq!(
+            client_grant(&good),
+            Ok(Grant {
+                name: "alice".into(),
+                role: Role::Write,
+                prefixes: vec![]
+            })
+        );
+        assert_eq!(
+            humantime::format_rfc3339(expires_at(&good).unwrap()).to_string(),
+            "2040-01-02T00:00:00Z"
+        );
         for (subject, expected) in [
             (vec![(ou.clone(), "admin")], "no common name"),
-            (vec![(cn.clone(), "alice")], "alice has no organisational unit"),
+            (
+                vec![(cn.clone(), "alice")],
+                "alice has no organisational unit",
+            ),
             (vec![(cn, "alice"), (ou, "root")], "read, write or admin"),
         ] {
             let reason = client_grant(&certificate(&subject)).unwrap_err();

@@ -1,4 +1,5 @@
-//! Reads the files that the `security` settings refer to. Every error names the setting and the file.
+//! Reads the files that the `security` settings refer to. Every error names the setting and the
+//! file.
 //!
 //! Startup, reload and `--check-config` all use this module to read and validate the files.
 
@@ -45,7 +46,12 @@ pub(crate) struct HttpsFiles {
 #[derive(Debug, Clone)]
 pub(crate) enum PeerFiles {
     Secret(PathBuf),
-    Certificate { cert: PathBuf, key: PathBuf, ca: PathBuf, node_name: String },
+    Certificate {
+        cert: PathBuf,
+        key: PathBuf,
+        ca: PathBuf,
+        node_name: String,
+    },
 }
 
 /// Earliest expiry time among the certificates in a file.
@@ -60,7 +66,9 @@ type FileState = Option<(SystemTime, u64, u64)>;
 impl SecurityFiles {
     /// Returns whether clients can authenticate with certificates.
     pub(crate) fn has_client_ca(&self) -> bool {
-        self.https.as_ref().is_some_and(|files| files.client_ca.is_some())
+        self.https
+            .as_ref()
+            .is_some_and(|files| files.client_ca.is_some())
     }
 
     /// Returns the name of the setting that configures peer authentication.
@@ -74,11 +82,28 @@ impl SecurityFiles {
     /// Returns each file's setting name and path, and whether it contains certificates.
     fn all(&self) -> Vec<(&'static str, &Path, bool)> {
         let mut all = Vec::new();
-        if let Some(HttpsFiles { cert, key, client_ca, .. }) = &self.https {
-            all.extend([("security.tls_cert", cert.as_path(), true), ("security.tls_key", key, false)]);
-            all.extend(client_ca.iter().map(|path| ("security.client_ca", path.as_path(), true)));
+        if let Some(HttpsFiles {
+            cert,
+            key,
+            client_ca,
+            ..
+        }) = &self.https
+        {
+            all.extend([
+                ("security.tls_cert", cert.as_path(), true),
+                ("security.tls_key", key, false),
+            ]);
+            all.extend(
+                client_ca
+                    .iter()
+                    .map(|path| ("security.client_ca", path.as_path(), true)),
+            );
         }
-        all.extend(self.tokens.iter().map(|path| ("security.tokens", path.as_path(), false)));
+        all.extend(
+            self.tokens
+                .iter()
+                .map(|path| ("security.tokens", path.as_path(), false)),
+        );
         match &self.peers {
             Some(PeerFiles::Secret(path)) => all.push(("security.peer_secret", path, false)),
             Some(PeerFiles::Certificate { cert, key, ca, .. }) => all.extend([
@@ -97,12 +122,19 @@ impl SecurityFiles {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
         };
-        self.all().into_iter().map(|(_, path, _)| state(path)).collect()
+        self.all()
+            .into_iter()
+            .map(|(_, path, _)| state(path))
+            .collect()
     }
 
-    /// Returns the certificate expiry times. Unreadable files are skipped, because loading them reports the error.
+    /// Returns the certificate expiry times. Unreadable files are skipped, because loading them
+    /// reports the error.
     pub(super) fn expiries(&self) -> Vec<CertificateExpiry> {
-        let certificate_files = self.all().into_iter().filter(|(_, _, has_certificates)| *has_certificates);
+        let certificate_files = self
+            .all()
+            .into_iter()
+            .filter(|(_, _, has_certificates)| *has_certificates);
         let expiry = |(key, path, _): (&'static str, &Path, bool)| {
             let earliest = read_certificates(key, path)
                 .ok()?
@@ -115,12 +147,24 @@ impl SecurityFiles {
     }
 
     pub(super) fn read_https(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
-        let Some(HttpsFiles { cert, key, client_ca, hosts }) = &self.https else { return Ok(None) };
+        let Some(HttpsFiles {
+            cert,
+            key,
+            client_ca,
+            hosts,
+        }) = &self.https
+        else {
+            return Ok(None);
+        };
         let chain = read_certificates("security.tls_cert", cert)?;
         validate_chain(&chain, Purpose::Server, hosts)
             .with_context(|| format!("security.tls_cert {}", cert.display()))?;
         let private = read_private_key("security.tls_key", key)?;
-        #[allow(deprecated, reason = "deprecated only because it has no ML-KEM; see raft/src/peer/secure.rs")]
+        #[allow(
+            deprecated,
+            reason = "deprecated only because it has no ML-KEM; see \
+                raft/src/transport/socket/tls/mod.rs"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         // TLS 1.2 and 1.3.
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -135,16 +179,23 @@ impl SecurityFiles {
             }
         };
         let mut config = builder.with_single_cert(chain, private).with_context(|| {
-            format!("security.tls_cert {} and security.tls_key {}", cert.display(), key.display())
+            format!(
+                "security.tls_cert {} and security.tls_key {}",
+                cert.display(),
+                key.display()
+            )
         })?;
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         Ok(Some(Arc::new(config)))
     }
 
     pub(super) fn read_tokens(&self) -> anyhow::Result<Option<TokenList>> {
-        let Some(path) = &self.tokens else { return Ok(None) };
+        let Some(path) = &self.tokens else {
+            return Ok(None);
+        };
         let list = TokenList::parse(&read_text("security.tokens", path)?);
-        list.map(Some).with_context(|| format!("security.tokens {}", path.display()))
+        list.map(Some)
+            .with_context(|| format!("security.tokens {}", path.display()))
     }
 
     pub(super) fn read_peers(&self) -> anyhow::Result<Option<PeerCredentials>> {
@@ -153,28 +204,50 @@ impl SecurityFiles {
             Some(PeerFiles::Secret(path)) => {
                 let text = read_text("security.peer_secret", path)?;
                 // One secret per line. There are two during a rotation.
-                let lines =
-                    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+                let lines = text
+                    .lines()
+                    .map(str::trim)
+                    .filter(|line| !line.is_empty() && !line.starts_with('#'));
                 let secrets: Vec<String> = lines.map(str::to_owned).collect();
-                ensure!(!secrets.is_empty(), "security.peer_secret {}: the file is empty", path.display());
+                ensure!(
+                    !secrets.is_empty(),
+                    "security.peer_secret {}: the file is empty",
+                    path.display()
+                );
                 PeerCredentials::Secrets(secrets)
             }
-            Some(PeerFiles::Certificate { cert, key, ca, node_name }) => {
-                let (chain, (roots, store)) =
-                    (read_certificates("security.peer_cert", cert)?, read_roots("security.peer_ca", ca)?);
+            Some(PeerFiles::Certificate {
+                cert,
+                key,
+                ca,
+                node_name,
+            }) => {
+                let (chain, (roots, store)) = (
+                    read_certificates("security.peer_cert", cert)?,
+                    read_roots("security.peer_ca", ca)?,
+                );
                 let in_file = || format!("security.peer_cert {}", cert.display());
                 validate_chain(&chain, Purpose::Peer, std::slice::from_ref(node_name))
                     .with_context(in_file)?;
                 #[allow(deprecated, reason = "see read_https")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
-                // Run the same check as the other nodes will. `read_certificates` returns at least one certificate.
+                // Run the same check as the other nodes will. `read_certificates` returns at least
+                // one certificate.
                 WebPkiClientVerifier::builder_with_provider(store, provider)
                     .build()?
                     .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
                     .with_context(|| {
-                        format!("{}: not issued by a CA in {}. Add the CA first", in_file(), ca.display())
+                        format!(
+                            "{}: not issued by a CA in {}. Add the CA first",
+                            in_file(),
+                            ca.display()
+                        )
                     })?;
-                PeerCredentials::Certificate { chain, key: read_private_key("security.peer_key", key)?, roots }
+                PeerCredentials::Certificate {
+                    chain,
+                    key: read_private_key("security.peer_key", key)?,
+                    roots,
+                }
             }
         }))
     }
@@ -189,20 +262,34 @@ fn read_certificates(key: &str, path: &Path) -> anyhow::Result<Vec<CertificateDe
     let found: Vec<_> = CertificateDer::pem_slice_iter(read_text(key, path)?.as_bytes())
         .collect::<Result<_, _>>()
         .with_context(context)?;
-    ensure!(!found.is_empty(), "{}: the file has no certificate (-----BEGIN CERTIFICATE-----)", context());
+    ensure!(
+        !found.is_empty(),
+        "{}: the file has no certificate (-----BEGIN CERTIFICATE-----)",
+        context()
+    );
     Ok(found)
 }
 
-fn read_roots(key: &str, path: &Path) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
+fn read_roots(
+    key: &str,
+    path: &Path,
+) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
     let (roots, mut store) = (read_certificates(key, path)?, RootCertStore::empty());
     validate_roots(&roots)
-        .and_then(|()| roots.iter().try_for_each(|root| Ok(store.add(root.clone())?)))
+        .and_then(|()| {
+            roots
+                .iter()
+                .try_for_each(|root| Ok(store.add(root.clone())?))
+        })
         .with_context(|| format!("{key} {}", path.display()))?;
     Ok((roots, Arc::new(store)))
 }
 
 fn read_private_key(key: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(read_text(key, path)?.as_bytes()).with_context(|| {
-        format!("{key} {}: the file has no private key (-----BEGIN PRIVATE KEY-----)", path.display())
+        format!(
+            "{key} {}: the file has no private key (-----BEGIN PRIVATE KEY-----)",
+            path.display()
+        )
     })
 }

@@ -32,7 +32,10 @@ impl FromStr for Role {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        [Self::Read, Self::Write, Self::Admin].into_iter().find(|role| role.to_string() == text).ok_or(())
+        [Self::Read, Self::Write, Self::Admin]
+            .into_iter()
+            .find(|role| role.to_string() == text)
+            .ok_or(())
     }
 }
 
@@ -50,7 +53,11 @@ pub(crate) struct Grant {
 impl Grant {
     /// Returns whether the grant covers `key` and everything that starts with it.
     pub(crate) fn covers(&self, key: &str) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
+        self.prefixes.is_empty()
+            || self
+                .prefixes
+                .iter()
+                .any(|prefix| key.starts_with(prefix.as_str()))
     }
 }
 
@@ -77,9 +84,13 @@ mod tests {
         };
         assert!(grant(&[]).covers(""));
         let app = grant(&["app/", "lib/"]);
-        for (key, is_covered) in
-            [("app/", true), ("lib/x", true), ("app", false), ("", false), ("xapp/", false)]
-        {
+        for (key, is_covered) in [
+            ("app/", true),
+            ("lib/x", true),
+            ("app", false),
+            ("", false),
+            ("xapp/", false),
+        ] {
             assert_eq!(app.covers(key), is_covered, "{key}");
         }
     }

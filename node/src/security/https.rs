@@ -18,12 +18,15 @@ const HANDSHAKE: u8 = 0x16;
 
 /// TLS configuration for client connections. Replacing it does not affect open connections.
 ///
-/// TLS sessions can be resumed only under the same configuration, so a client whose CA has been removed is verified again.
+/// TLS sessions can be resumed only under the same configuration, so a client whose CA has been
+/// removed is verified again.
 pub(crate) struct Https(ArcSwap<ServerConfig>);
 
-/// Result of client certificate authentication: `None` without a certificate, otherwise the grant and expiry time, or the reason why the certificate is unusable.
+/// Result of client certificate authentication: `None` without a certificate, otherwise the grant
+/// and expiry time, or the reason why the certificate is unusable.
 ///
-/// The handshake checks the expiry time, but a connection or a resumed session may outlive the certificate.
+/// The handshake checks the expiry time, but a connection or a resumed session may outlive the
+/// certificate.
 pub(crate) type ClientCertIdentity = Option<Result<(Arc<Grant>, SystemTime), String>>;
 
 impl Https {
@@ -50,11 +53,19 @@ impl Https {
     ///
     /// # Errors
     /// Fails on an I/O error or if the handshake is unsuccessful.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
         let stream = TlsAcceptor::from(self.0.load_full()).accept(stream).await?;
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let presented = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(<[_]>::first);
         let identity = presented.map(|certificate| {
-            let expiry = certificates::expires_at(certificate).map_err(|error| error.to_string())?;
+            let expiry =
+                certificates::expires_at(certificate).map_err(|error| error.to_string())?;
             Ok((Arc::new(certificates::client_grant(certificate)?), expiry))
         });
         Ok((stream, identity))

@@ -1,6 +1,10 @@
 //! Authentication of clients and peers, as configured by the `security` settings.
 //!
-//! **Overview.** [`files`] reads the credentials, and [`Security`] provides them to their users: [`https`] for client connections, [`tokens`] for client requests, and `hearth_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing connections stay open, and new ones use the new credentials. An invalid file is logged, and its previous version stays in use.
+//! **Overview.** [`files`] reads the credentials, and [`Security`] provides them to their users:
+//! [`https`] for client connections, [`tokens`] for client requests, and
+//! `hearth_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing
+//! connections stay open, and new ones use the new credentials. An invalid file is logged, and its
+//! previous version stays in use.
 //!
 //! Authorization is implemented with the request handling, in [`access`](crate::http::app::access).
 
@@ -38,7 +42,8 @@ pub(crate) struct Security {
     pub(crate) https: Option<Arc<Https>>,
     /// `None` if no token file is configured.
     pub(crate) tokens: Option<Arc<ArcSwap<TokenList>>>,
-    /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a node.
+    /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a
+    /// node.
     pub(crate) peers: Option<Arc<PeerSecurity>>,
 }
 
@@ -59,17 +64,25 @@ impl SecurityMetrics {
         )?;
         let failures = IntCounter::new(
             "hearth_security_reload_failures_total",
-            "Number of failed reloads of certificate, token or secret files. The previous versions stay in use.",
+            "Number of failed reloads of certificate, token or secret files. The previous \
+             versions stay in use.",
         )?;
         registry.register(Box::new(expires_at.clone()))?;
         registry.register(Box::new(failures.clone()))?;
-        Ok(Self { expires_at, failures })
+        Ok(Self {
+            expires_at,
+            failures,
+        })
     }
 
     fn observe(&self, expiries: &[CertificateExpiry]) {
         for CertificateExpiry { key, at } in expiries {
-            let seconds = at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-            self.expires_at.with_label_values(&[key]).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+            let seconds = at
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .map_or(0, |since| since.as_secs());
+            self.expires_at
+                .with_label_values(&[key])
+                .set(i64::try_from(seconds).unwrap_or(i64::MAX));
         }
     }
 }
@@ -80,16 +93,26 @@ impl Security {
     /// # Errors
     /// Returns an error that names the setting and describes the problem with its file.
     pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
-        let https = files.read_https()?.map(|config| Arc::new(Https::new(config)));
-        let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
+        let https = files
+            .read_https()?
+            .map(|config| Arc::new(Https::new(config)));
+        let tokens = files
+            .read_tokens()?
+            .map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peers()? {
             Some(credentials) => {
-                let peers = PeerSecurity::new(credentials, files.peer_plain).map_err(anyhow::Error::msg);
+                let peers =
+                    PeerSecurity::new(credentials, files.peer_plain).map_err(anyhow::Error::msg);
                 Some(peers.with_context(|| files.peer_auth_setting())?)
             }
             None => None,
         };
-        Ok(Self { files: files.clone(), https, tokens, peers })
+        Ok(Self {
+            files: files.clone(),
+            https,
+            tokens,
+            peers,
+        })
     }
 
     /// Returns whether clients must authenticate.
@@ -97,36 +120,60 @@ impl Security {
         self.tokens.is_some() || self.files.has_client_ca()
     }
 
-    /// Reloads each kind of credential independently, so that a token can be revoked even while a certificate and its key do not match.
+    /// Reloads each kind of credential independently, so that a token can be revoked even while a
+    /// certificate and its key do not match.
     fn reload(&self) -> anyhow::Result<()> {
-        let Self { files, https, tokens, peers } = self;
+        let Self {
+            files,
+            https,
+            tokens,
+            peers,
+        } = self;
         let results = [
             files.read_tokens().map(|list| {
-                tokens.as_ref().zip(list).into_iter().for_each(|(tokens, list)| tokens.store(Arc::new(list)));
+                tokens
+                    .as_ref()
+                    .zip(list)
+                    .into_iter()
+                    .for_each(|(tokens, list)| tokens.store(Arc::new(list)));
             }),
             files.read_https().map(|config| {
-                https.as_ref().zip(config).into_iter().for_each(|(https, config)| https.replace(config));
+                https
+                    .as_ref()
+                    .zip(config)
+                    .into_iter()
+                    .for_each(|(https, config)| https.replace(config));
             }),
-            files.read_peers().and_then(|credentials| match (peers, credentials) {
-                (Some(peers), Some(credentials)) => {
-                    peers.replace(credentials).map_err(anyhow::Error::msg).with_context(|| files.peer_auth_setting())
-                }
-                _ => Ok(()),
-            }),
+            files
+                .read_peers()
+                .and_then(|credentials| match (peers, credentials) {
+                    (Some(peers), Some(credentials)) => peers
+                        .replace(credentials)
+                        .map_err(anyhow::Error::msg)
+                        .with_context(|| files.peer_auth_setting()),
+                    _ => Ok(()),
+                }),
         ];
         results.into_iter().collect()
     }
 
-    /// Reloads the files when they change and on each SIGHUP, and warns about expiring certificates. Runs for the lifetime of the node.
-    pub(crate) async fn run_reloader(self: Arc<Self>, metrics: SecurityMetrics, mut hangup: Signal) {
+    /// Reloads the files when they change and on each SIGHUP, and warns about expiring
+    /// certificates. Runs for the lifetime of the node.
+    pub(crate) async fn run_reloader(
+        self: Arc<Self>,
+        metrics: SecurityMetrics,
+        mut hangup: Signal,
+    ) {
         let mut last_states = self.files.states();
         let mut last_reload_ok = true;
         let mut warned_at = None;
         let mut expiries = self.files.expiries();
         loop {
             metrics.observe(&expiries);
-            if warned_at.is_none_or(|at: SystemTime| at.elapsed().is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL))
-            {
+            if warned_at.is_none_or(|at: SystemTime| {
+                at.elapsed()
+                    .is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL)
+            }) {
                 warned_at = Some(SystemTime::now());
                 expiries.iter().for_each(warn_if_expiring);
             }
@@ -142,11 +189,15 @@ impl Security {
             let (has_changed, this) = (is_signalled || states != last_states, Arc::clone(&self));
             last_states = states;
             // Reloading derives keys, which is slow enough to need a blocking thread.
-            let reload_task = tokio::task::spawn_blocking(move || (this.reload(), this.files.expiries()));
-            let loaded = reload_task.await.map_err(anyhow::Error::from).and_then(|(loaded, new_expiries)| {
-                // A rejected file must not hide the expiry of the certificate that stays in use.
-                loaded.map(|()| expiries = new_expiries)
-            });
+            let reload_task =
+                tokio::task::spawn_blocking(move || (this.reload(), this.files.expiries()));
+            let loaded = reload_task.await.map_err(anyhow::Error::from).and_then(
+                |(loaded, new_expiries)| {
+                    // A rejected file must not hide the expiry of the certificate that stays in
+                    // use.
+                    loaded.map(|()| expiries = new_expiries)
+                },
+            );
             if has_changed || loaded.is_ok() {
                 audit::record_internal("reload credentials", "security files", loaded.is_ok());
             }
@@ -172,7 +223,11 @@ fn warn_if_expiring(CertificateExpiry { key, at }: &CertificateExpiry) {
     match at.duration_since(SystemTime::now()) {
         Err(_) => tracing::error!(key, "a certificate has expired. Renew it"),
         Ok(remaining) if remaining < EXPIRY_WARNING_THRESHOLD => {
-            tracing::warn!(key, days_left = remaining.as_secs() / 86_400, "a certificate expires soon. Renew it");
+            tracing::warn!(
+                key,
+                days_left = remaining.as_secs() / 86_400,
+                "a certificate expires soon. Renew it"
+            );
         }
         Ok(_) => {}
     }

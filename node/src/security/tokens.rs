@@ -1,6 +1,9 @@
-//! API tokens, of the form `hearth_ID_SECRET`. The ID locates the stored record, and the secret proves possession.
+//! API tokens, of the form `hearth_ID_SECRET`. The ID locates the stored record, and the secret
+//! proves possession.
 //!
-//! Only a salt and the HMAC-SHA-256 of the secret under that salt are stored. A secret has 256 random bits, so brute force is infeasible and a slow hash is unnecessary. Comparison takes constant time.
+//! Only a salt and the HMAC-SHA-256 of the secret under that salt are stored. A secret has 256
+//! random bits, so brute force is infeasible and a slow hash is unnecessary. Comparison takes
+//! constant time.
 //!
 //! The fixed prefix lets secret scanners find tokens in code and logs.
 
@@ -30,15 +33,22 @@ pub(crate) struct Token {
 impl Token {
     /// Generates a random token.
     pub(crate) fn generate() -> Self {
-        Self { id: random_hex(ID_DIGITS / 2), secret: random_hex(SECRET_DIGITS / 2) }
+        Self {
+            id: random_hex(ID_DIGITS / 2),
+            secret: random_hex(SECRET_DIGITS / 2),
+        }
     }
 
     /// Parses a token sent by a client. Returns `None` if it is malformed.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (prefix, rest) = text.split_once('_')?;
         let (id, secret) = rest.split_once('_')?;
-        let is_valid = prefix == TOKEN_PREFIX && is_hex(id, ID_DIGITS) && is_hex(secret, SECRET_DIGITS);
-        is_valid.then(|| Self { id: id.to_owned(), secret: secret.to_owned() })
+        let is_valid =
+            prefix == TOKEN_PREFIX && is_hex(id, ID_DIGITS) && is_hex(secret, SECRET_DIGITS);
+        is_valid.then(|| Self {
+            id: id.to_owned(),
+            secret: secret.to_owned(),
+        })
     }
 
     /// Returns the full token, including the secret. It is shown to its owner only once.
@@ -50,10 +60,13 @@ impl Token {
 /// Returns `text` with all token secrets redacted, in case a client sent a token instead of its ID.
 pub(crate) fn redact(text: &str) -> String {
     let parts = text.split_inclusive(|c: char| !c.is_ascii_hexdigit());
-    let redacted = parts.map(|part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
-        rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
-        _ => part.to_owned(),
-    });
+    let redacted =
+        parts.map(
+            |part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
+                rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
+                _ => part.to_owned(),
+            },
+        );
     redacted.collect()
 }
 
@@ -71,7 +84,11 @@ impl TokenRecord {
     pub(crate) fn new(grant: Grant, token: &Token) -> Self {
         let salt = random_hex(SALT_BYTES);
         let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
-        Self { grant, salt, hash: hex(tag.as_ref()) }
+        Self {
+            grant,
+            salt,
+            hash: hex(tag.as_ref()),
+        }
     }
 
     /// Returns the hash, which changes whenever the secret does.
@@ -81,7 +98,9 @@ impl TokenRecord {
 
     /// Returns whether the secret of `token` matches this record.
     pub(crate) fn verify(&self, token: &Token) -> bool {
-        let Some(hash) = unhex(&self.hash) else { return false };
+        let Some(hash) = unhex(&self.hash) else {
+            return false;
+        };
         hmac::verify(&hmac_key(&self.salt), token.secret.as_bytes(), &hash).is_ok()
     }
 }
@@ -109,7 +128,8 @@ impl FileToken {
 pub(crate) struct TokenList {
     /// Tokens by ID.
     pub(crate) tokens: HashMap<String, FileToken>,
-    /// Client certificates that are listed or revoked. A certificate need not be listed to be accepted.
+    /// Client certificates that are listed or revoked. A certificate need not be listed to be
+    /// accepted.
     pub(crate) certificates: Vec<CertificateEntry>,
 }
 
@@ -155,48 +175,86 @@ impl TokenList {
     /// Parses the token file.
     ///
     /// # Errors
-    /// Returns an error that names the token and the field. It never quotes the input, which could be the wrong file and contain a secret.
+    /// Returns an error that names the token and the field. It never quotes the input, which could
+    /// be the wrong file and contain a secret.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: File = toml::from_str(text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let before = error
+                .span()
+                .and_then(|span| text.get(..span.start))
+                .unwrap_or_default();
             let line = before.matches('\n').count() + 1;
             anyhow::anyhow!("line {line}: {}", error.message())
         })?;
         // A file that is being rewritten is empty for a moment, and must not lock everyone out.
-        let entries =
-            file.token.context("the file lists no tokens. Add one, or write `token = []` for an empty list")?;
+        let entries = file.token.context(
+            "the file lists no tokens. Add one, or write `token = []` for an empty list",
+        )?;
         let mut list = HashMap::new();
         for (number, entry) in (1..).zip(entries) {
-            let (id, file_token) = entry.validate().with_context(|| format!("token {number}"))?;
+            let (id, file_token) = entry
+                .validate()
+                .with_context(|| format!("token {number}"))?;
             let is_new = list.insert(id.clone(), file_token).is_none();
             anyhow::ensure!(is_new, "token {number}: id: {id} is a duplicate");
         }
-        Ok(Self { tokens: list, certificates: file.certificate })
+        Ok(Self {
+            tokens: list,
+            certificates: file.certificate,
+        })
     }
 
     /// Returns whether the client certificates with this common name are revoked.
     pub(crate) fn revokes(&self, name: &str) -> bool {
-        self.certificates.iter().any(|entry| entry.revoked && entry.name == name)
+        self.certificates
+            .iter()
+            .any(|entry| entry.revoked && entry.name == name)
     }
 }
 
 impl Entry {
     fn validate(self) -> anyhow::Result<(String, FileToken)> {
-        anyhow::ensure!(is_hex(&self.id, ID_DIGITS), "id: expected {ID_DIGITS} lowercase hexadecimal digits");
-        for (field, value, digits) in
-            [("salt", &self.salt, 2 * SALT_BYTES), ("hash", &self.hash, SECRET_DIGITS)]
-        {
-            anyhow::ensure!(is_hex(value, digits), "{field}: expected {digits} lowercase hexadecimal digits");
+        anyhow::ensure!(
+            is_hex(&self.id, ID_DIGITS),
+            "id: expected {ID_DIGITS} lowercase hexadecimal digits"
+        );
+        for (field, value, digits) in [
+            ("salt", &self.salt, 2 * SALT_BYTES),
+            ("hash", &self.hash, SECRET_DIGITS),
+        ] {
+            anyhow::ensure!(
+                is_hex(value, digits),
+                "{field}: expected {digits} lowercase hexadecimal digits"
+            );
         }
-        let expires = self.expires.as_deref().map(humantime::parse_rfc3339).transpose();
-        let expires_at = expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
+        let expires = self
+            .expires
+            .as_deref()
+            .map(humantime::parse_rfc3339)
+            .transpose();
+        let expires_at =
+            expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
         let name = parse_name(&self.name).map_err(|error| anyhow::anyhow!("name: {error}"))?;
         anyhow::ensure!(
             self.role != Role::Admin || self.prefixes.is_empty(),
             "prefixes: an admin token cannot be restricted to prefixes"
         );
-        let grant = Grant { name, role: self.role, prefixes: self.prefixes };
-        Ok((self.id, FileToken { record: TokenRecord { grant, salt: self.salt, hash: self.hash }, expires_at }))
+        let grant = Grant {
+            name,
+            role: self.role,
+            prefixes: self.prefixes,
+        };
+        Ok((
+            self.id,
+            FileToken {
+                record: TokenRecord {
+                    grant,
+                    salt: self.salt,
+                    hash: self.hash,
+                },
+                expires_at,
+            },
+        ))
     }
 }
 
@@ -213,12 +271,17 @@ fn hex(bytes: &[u8]) -> String {
 
 fn unhex(digits: &str) -> Option<Vec<u8>> {
     let digits = digits.as_bytes();
-    let pairs = digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
+    let pairs = digits
+        .chunks(2)
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     digits.len().is_multiple_of(2).then(|| pairs.collect())?
 }
 
 fn is_hex(text: &str, digits: usize) -> bool {
-    text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    text.len() == digits
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]
@@ -226,7 +289,11 @@ mod tests {
     use super::*;
 
     fn grant() -> Grant {
-        Grant { name: "ci".to_owned(), role: Role::Write, prefixes: vec!["app/".to_owned()] }
+        Grant {
+            name: "ci".to_owned(),
+            role: Role::Write,
+            prefixes: vec!["app/".to_owned()],
+        }
     }
 
     #[test]
@@ -238,7 +305,11 @@ mod tests {
         assert!(!record.verify(&Token::generate()));
         let json = serde_json::to_string(&record).unwrap();
         assert!(!json.contains(&token.secret), "{json}");
-        assert!(serde_json::from_str::<TokenRecord>(&json).unwrap().verify(&token));
+        assert!(
+            serde_json::from_str::<TokenRecord>(&json)
+                .unwrap()
+                .verify(&token)
+        );
         // Each record has its own salt, so the same secret hashes differently.
         assert_ne!(TokenRecord::new(grant(), &token).hash, record.hash);
     }
@@ -247,7 +318,10 @@ mod tests {
     fn redacts_secret_in_url() {
         let token = Token::generate();
         let url = format!("/v1/tokens/{}?x=1", token.reveal());
-        assert_eq!(redact(&url), format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id));
+        assert_eq!(
+            redact(&url),
+            format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id)
+        );
         assert_eq!(redact("/v1/kv?prefix=hearth/a"), "/v1/kv?prefix=hearth/a");
     }
 
@@ -274,7 +348,14 @@ mod tests {
         let record = TokenRecord::new(grant(), &token);
         let entry = |id: &str, extra: &str| {
             format!(
-                "[[token]]\nid = '{id}'\nname = 'ci'\nrole = 'write'\nprefixes = ['app/']\nsalt = '{}'\nhash = '{}'\n{extra}\n",
+                "[[token]]\n\
+                 id = '{id}'\n\
+                 name = 'ci'\n\
+                 role = 'write'\n\
+                 prefixes = ['app/']\n\
+                 salt = '{}'\n\
+                 hash = '{}'\n\
+                 {extra}\n",
                 record.salt, record.hash
             )
         };
@@ -286,16 +367,40 @@ mod tests {
         for (text, expected) in [
             ("# truncated".to_owned(), "lists no token"),
             ("hearth_1_2".to_owned(), "line 1: "),
-            (entry("0123", ""), "token 1: id: expected 16 lowercase hexadecimal digits"),
-            (entry(&token.id, "") + &entry(&token.id, ""), "token 2: id: 0123456789abcdef is a duplicate"),
-            (entry(&token.id, "expires = 'soon'"), "token 1: expires: expected a timestamp"),
-            (entry(&token.id, "expiry = 'soon'"), "unknown field `expiry`"),
-            (entry(&token.id, "").replace("'write'", "'root'"), "unknown variant `root`"),
-            (entry(&token.id, "").replace("'ci'", "'a b'"), "token 1: name: "),
-            (entry(&token.id, "").replace("'write'", "'admin'"), "token 1: prefixes: "),
+            (
+                entry("0123", ""),
+                "token 1: id: expected 16 lowercase hexadecimal digits",
+            ),
+            (
+                entry(&token.id, "") + &entry(&token.id, ""),
+                "token 2: id: 0123456789abcdef is a duplicate",
+            ),
+            (
+                entry(&token.id, "expires = 'soon'"),
+                "token 1: expires: expected a timestamp",
+            ),
+            (
+                entry(&token.id, "expiry = 'soon'"),
+                "unknown field `expiry`",
+            ),
+            (
+                entry(&token.id, "").replace("'write'", "'root'"),
+                "unknown variant `root`",
+            ),
+            (
+                entry(&token.id, "").replace("'ci'", "'a b'"),
+                "token 1: name: ",
+            ),
+            (
+                entry(&token.id, "").replace("'write'", "'admin'"),
+                "token 1: prefixes: ",
+            ),
         ] {
             let error = format!("{:#}", TokenList::parse(&text).unwrap_err());
-            assert!(error.contains(expected) && !error.contains("hearth_1_2"), "{expected}: {error}");
+            assert!(
+                error.contains(expected) && !error.contains("hearth_1_2"),
+                "{expected}: {error}"
+            );
         }
     }
 }

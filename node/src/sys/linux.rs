@@ -7,14 +7,15 @@ use std::process::Command;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, WaitOptions, child_subreaper, getpid, getppid, getrlimit,
-    pidfd_open, prlimit, set_parent_process_death_signal,
+    Pid, PidfdFlags, Resource, Rlimit, Signal, WaitOptions, child_subreaper, getpid, getppid,
+    getrlimit, pidfd_open, prlimit, set_parent_process_death_signal,
 };
 
 /// Number of file descriptors that each [`exit_notifier`] keeps open.
 pub(crate) const EXIT_NOTIFIER_FDS: usize = 1;
 
-/// Files included in a diagnostic report. None contains the arguments or the environment of a process.
+/// Files included in a diagnostic report. None contains the arguments or the environment of a
+/// process.
 pub(crate) const DIAGNOSTIC_FILES: &[&str] = &[
     "/proc/version",
     "/etc/os-release",
@@ -38,7 +39,8 @@ pub(crate) const DIAGNOSTIC_FILES: &[&str] = &[
     "/sys/kernel/mm/transparent_hugepage/enabled",
 ];
 
-/// Returns the highest soft limit on file descriptors that this process may set; `None` means unlimited.
+/// Returns the highest soft limit on file descriptors that this process may set; `None` means
+/// unlimited.
 pub(crate) fn descriptor_limit_max() -> Option<u64> {
     getrlimit(Resource::Nofile).maximum
 }
@@ -48,33 +50,61 @@ pub(crate) fn mark_close_on_exec() -> io::Result<()> {
     let (first, last) = (libc::STDERR_FILENO + 1, libc::c_uint::MAX);
     #[allow(unsafe_code, reason = "musl and glibc before 2.34 have no wrapper")]
     // SAFETY: with this flag the call closes no descriptor.
-    let result = unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_CLOEXEC) };
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_close_range,
+            first,
+            last,
+            libc::CLOSE_RANGE_CLOEXEC,
+        )
+    };
     // The flag needs Linux 5.11, and older seccomp profiles reject the call.
-    if result == 0 { Ok(()) } else { super::mark_listed_close_on_exec() }
+    if result == 0 {
+        Ok(())
+    } else {
+        super::mark_listed_close_on_exec()
+    }
 }
 
 /// Lowers the priority of the calling thread and of the processes that it starts.
 ///
-/// Niceness only divides CPU time: a waking thread may still have to wait for the time slice of a lower-priority one to end. A `SCHED_IDLE` thread is preempted immediately; see sched(7). Niceness applies where the policy is unavailable.
+/// Niceness only divides CPU time: a waking thread may still have to wait for the time slice of a
+/// lower-priority one to end. A `SCHED_IDLE` thread is preempted immediately; see sched(7).
+/// Niceness applies where the policy is unavailable.
 pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
     let niced = rustix::process::nice(niceness);
     let priority: libc::c_int = 0;
     #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
     // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
-    if unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority) } != 0 {
+    if unsafe {
+        libc::syscall(
+            libc::SYS_sched_setscheduler,
+            0,
+            libc::SCHED_IDLE,
+            &raw const priority,
+        )
+    } != 0
+    {
         return Err(io::Error::last_os_error());
     }
     Ok(niced.map(drop)?)
 }
 
-/// Leaves `command` unchanged: a `pre_exec` hook would replace `posix_spawn` with the much slower `fork`.
-/// [`limit_after_spawn`] applies the limits instead.
+/// Leaves `command` unchanged: a `pre_exec` hook would replace `posix_spawn` with the much slower
+/// `fork`. [`limit_after_spawn`] applies the limits instead.
 pub(crate) fn limit_before_spawn(_command: &mut Command, _limits: &[(Resource, u64)]) {}
 
 /// Applies resource limits to a child that has just started.
 pub(crate) fn limit_after_spawn(child: Pid, limits: &[(Resource, u64)]) -> io::Result<()> {
     for &(resource, limit) in limits {
-        match prlimit(Some(child), resource, Rlimit { current: Some(limit), maximum: Some(limit) }) {
+        match prlimit(
+            Some(child),
+            resource,
+            Rlimit {
+                current: Some(limit),
+                maximum: Some(limit),
+            },
+        ) {
             // The inherited hard limit is lower, and stays in force.
             Ok(_) | Err(Errno::PERM) => {}
             Err(error) => return Err(error.into()),
@@ -89,23 +119,36 @@ pub(crate) fn exit_notifier(child: Pid) -> io::Result<OwnedFd> {
 }
 
 /// Spawns a child that receives SIGTERM when the calling *thread* exits, for whatever reason.
-#[allow(unsafe_code, reason = "the parent-death signal can only be set between fork and exec")]
-pub(crate) fn spawn_supervised(command: &mut tokio::process::Command) -> io::Result<tokio::process::Child> {
+#[allow(
+    unsafe_code,
+    reason = "the parent-death signal can only be set between fork and exec"
+)]
+pub(crate) fn spawn_supervised(
+    command: &mut tokio::process::Command,
+) -> io::Result<tokio::process::Child> {
     let parent = getpid();
     let prepare = move || {
         set_parent_process_death_signal(Some(Signal::TERM))?;
         // The kernel sends no signal if the parent exited before the call above.
-        if getppid() == Some(parent) { Ok(()) } else { Err(Errno::SRCH.into()) }
+        if getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(Errno::SRCH.into())
+        }
     };
-    // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor locks.
+    // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor
+    // locks.
     unsafe { command.pre_exec(prepare) }.spawn()
 }
 
-/// Returns the `wait` options that reap only the calling thread's children without blocking, or `None` if
-/// this process never inherits orphans.
+/// Returns the `wait` options that reap only the calling thread's children without blocking, or
+/// `None` if this process never inherits orphans.
 pub(crate) fn orphan_wait_options() -> Option<WaitOptions> {
-    let inherits = std::process::id() == 1 || child_subreaper().is_ok_and(|setting| setting.is_some());
-    inherits.then(|| WaitOptions::NOHANG | WaitOptions::from_bits_retain(libc::__WNOTHREAD.cast_unsigned()))
+    let inherits =
+        std::process::id() == 1 || child_subreaper().is_ok_and(|setting| setting.is_some());
+    inherits.then(|| {
+        WaitOptions::NOHANG | WaitOptions::from_bits_retain(libc::__WNOTHREAD.cast_unsigned())
+    })
 }
 
 /// Returns the mount point, type and options of the file system that contains the canonical `path`.
@@ -115,24 +158,31 @@ pub(crate) fn describe_mount(path: &Path) -> io::Result<String> {
     Ok(format!("{point}, {kind}, {options}"))
 }
 
-/// Returns the mount point, type and mount options of the file system that contains `path`. The mount source and its options are omitted, because they may contain a password.
+/// Returns the mount point, type and mount options of the file system that contains `path`. The
+/// mount source and its options are omitted, because they may contain a password.
 fn find_mount<'a>(mounts: &'a str, path: &Path) -> Option<(&'a str, &'a str, &'a str)> {
     let parse_line = |line: &'a str| {
         let (mount, file_system) = line.split_once(" - ")?;
         let mut fields = mount.split(' ').skip(4);
         let (point, options) = (fields.next()?, fields.next()?);
-        path.starts_with(point).then_some((point, file_system.split(' ').next()?, options))
+        path.starts_with(point)
+            .then_some((point, file_system.split(' ').next()?, options))
     };
     // Pick the longest match, and the last among equals: a later mount hides an earlier one.
-    mounts.lines().filter_map(parse_line).max_by_key(|(point, _, _)| point.len())
+    mounts
+        .lines()
+        .filter_map(parse_line)
+        .max_by_key(|(point, _, _)| point.len())
 }
 
 /// Returns whether the process exists and is not a zombie.
 #[cfg(test)]
 pub(crate) fn is_running(pid: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
+    let stat =
+        std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
     // The format is "pid (name) state ...", and the name can contain any character.
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    stat.rsplit_once(") ")
+        .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
 #[cfg(test)]
@@ -144,7 +194,13 @@ mod tests {
         let mounts = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
             30 22 0:50 / /data rw,noatime - cifs //server/share rw,password=s3cret\n\
             31 22 0:51 / /database rw - tmpfs tmpfs rw\n";
-        assert_eq!(find_mount(mounts, Path::new("/data/n1")), Some(("/data", "cifs", "rw,noatime")));
-        assert_eq!(find_mount(mounts, Path::new("/var/lib")), Some(("/", "ext4", "rw,relatime")));
+        assert_eq!(
+            find_mount(mounts, Path::new("/data/n1")),
+            Some(("/data", "cifs", "rw,noatime"))
+        );
+        assert_eq!(
+            find_mount(mounts, Path::new("/var/lib")),
+            Some(("/", "ext4", "rw,relatime"))
+        );
     }
 }

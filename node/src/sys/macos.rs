@@ -36,7 +36,9 @@ pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
     let relative = -niceness.clamp(0, 15);
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: the call takes no pointers.
-    match unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, relative) } {
+    match unsafe {
+        libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, relative)
+    } {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
@@ -46,7 +48,10 @@ pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
 ///
 /// `RLIMIT_DATA` is omitted: macOS rejects a value below the address space that is already mapped.
 pub(crate) fn limit_before_spawn(command: &mut Command, limits: &[(Resource, u64)]) {
-    let supported = limits.iter().copied().filter(|(resource, _)| *resource != Resource::Data);
+    let supported = limits
+        .iter()
+        .copied()
+        .filter(|(resource, _)| *resource != Resource::Data);
     posix::limit_before_exec(command, supported.collect());
 }
 
@@ -56,7 +61,9 @@ pub(crate) fn limit_after_spawn(_child: Pid, _limits: &[(Resource, u64)]) -> io:
 }
 
 /// Spawns a child that receives SIGTERM when this process exits, for whatever reason.
-pub(crate) fn spawn_supervised(command: &mut tokio::process::Command) -> io::Result<tokio::process::Child> {
+pub(crate) fn spawn_supervised(
+    command: &mut tokio::process::Command,
+) -> io::Result<tokio::process::Child> {
     let child = command.kill_on_drop(true).spawn()?;
     if let Some(id) = child.id() {
         posix::start_watchdog(std::process::id(), id)?;
@@ -72,16 +79,31 @@ pub(crate) fn orphan_wait_options() -> Option<WaitOptions> {
 /// Returns the mount point, type and flags of the file system that contains `path`.
 pub(crate) fn describe_mount(path: &Path) -> io::Result<String> {
     let text = |name: &[libc::c_char]| {
-        let bytes: Vec<u8> = name.iter().map(|c| c.cast_unsigned()).take_while(|byte| *byte != 0).collect();
+        let bytes: Vec<u8> = name
+            .iter()
+            .map(|c| c.cast_unsigned())
+            .take_while(|byte| *byte != 0)
+            .collect();
         String::from_utf8_lossy(&bytes).into_owned()
     };
     let mount = rustix::fs::statfs(path)?;
-    Ok(format!("{}, {}, {:#x}", text(&mount.f_mntonname), text(&mount.f_fstypename), mount.f_flags))
+    Ok(format!(
+        "{}, {}, {:#x}",
+        text(&mount.f_mntonname),
+        text(&mount.f_fstypename),
+        mount.f_flags
+    ))
 }
 
 /// Returns whether the process exists and is not a zombie.
 #[cfg(test)]
 pub(crate) fn is_running(pid: Pid) -> bool {
-    let ps = Command::new("/bin/ps").args(["-o", "state=", "-p", &pid.as_raw_pid().to_string()]).output();
-    ps.unwrap().stdout.trim_ascii().first().is_some_and(|state| *state != b'Z')
+    let ps = Command::new("/bin/ps")
+        .args(["-o", "state=", "-p", &pid.as_raw_pid().to_string()])
+        .output();
+    ps.unwrap()
+        .stdout
+        .trim_ascii()
+        .first()
+        .is_some_and(|state| *state != b'Z')
 }

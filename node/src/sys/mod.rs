@@ -1,7 +1,8 @@
 //! System calls and kernel files that differ between Linux and macOS.
 //!
-//! `linux` and `macos` provide the same items. `posix` holds the fallbacks that need no macOS API, so that
-//! their tests also run on Linux. `docs/platforms.md` lists the differences that users can observe.
+//! `linux` and `macos` provide the same items. `posix` holds the fallbacks that need no macOS API,
+//! so that their tests also run on Linux. `docs/platforms.md` lists the differences that users can
+//! observe.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -22,18 +23,33 @@ pub(crate) fn switch_user(uid: u32, gid: u32) -> io::Result<()> {
     #[allow(unsafe_code, reason = "rustix changes only the calling thread")]
     // SAFETY: the group list is empty, so the null pointer is not read.
     let failed = unsafe {
-        libc::setgroups(0, std::ptr::null()) != 0 || libc::setgid(gid) != 0 || libc::setuid(uid) != 0
+        libc::setgroups(0, std::ptr::null()) != 0
+            || libc::setgid(gid) != 0
+            || libc::setuid(uid) != 0
     };
-    if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if failed {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// Sets close-on-exec on every file descriptor listed in `/dev/fd`, except the standard streams.
 fn mark_listed_close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/dev/fd")? {
-        let fd: libc::c_int = entry?.file_name().to_string_lossy().parse().map_err(io::Error::other)?;
-        #[allow(unsafe_code, reason = "the safe wrapper needs a descriptor that is known to stay open")]
+        let fd: libc::c_int = entry?
+            .file_name()
+            .to_string_lossy()
+            .parse()
+            .map_err(io::Error::other)?;
+        #[allow(
+            unsafe_code,
+            reason = "the safe wrapper needs a descriptor that is known to stay open"
+        )]
         // SAFETY: the call takes no pointers, and the flag has no effect within this process.
-        if fd > libc::STDERR_FILENO && unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } == -1 {
+        if fd > libc::STDERR_FILENO
+            && unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } == -1
+        {
             let error = io::Error::last_os_error();
             // Another thread may have closed the descriptor since it was listed.
             if error.raw_os_error() != Some(libc::EBADF) {
@@ -48,7 +64,8 @@ fn mark_listed_close_on_exec() -> io::Result<()> {
 pub(crate) mod tests {
     use rustix::io::{FdFlags, fcntl_getfd};
 
-    /// Held by tests that open an inheritable descriptor, which any concurrent test's child would receive.
+    /// Held by tests that open an inheritable descriptor, which any concurrent test's child would
+    /// receive.
     pub(crate) static INHERITABLE_FD: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
     #[test]

@@ -1,4 +1,5 @@
-//! Clients that hold connections open cannot exhaust the file descriptors that a node needs internally.
+//! Clients that hold connections open cannot exhaust the file descriptors that a node needs
+//! internally.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -7,9 +8,10 @@ use std::time::Instant;
 
 use hearth_testing::http::raw;
 
-use crate::served::{TIMEOUT, TestNode, without_node};
+use crate::test_node::{TIMEOUT, TestNode, without_node};
 
-/// File descriptor limit of the node. Without a connection limit, the idle clients would exhaust it.
+/// File descriptor limit of the node. Without a connection limit, the idle clients would exhaust
+/// it.
 const FD_LIMIT: u32 = 300;
 const IDLE_CLIENTS: usize = 350;
 
@@ -20,24 +22,41 @@ fn exchange(stream: &mut TcpStream, request: &str, terminator: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: a listen backlog above 128")]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: a listen backlog above 128"
+)]
 fn idle_clients_do_not_block_checkpoints() {
     let node = TestNode::with_fd_limit(
         FD_LIMIT,
-        &["--storage-checkpoint-interval", "50ms", "--http-connections-max=20000"],
+        &[
+            "--storage-checkpoint-interval",
+            "50ms",
+            "--http-connections-max=20000",
+        ],
     );
     let mut first = node.connect();
     let checkpoints = |stream: &mut TcpStream| {
-        let text = exchange(stream, "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n", "process_start_time_seconds ");
+        let text = exchange(
+            stream,
+            "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n",
+            "process_start_time_seconds ",
+        );
         let text = without_node(&text);
         let count = "hearth_store_checkpoint_duration_seconds_count ";
-        let line = text.lines().find_map(|line| line.strip_prefix(count)).unwrap();
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(count))
+            .unwrap();
         line.trim().parse::<u64>().unwrap()
     };
     let before = checkpoints(&mut first);
     let address = first.peer_addr().unwrap();
-    // Connections over the limit wait in the listen backlog, where they use none of the node's descriptors.
-    let idle_clients: Vec<TcpStream> = (0..IDLE_CLIENTS).map(|_| TcpStream::connect(address).unwrap()).collect();
+    // Connections over the limit wait in the listen backlog, where they use none of the node's
+    // descriptors.
+    let idle_clients: Vec<TcpStream> = (0..IDLE_CLIENTS)
+        .map(|_| TcpStream::connect(address).unwrap())
+        .collect();
     let deadline = Instant::now() + TIMEOUT;
     while checkpoints(&mut first) < before + 5 {
         assert!(Instant::now() < deadline, "no checkpoints:\n{}", node.log());
@@ -49,14 +68,20 @@ fn idle_clients_do_not_block_checkpoints() {
     drop(idle_clients);
 }
 
-/// Starts a node under a descriptor limit, stops it, and returns the warnings and errors that it logged.
+/// Starts a node under a descriptor limit, stops it, and returns the warnings and errors that it
+/// logged.
 fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
     let mut node = TestNode::with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
-    let warnings = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let warnings = log
+        .lines()
+        .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
     // On a busy machine the disk may really stall.
-    warnings.filter(|line| !line.contains("::stall:")).map(str::to_owned).collect()
+    warnings
+        .filter(|line| !line.contains("::stall:"))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -68,24 +93,41 @@ fn first_start_with_default_limits_logs_no_warning() {
 #[test]
 fn warns_only_about_configured_values_over_budget() {
     for (flags, key) in [
-        (["--http-connections-max=20000", "--compute-local-program-running-max=8"], "http.connections_max"),
         (
-            ["--http-connections-max=100", "--compute-local-program-running-max=256"],
+            [
+                "--http-connections-max=20000",
+                "--compute-local-program-running-max=8",
+            ],
+            "http.connections_max",
+        ),
+        (
+            [
+                "--http-connections-max=100",
+                "--compute-local-program-running-max=256",
+            ],
             "local_program.running_max",
         ),
     ] {
         let warnings = warnings(1024, &flags);
-        assert!(matches!(&warnings[..], [only] if only.contains(key)), "{warnings:?}");
+        assert!(
+            matches!(&warnings[..], [only] if only.contains(key)),
+            "{warnings:?}"
+        );
     }
 }
 
 #[test]
 fn print_config_shows_the_derived_defaults() {
     let script = "ulimit -n 960 && exec \"$0\" --print-config";
-    let output =
-        Command::new("/bin/sh").args(["-c", script, env!("CARGO_BIN_EXE_hearthd")]).env_clear().output();
+    let output = Command::new("/bin/sh")
+        .args(["-c", script, env!("CARGO_BIN_EXE_hearthd")])
+        .env_clear()
+        .output();
     let printed = String::from_utf8(output.unwrap().stdout).unwrap();
     let programs = if cfg!(target_os = "linux") { 192 } else { 128 };
     assert!(printed.contains("\nconnections_max = 384\n"), "{printed}");
-    assert!(printed.contains(&format!("\nlocal_program_running_max = {programs}\n")), "{printed}");
+    assert!(
+        printed.contains(&format!("\nlocal_program_running_max = {programs}\n")),
+        "{printed}"
+    );
 }

@@ -1,4 +1,5 @@
-//! Cleartext HTTP/2 with prior knowledge: multiplexed requests get the same responses and limits as in HTTP/1.
+//! Cleartext HTTP/2 with prior knowledge: multiplexed requests get the same responses and limits as
+//! in HTTP/1.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::served::{TIMEOUT, TestNode, with_blocked_program};
+use crate::test_node::{TIMEOUT, TestNode, with_blocked_program};
 
 /// An HTTP/2 client connection.
 struct Client {
@@ -25,23 +26,36 @@ impl Client {
     async fn connect(node: &TestNode) -> Self {
         let stream = TcpStream::connect(node.http).await.unwrap();
         let (requests, connection) = h2::client::handshake(stream).await.unwrap();
-        Self { requests, task: tokio::spawn(connection) }
+        Self {
+            requests,
+            task: tokio::spawn(connection),
+        }
     }
 
     /// Sends a request without waiting for the response.
     async fn start_request(&mut self, method: &str, path: &str, body: &str) -> ResponseFuture {
-        let request = Request::builder().method(method).uri(format!("http://x{path}")).body(()).unwrap();
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("http://x{path}"))
+            .body(())
+            .unwrap();
         let mut ready = self.requests.clone().ready().await.unwrap();
         let (response, mut send_stream) = ready.send_request(request, body.is_empty()).unwrap();
         if !body.is_empty() {
-            send_stream.send_data(Bytes::from(body.to_owned()), true).unwrap();
+            send_stream
+                .send_data(Bytes::from(body.to_owned()), true)
+                .unwrap();
         }
         response
     }
 
     async fn request(&mut self, method: &str, path: &str, body: &str) -> Response<String> {
         let response = self.start_request(method, path, body).await;
-        let (head, body) = timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
+        let (head, body) = timeout(TIMEOUT, response)
+            .await
+            .unwrap()
+            .unwrap()
+            .into_parts();
         Response::from_parts(head, read_body(body).await)
     }
 }
@@ -66,18 +80,31 @@ async fn responses_match_http_1() {
     assert_eq!(put.status(), 201);
     assert_eq!(put.headers()["cache-control"], "no-store");
     let get = client.request("GET", "/v1/kv/a", "").await;
-    assert!(get.status() == 200 && *get.body() == value, "{:?}", get.headers());
+    assert!(
+        get.status() == 200 && *get.body() == value,
+        "{:?}",
+        get.headers()
+    );
     assert_eq!(get.headers()["etag"], put.headers()["etag"]);
     let head = client.request("HEAD", "/v1/kv/a", "").await;
     assert_eq!(head.headers()["content-length"], "1000000");
     assert_eq!(head.body(), "");
     let missing = client.request("GET", "/v1/kv/b", "").await;
-    assert!(missing.status() == 404 && missing.body().contains("\"code\":\"key_not_found\""), "{missing:?}");
-    let large = client.request("PUT", "/v1/kv/a", &"v".repeat(1_048_577)).await;
-    assert!(large.status() == 413 && large.body().contains("\"code\":\"body_too_large\""), "{large:?}");
+    assert!(
+        missing.status() == 404 && missing.body().contains("\"code\":\"key_not_found\""),
+        "{missing:?}"
+    );
+    let large = client
+        .request("PUT", "/v1/kv/a", &"v".repeat(1_048_577))
+        .await;
+    assert!(
+        large.status() == 413 && large.body().contains("\"code\":\"body_too_large\""),
+        "{large:?}"
+    );
     assert_eq!(client.request("GET", "/livez", "").await.body(), "ok\n");
     assert!(
-        node.metrics().contains(r#"hearth_http_requests_total{method="GET",route="/livez",status="200"}"#)
+        node.metrics()
+            .contains(r#"hearth_http_requests_total{method="GET",route="/livez",status="200"}"#)
     );
 }
 
@@ -97,14 +124,21 @@ fn header_timeout_applies_to_preface() {
     let node = TestNode::ready(&["--http-header-timeout", "1s"]);
     for mut stream in ["P", "PRI * HTTP/2.0\r\n"].map(|start| node.send(start)) {
         let response = raw::read_to_end(&mut stream).unwrap();
-        assert!(response.starts_with("HTTP/1.1 408") && response.contains("client_timeout"), "{response:?}");
+        assert!(
+            response.starts_with("HTTP/1.1 408") && response.contains("client_timeout"),
+            "{response:?}"
+        );
     }
-    // A fragmented HTTP/1 request that initially looks like the preface. This node has a longer header timeout than the one above.
+    // A fragmented HTTP/1 request that initially looks like the preface. This node has a longer
+    // header timeout than the one above.
     let node = TestNode::ready(&[]);
     let mut stream = node.connect();
-    for chunk in
-        ["P", "U", "T /v1/kv/a HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 1\r\n\r\n", "v"]
-    {
+    for chunk in [
+        "P",
+        "U",
+        "T /v1/kv/a HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 1\r\n\r\n",
+        "v",
+    ] {
         stream.write_all(chunk.as_bytes()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -132,13 +166,25 @@ async fn closes_idle_connection_and_keeps_busy_one() {
     idle.task.await.unwrap().unwrap();
 }
 
-/// A client that never opens its flow-control window must not keep the pending response buffered indefinitely.
+/// A client that never opens its flow-control window must not keep the pending response buffered
+/// indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn disconnects_client_that_does_not_read() {
     let node = TestNode::ready(&["--http-write-timeout", "300ms"]);
     let mut client = Client::connect(&node).await;
-    assert_eq!(client.request("PUT", "/v1/kv/a", &"v".repeat(1_000_000)).await.status(), 201);
-    let mut body = client.start_request("GET", "/v1/kv/a", "").await.await.unwrap().into_body();
+    assert_eq!(
+        client
+            .request("PUT", "/v1/kv/a", &"v".repeat(1_000_000))
+            .await
+            .status(),
+        201
+    );
+    let mut body = client
+        .start_request("GET", "/v1/kv/a", "")
+        .await
+        .await
+        .unwrap()
+        .into_body();
     // Keep the response open without reading it.
     let _ = timeout(TIMEOUT, client.task).await.unwrap();
     let mut bytes = 0;
@@ -151,16 +197,30 @@ async fn disconnects_client_that_does_not_read() {
 /// Runs on one thread, so that `yield_now` sends each request before it is reset.
 #[tokio::test]
 async fn disconnects_client_on_rapid_reset() {
-    let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "1"];
-    let node = tokio::task::spawn_blocking(move || TestNode::ready(&flags)).await.unwrap();
+    let flags = [
+        "--compute-local-program-path",
+        "/bin/sleep",
+        "--compute-local-program-args",
+        "1",
+    ];
+    let node = tokio::task::spawn_blocking(move || TestNode::ready(&flags))
+        .await
+        .unwrap();
     let client = Client::connect(&node).await;
     let started = Instant::now();
     let mut resets = 0;
     while !client.task.is_finished() {
-        assert!(started.elapsed() < TIMEOUT, "the connection is still open after {resets} resets");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "the connection is still open after {resets} resets"
+        );
         let request = Request::get("http://x/local_program").body(()).unwrap();
-        let Ok(mut ready) = client.requests.clone().ready().await else { break };
-        let Ok((response, mut send_stream)) = ready.send_request(request, false) else { break };
+        let Ok(mut ready) = client.requests.clone().ready().await else {
+            break;
+        };
+        let Ok((response, mut send_stream)) = ready.send_request(request, false) else {
+            break;
+        };
         tokio::task::yield_now().await;
         send_stream.send_reset(Reason::CANCEL);
         drop(response);

@@ -3,11 +3,14 @@
 use hearth_testing::http::raw;
 use serde_json::{Value, json};
 
-use crate::served::TestNode;
+use crate::test_node::TestNode;
 
 fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
     let response = node.request(line, headers, body);
-    (raw::status(&response).unwrap(), raw::json(&response).unwrap_or_default())
+    (
+        raw::status(&response).unwrap(),
+        raw::json(&response).unwrap_or_default(),
+    )
 }
 
 fn open_session(node: &TestNode) -> Value {
@@ -24,7 +27,9 @@ fn every_route_rejects_input_that_it_does_not_declare() {
     for (template, item) in document["paths"].as_object().unwrap() {
         let path = parameter.replace(template, "1");
         for method in ["get", "put", "post", "delete"] {
-            let Some(operation) = item.get(method) else { continue };
+            let Some(operation) = item.get(method) else {
+                continue;
+            };
             routes += 1;
             let line = format!("{} {path}", method.to_uppercase());
             let rejects = |line: &str, headers: &[&str], body, field: &str| {
@@ -38,9 +43,16 @@ fn every_route_rejects_input_that_it_does_not_declare() {
             if operation.get("requestBody").is_none() {
                 rejects(&line, &[], r#"{"ttl":"60s"}"#, "takes no body");
             }
-            for (name, value) in [("If-Fence", "a/1"), ("If-Match", "*"), ("Idempotency-Key", "k")] {
-                let is_declared =
-                    operation["parameters"].as_array().unwrap().iter().any(|known| known["name"] == name);
+            for (name, value) in [
+                ("If-Fence", "a/1"),
+                ("If-Match", "*"),
+                ("Idempotency-Key", "k"),
+            ] {
+                let is_declared = operation["parameters"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .any(|known| known["name"] == name);
                 // A read is idempotent anyway.
                 if !is_declared && (method, name) != ("get", "Idempotency-Key") {
                     rejects(&line, &[&format!("{name}: {value}")], "", name);
@@ -49,15 +61,28 @@ fn every_route_rejects_input_that_it_does_not_declare() {
         }
     }
     assert!(routes > 40, "{routes}");
-    assert_eq!(call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0, 400);
-    assert_eq!(call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0, 400);
+    assert_eq!(
+        call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0,
+        400
+    );
+    assert_eq!(
+        call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0,
+        400
+    );
 }
 
 #[test]
 fn every_write_honours_its_fence() {
     let node = TestNode::ready(&[]);
     let (session, other) = (open_session(&node), open_session(&node));
-    let token = call(&node, &format!("PUT /v1/locks/job?session={session}"), &[], "").1["token"].take();
+    let token = call(
+        &node,
+        &format!("PUT /v1/locks/job?session={session}"),
+        &[],
+        "",
+    )
+    .1["token"]
+        .take();
     let batch = json!({"operations": [
         {"op": "put", "key": "b", "text": ""}, {"op": "put", "key": "c", "text": ""},
         {"op": "add", "key": "n"}, {"op": "age", "name": "Ada", "age": 1},
@@ -84,9 +109,15 @@ fn every_write_honours_its_fence() {
         let before = state();
         let (_, stale) = call(&node, line, &["If-Fence: job/1"], body);
         let results = stale["results"].as_array().cloned().unwrap_or(vec![stale]);
-        assert!(results.iter().all(|result| result["code"] == "lock_lost"), "{line}: {results:?}");
+        assert!(
+            results.iter().all(|result| result["code"] == "lock_lost"),
+            "{line}: {results:?}"
+        );
         assert_eq!(state(), before, "{line}");
-        assert!(call(&node, line, &[&format!("If-Fence: job/{token}")], body).0 < 300, "{line}");
+        assert!(
+            call(&node, line, &[&format!("If-Fence: job/{token}")], body).0 < 300,
+            "{line}"
+        );
         assert_ne!(state(), before, "{line}");
     }
 }
@@ -97,11 +128,20 @@ fn transactions_and_batches_attach_keys_to_sessions() {
     for (line, field) in [("POST /v1/txn", "then"), ("POST /v1/batch", "operations")] {
         let session = open_session(&node);
         let put = |ttl: Option<&str>| {
-            let put = |key| json!({"op": "put", "key": key, "text": "", "session": session, "ttl": ttl});
-            call(&node, line, &[], &json!({field: [put("a"), put("b")]}).to_string())
+            let put =
+                |key| json!({"op": "put", "key": key, "text": "", "session": session, "ttl": ttl});
+            call(
+                &node,
+                line,
+                &[],
+                &json!({field: [put("a"), put("b")]}).to_string(),
+            )
         };
         assert_eq!((put(Some("1h")).0, put(None).0), (400, 200));
-        assert_eq!(call(&node, &format!("GET /v1/sessions/{session}"), &[], "").1["keys"], 2);
+        assert_eq!(
+            call(&node, &format!("GET /v1/sessions/{session}"), &[], "").1["keys"],
+            2
+        );
         call(&node, &format!("DELETE /v1/sessions/{session}"), &[], "");
         assert!(put(None).1.to_string().contains("session_not_found"));
         assert_eq!(call(&node, "GET /v1/kv", &[], "").1["items"], json!([]));
@@ -112,23 +152,51 @@ fn transactions_and_batches_attach_keys_to_sessions() {
 fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
     let node = TestNode::ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
-    call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
-    let wait =
-        || call(&node, &format!("PUT /v1/locks/job?session={waiter}&wait=1s"), &["Idempotency-Key: k"], "").1;
+    call(
+        &node,
+        &format!("PUT /v1/locks/job?session={holder}"),
+        &[],
+        "",
+    );
+    let wait = || {
+        call(
+            &node,
+            &format!("PUT /v1/locks/job?session={waiter}&wait=1s"),
+            &["Idempotency-Key: k"],
+            "",
+        )
+        .1
+    };
     assert_eq!(wait()["code"], "lock_taken");
-    call(&node, &format!("DELETE /v1/locks/job?session={holder}"), &[], "");
+    call(
+        &node,
+        &format!("DELETE /v1/locks/job?session={holder}"),
+        &[],
+        "",
+    );
     assert_eq!(wait()["code"], "lock_lost");
-    assert_eq!(call(&node, "GET /v1/locks/job", &[], "").1["holders"], json!([]));
+    assert_eq!(
+        call(&node, "GET /v1/locks/job", &[], "").1["holders"],
+        json!([])
+    );
 }
 
 #[test]
 fn closing_the_connection_cancels_a_wait() {
     let node = TestNode::ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
-    call(&node, &format!("PUT /v1/locks/job?session={holder}"), &[], "");
+    call(
+        &node,
+        &format!("PUT /v1/locks/job?session={holder}"),
+        &[],
+        "",
+    );
     let is_queued = || call(&node, "GET /v1/locks/job", &[], "").1["waiting"] != json!([]);
-    let connection =
-        node.send(raw::request(&format!("PUT /v1/elections/job?session={waiter}&wait=1h"), &[], "value"));
+    let connection = node.send(raw::request(
+        &format!("PUT /v1/elections/job?session={waiter}&wait=1h"),
+        &[],
+        "value",
+    ));
     node.until("the queue entry", is_queued);
     drop(connection);
     node.until("the cancellation", || !is_queued());
@@ -137,13 +205,31 @@ fn closing_the_connection_cancels_a_wait() {
 #[test]
 fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
     let node = TestNode::ready(&["--http-buffer-bytes-max=2MiB"]);
-    let (put, get) =
-        (json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}), json!({"op": "get", "key": "k"}));
+    let (put, get) = (
+        json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}),
+        json!({"op": "get", "key": "k"}),
+    );
     // The transaction reads more than the node could predict.
-    let (_, txn) = call(&node, "POST /v1/txn", &[], &json!({"then": [put, get]}).to_string());
+    let (_, txn) = call(
+        &node,
+        "POST /v1/txn",
+        &[],
+        &json!({"then": [put, get]}).to_string(),
+    );
     assert_eq!(txn["results"][1]["found"], true);
-    let (_, batch) = call(&node, "POST /v1/batch", &[], &json!({"operations": vec![get; 50]}).to_string());
-    assert!(batch["results"].as_array().unwrap().iter().all(|result| result["status"] == 200));
+    let (_, batch) = call(
+        &node,
+        "POST /v1/batch",
+        &[],
+        &json!({"operations": vec![get; 50]}).to_string(),
+    );
+    assert!(
+        batch["results"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|result| result["status"] == 200)
+    );
 }
 
 #[test]
@@ -163,8 +249,12 @@ fn lists_skip_internal_keys_in_both_directions() {
         ("reverse=true&prefix=%00a", "\0a"),
     ] {
         let page = call(&node, &format!("GET /v1/kv?{query}"), &[], "").1;
-        let keys: Vec<_> =
-            page["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect();
+        let keys: Vec<_> = page["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|item| item["key"].as_str().unwrap())
+            .collect();
         assert_eq!(keys.join(" "), expected, "{query}");
     }
 }

@@ -5,14 +5,18 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::served::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode};
 
 /// Flag that logs one line per request.
 const ALL_REQUESTS: &str = "--log-level=info,hearth_node::http=debug";
 
 /// Opens a log stream on a connection that closes with it, and reads up to `text`.
 fn follow(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::request(&format!("GET /v1/logs?follow=true&{query}"), &[], ""));
+    let mut stream = node.send(raw::request(
+        &format!("GET /v1/logs?follow=true&{query}"),
+        &[],
+        "",
+    ));
     let received = raw::read_until(&mut stream, text).unwrap();
     (stream, received)
 }
@@ -25,20 +29,38 @@ fn send_request(node: &TestNode, id: &str) {
 
 #[test]
 fn followed_log_streams_until_shutdown() {
-    let mut node = TestNode::ready(&[ALL_REQUESTS, "--watch-heartbeat-interval=700ms", "--stop-timeout=30s"]);
+    let mut node = TestNode::ready(&[
+        ALL_REQUESTS,
+        "--watch-heartbeat-interval=700ms",
+        "--stop-timeout=30s",
+    ]);
     send_request(&node, "before");
     let (mut stream, initial) = follow(&node, "request_id=before", "\"request_id\":\"before\"");
-    assert!(initial.contains("content-type: application/x-ndjson\r\n"), "{initial}");
+    assert!(
+        initial.contains("content-type: application/x-ndjson\r\n"),
+        "{initial}"
+    );
     // A heartbeat: a chunk containing a single newline.
     raw::read_until(&mut stream, "\r\n1\r\n\n\r\n").unwrap();
     send_request(&node, "other");
     send_request(&node, "before");
     let line = raw::read_until(&mut stream, "}\n").unwrap();
-    assert!(line.contains("\"request_id\":\"before\"") && !line.contains("other"), "{line}");
+    assert!(
+        line.contains("\"request_id\":\"before\"") && !line.contains("other"),
+        "{line}"
+    );
     let started = Instant::now();
     assert!(node.terminate().success());
-    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
-    assert!(raw::read_to_end(&mut stream).unwrap().ends_with("0\r\n\r\n"));
+    assert!(
+        started.elapsed() < Duration::from_secs(15),
+        "{:?}",
+        started.elapsed()
+    );
+    assert!(
+        raw::read_to_end(&mut stream)
+            .unwrap()
+            .ends_with("0\r\n\r\n")
+    );
 }
 
 #[test]
@@ -51,15 +73,27 @@ fn slow_reader_is_notified_of_dropped_lines() {
         assert!(started.elapsed() < TIMEOUT, "no lines were dropped");
         send_request(&node, "many");
     }
-    assert!(reader.join().unwrap().contains("lines were dropped because they were logged faster"));
+    assert!(
+        reader
+            .join()
+            .unwrap()
+            .contains("lines were dropped because they were logged faster")
+    );
 }
 
 #[test]
 fn stalled_reader_is_disconnected_and_releases_its_permit() {
-    let node = TestNode::ready(&[ALL_REQUESTS, "--http-write-timeout=300ms", "--log-readers-max=1"]);
+    let node = TestNode::ready(&[
+        ALL_REQUESTS,
+        "--http-write-timeout=300ms",
+        "--log-readers-max=1",
+    ]);
     let (_blocked, _) = follow(&node, "", "\r\n\r\n");
     let rejected = node.get("/v1/logs");
-    assert!(rejected.starts_with("HTTP/1.1 429") && rejected.contains("log.readers_max"), "{rejected}");
+    assert!(
+        rejected.starts_with("HTTP/1.1 429") && rejected.contains("log.readers_max"),
+        "{rejected}"
+    );
     // The method is logged in full, so few requests fill the socket buffers.
     let long = format!("{} /livez", "X".repeat(8000));
     node.until("the blocked reader is disconnected", || {
@@ -81,6 +115,18 @@ fn serves_logs_and_diagnostics_before_bootstrap() {
     let response = node.get("/v1/diagnose");
     let diagnosis = raw::json(&response).unwrap();
     let files = &diagnosis["files"];
-    assert!(files["ready.txt"].as_str().unwrap().contains("waiting for cluster bootstrap"), "{files}");
-    assert!(files["cluster.json"].as_str().unwrap().contains("no_leader"), "{files}");
+    assert!(
+        files["ready.txt"]
+            .as_str()
+            .unwrap()
+            .contains("waiting for cluster bootstrap"),
+        "{files}"
+    );
+    assert!(
+        files["cluster.json"]
+            .as_str()
+            .unwrap()
+            .contains("no_leader"),
+        "{files}"
+    );
 }

@@ -1,4 +1,5 @@
-//! Checks that the node accepts what the OpenAPI document allows and rejects what it forbids. The test cases for every parameter and JSON body field are generated from the document.
+//! Checks that the node accepts what the OpenAPI document allows and rejects what it forbids. The
+//! test cases for every parameter and JSON body field are generated from the document.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -9,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::served::TestNode;
+use crate::test_node::TestNode;
 
 /// Typical valid and mistyped inputs.
 const TEXTS: [&str; 49] = [
@@ -65,7 +66,8 @@ const TEXTS: [&str; 49] = [
     "::1:80",
 ];
 
-/// Returns whether the input is subject to a constraint that a schema cannot express, such as mutually exclusive parameters or a name that must identify a member.
+/// Returns whether the input is subject to a constraint that a schema cannot express, such as
+/// mutually exclusive parameters or a name that must identify a member.
 fn is_beyond_schemas(name: &str, input: &str) -> bool {
     match name {
         // Must be a member name, or an absolute or relative time, respectively.
@@ -98,11 +100,16 @@ struct Document {
 impl Document {
     fn matches(&self, pattern: &str, text: &str) -> bool {
         let mut patterns = self.patterns.borrow_mut();
-        patterns.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).unwrap()).is_match(text)
+        patterns
+            .entry(pattern.to_owned())
+            .or_insert_with(|| Regex::new(pattern).unwrap())
+            .is_match(text)
     }
 
     fn resolve<'a>(&'a self, schema: &'a Value) -> &'a Value {
-        let reference = schema["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
+        let reference = schema["$ref"]
+            .as_str()
+            .and_then(|reference| reference.strip_prefix('#'));
         reference.map_or(schema, |pointer| self.json.pointer(pointer).unwrap())
     }
 
@@ -110,7 +117,11 @@ impl Document {
     fn allows(&self, schema: &Value, value: &Value) -> bool {
         let schema = self.resolve(schema);
         if let Some(variants) = schema["oneOf"].as_array() {
-            return variants.iter().filter(|variant| self.allows(variant, value)).count() == 1;
+            return variants
+                .iter()
+                .filter(|variant| self.allows(variant, value))
+                .count()
+                == 1;
         }
         let kind = match value {
             Value::Null => "null",
@@ -124,7 +135,9 @@ impl Document {
         let kinds = &schema["type"];
         if !kinds.is_null()
             && kinds != kind
-            && !kinds.as_array().is_some_and(|kinds| kinds.contains(&kind.into()))
+            && !kinds
+                .as_array()
+                .is_some_and(|kinds| kinds.contains(&kind.into()))
         {
             return false;
         }
@@ -132,7 +145,9 @@ impl Document {
         let within = |size: f64, min: &str, max: &str| {
             limit(min).is_none_or(|min| size >= min) && limit(max).is_none_or(|max| size <= max)
         };
-        schema["enum"].as_array().is_none_or(|all| all.contains(value))
+        schema["enum"]
+            .as_array()
+            .is_none_or(|all| all.contains(value))
             && match value {
                 Value::Number(number) => within(number.as_f64().unwrap(), "minimum", "maximum"),
                 Value::String(text) => {
@@ -151,17 +166,22 @@ impl Document {
                 Value::Object(fields) => {
                     let required = schema["required"].as_array().into_iter().flatten();
                     let is_closed = schema["additionalProperties"] == false;
-                    required.into_iter().all(|name| fields.contains_key(name.as_str().unwrap()))
-                        && fields.iter().all(|(name, value)| match schema["properties"].get(name) {
-                            Some(schema) => self.allows(schema, value),
-                            None => !is_closed,
-                        })
+                    required
+                        .into_iter()
+                        .all(|name| fields.contains_key(name.as_str().unwrap()))
+                        && fields
+                            .iter()
+                            .all(|(name, value)| match schema["properties"].get(name) {
+                                Some(schema) => self.allows(schema, value),
+                                None => !is_closed,
+                            })
                 }
                 _ => true,
             }
     }
 
-    /// Parses the text of a parameter into a JSON value. Returns `None` if it does not have the schema's type.
+    /// Parses the text of a parameter into a JSON value. Returns `None` if it does not have the
+    /// schema's type.
     fn parse_parameter(&self, schema: &Value, text: &str) -> Option<Value> {
         let has_type = |kind: &str| schema["type"] == kind || schema["type"][0] == kind;
         if has_type("integer") {
@@ -171,7 +191,11 @@ impl Document {
                 .filter(|number| number.to_string() == text || text.starts_with('0'));
             return plain.map(|number| json!(number.to_string().parse::<f64>().unwrap()));
         }
-        if has_type("boolean") { text.parse::<bool>().ok().map(Value::from) } else { Some(text.into()) }
+        if has_type("boolean") {
+            text.parse::<bool>().ok().map(Value::from)
+        } else {
+            Some(text.into())
+        }
     }
 }
 
@@ -186,12 +210,20 @@ fn is_rejected(status: u16) -> bool {
 }
 
 fn document(node: &TestNode) -> Document {
-    Document { json: raw::json(&node.get("/openapi.json")).unwrap(), patterns: RefCell::default() }
+    Document {
+        json: raw::json(&node.get("/openapi.json")).unwrap(),
+        patterns: RefCell::default(),
+    }
 }
 
 #[test]
 fn parameter_validation_matches_schema() {
-    let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
+    let flags = [
+        "--compute-local-program-path",
+        "/bin/sh",
+        "--request-timeout",
+        "20ms",
+    ];
     let node = TestNode::ready(&flags);
     let document = document(&node);
     let (mut failures, mut cases) = (String::new(), 0);
@@ -207,17 +239,29 @@ fn parameter_validation_matches_schema() {
                 .replace("{member}", "nobody")
                 .replace("{id}", "9999999");
             let parameters = operation["parameters"].as_array().unwrap();
-            let parameters =
-                parameters.iter().filter(|candidate| candidate["name"] != "X-Request-Id" && candidate["in"] != "path");
+            let parameters = parameters.iter().filter(|candidate| {
+                candidate["name"] != "X-Request-Id" && candidate["in"] != "path"
+            });
             for parameter in parameters.clone() {
                 let (name, schema) = (parameter["name"].as_str().unwrap(), &parameter["schema"]);
-                let bounds = [&schema["minimum"], &schema["maximum"]].into_iter().filter_map(Value::as_u64);
+                let bounds = [&schema["minimum"], &schema["maximum"]]
+                    .into_iter()
+                    .filter_map(Value::as_u64);
                 let boundary_values = bounds
                     .flat_map(|bound| [bound.saturating_sub(1), bound, bound + 1])
                     .map(|bound| bound.to_string());
-                let longest = schema["maxLength"].as_u64().map(|max| usize::try_from(max).unwrap());
-                let lengths = longest.into_iter().flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
-                for text in TEXTS.map(str::to_owned).into_iter().chain(boundary_values).chain(lengths) {
+                let longest = schema["maxLength"]
+                    .as_u64()
+                    .map(|max| usize::try_from(max).unwrap());
+                let lengths = longest
+                    .into_iter()
+                    .flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
+                for text in TEXTS
+                    .map(str::to_owned)
+                    .into_iter()
+                    .chain(boundary_values)
+                    .chain(lengths)
+                {
                     let is_header = parameter["in"] == "header";
                     // Header values are ASCII, and an empty header may be treated as absent.
                     let is_short = path == "/v1/sessions" && text == "500ms";
@@ -236,11 +280,19 @@ fn parameter_validation_matches_schema() {
                     };
                     // Add the other required parameters.
                     let others = parameters.clone().filter(|other| other["name"] != name);
-                    let required = others.filter(|other| other["in"] == "query" && other["required"] == true);
+                    let required =
+                        others.filter(|other| other["in"] == "query" && other["required"] == true);
                     let query = required.fold(query, |query, required| {
-                        let value = if required["name"] == "prefix" { "none" } else { "9999999" };
+                        let value = if required["name"] == "prefix" {
+                            "none"
+                        } else {
+                            "9999999"
+                        };
                         let join = if query.is_empty() { '?' } else { '&' };
-                        format!("{query}{join}{}={value}", required["name"].as_str().unwrap())
+                        format!(
+                            "{query}{join}{}={value}",
+                            required["name"].as_str().unwrap()
+                        )
                     });
                     let body = match operation["operationId"].as_str().unwrap() {
                         "age_append" => r#"{"name":"probe","age":1}"#,
@@ -252,14 +304,21 @@ fn parameter_validation_matches_schema() {
                         _ => "",
                     };
                     let request = format!(
-                        "{} {path}{query} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{header}Content-Length: {}\r\n\r\n{body}",
+                        "{} {path}{query} HTTP/1.1\r\n\
+                         Host: x\r\n\
+                         Connection: close\r\n\
+                         {header}Content-Length: {}\r\n\
+                         \r\n\
+                         {body}",
                         method.to_uppercase(),
                         body.len()
                     );
-                    let allowed =
-                        document.parse_parameter(schema, &text).is_some_and(|value| document.allows(schema, &value));
+                    let allowed = document
+                        .parse_parameter(schema, &text)
+                        .is_some_and(|value| document.allows(schema, &value));
                     let status = status(&node, &request);
-                    // Other errors, such as a missing key or a revision that is not yet applied, do not count as rejections.
+                    // Other errors, such as a missing key or a revision that is not yet applied, do
+                    // not count as rejections.
                     if is_rejected(status) == allowed {
                         let _ = writeln!(
                             failures,
@@ -280,8 +339,10 @@ fn parameter_validation_matches_schema() {
 fn every_readiness_check_can_be_excluded() {
     let node = TestNode::ready(&[]);
     let response = node.get("/readyz?verbose");
-    let checks: Vec<&str> =
-        response.lines().filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok")).collect();
+    let checks: Vec<&str> = response
+        .lines()
+        .filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok"))
+        .collect();
     assert!(checks.len() > 6, "{response}");
     for check in checks {
         let response = node.get(&format!("/readyz?verbose&exclude={check}"));
@@ -296,10 +357,17 @@ fn every_readiness_check_can_be_excluded() {
 fn body_validation_matches_schema() {
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
     let node = TestNode::ready(&["--security-tokens", tokens]);
-    let admin = format!("Authorization: Bearer {}\r\n", crate::served::token('3'));
+    let admin = format!("Authorization: Bearer {}\r\n", crate::test_node::token('3'));
     let document = document(&node);
     let txn_body = |field: &str, item: Value| json!({ field: [item] });
-    let batch_case = |operation: Value| ("POST", "/v1/batch", "Batch", json!({ "operations": [operation] }));
+    let batch_case = |operation: Value| {
+        (
+            "POST",
+            "/v1/batch",
+            "Batch",
+            json!({ "operations": [operation] }),
+        )
+    };
     let bases = [
         batch_case(
             json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b", "exists": true}),
@@ -310,21 +378,69 @@ fn body_validation_matches_schema() {
         batch_case(json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"})),
         batch_case(json!({"op": "get", "key": "k"})),
         ("PUT", "/age", "Append", json!({"name": "n", "age": 1})),
-        ("POST", "/v1/txn", "Transaction", json!({"if": [], "then": [], "else": []})),
-        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "exists": true}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "revision": 1}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "text": "t"}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("if", json!({"key": "k", "value": "AP8="}))),
         (
             "POST",
             "/v1/txn",
             "Transaction",
-            txn_body("then", json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"})),
+            json!({"if": [], "then": [], "else": []}),
         ),
-        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "put", "key": "k", "value": "AP8="}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("else", json!({"op": "add", "key": "n", "by": 1}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "get", "key": "k"}))),
-        ("POST", "/v1/txn", "Transaction", txn_body("then", json!({"op": "delete", "key": "k"}))),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("if", json!({"key": "k", "exists": true})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("if", json!({"key": "k", "revision": 1})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("if", json!({"key": "k", "text": "t"})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("if", json!({"key": "k", "value": "AP8="})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body(
+                "then",
+                json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"}),
+            ),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("then", json!({"op": "put", "key": "k", "value": "AP8="})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("else", json!({"op": "add", "key": "n", "by": 1})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("then", json!({"op": "get", "key": "k"})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "Transaction",
+            txn_body("then", json!({"op": "delete", "key": "k"})),
+        ),
         (
             "POST",
             "/v1/tokens",
@@ -344,7 +460,12 @@ fn body_validation_matches_schema() {
             "NewAddress",
             json!({"peer": "n9:7080", "http": "n9:8080"}),
         ),
-        ("POST", "/v1/cluster/leader?dry_run=true", "NewLeader", json!({"to": "n1"})),
+        (
+            "POST",
+            "/v1/cluster/leader?dry_run=true",
+            "NewLeader",
+            json!({"to": "n1"}),
+        ),
     ];
     let long = |length: usize| Value::from("x".repeat(length));
     let mut values: Vec<Value> = TEXTS.map(Value::from).to_vec();
@@ -379,7 +500,9 @@ fn body_validation_matches_schema() {
             let (parent, _) = pointer.rsplit_once('/').unwrap();
             for (name, value) in [(name.as_str(), None), ("unknown", Some(json!(1)))] {
                 let mut body = base.clone();
-                let Some(Value::Object(fields)) = body.pointer_mut(parent) else { continue };
+                let Some(Value::Object(fields)) = body.pointer_mut(parent) else {
+                    continue;
+                };
                 match value {
                     Some(value) => _ = fields.insert(name.to_owned(), value),
                     None if ONE_OF.contains(&name) => continue,
@@ -391,13 +514,21 @@ fn body_validation_matches_schema() {
         for body in bodies {
             let text = body.to_string();
             let head = format!(
-                "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{admin}Content-Length: {}",
+                "{method} {path} HTTP/1.1\r\n\
+                 Host: x\r\n\
+                 Connection: close\r\n\
+                 {admin}Content-Length: {}",
                 text.len()
             );
-            let (allowed, status) =
-                (document.allows(&schema, &body), status(&node, &format!("{head}\r\n\r\n{text}")));
+            let (allowed, status) = (
+                document.allows(&schema, &body),
+                status(&node, &format!("{head}\r\n\r\n{text}")),
+            );
             if is_rejected(status) == allowed {
-                let _ = writeln!(failures, "{method} {path} {text:.200}: allowed {allowed}, status {status}");
+                let _ = writeln!(
+                    failures,
+                    "{method} {path} {text:.200}: allowed {allowed}, status {status}"
+                );
             }
             cases += 1;
         }
@@ -409,16 +540,21 @@ fn body_validation_matches_schema() {
 /// Returns the JSON pointers to all fields nested in `value`.
 fn json_pointers(value: &Value, prefix: String) -> Vec<String> {
     let inner: Vec<(String, &Value)> = match value {
-        Value::Object(fields) => {
-            fields.iter().map(|(name, value)| (format!("{prefix}/{name}"), value)).collect()
-        }
-        Value::Array(items) => {
-            items.iter().enumerate().map(|(index, value)| (format!("{prefix}/{index}"), value)).collect()
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| (format!("{prefix}/{name}"), value))
+            .collect(),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .map(|(index, value)| (format!("{prefix}/{index}"), value))
+            .collect(),
         _ => Vec::new(),
     };
     inner
         .into_iter()
-        .flat_map(|(pointer, value)| [vec![pointer.clone()], json_pointers(value, pointer)].concat())
+        .flat_map(|(pointer, value)| {
+            [vec![pointer.clone()], json_pointers(value, pointer)].concat()
+        })
         .collect()
 }

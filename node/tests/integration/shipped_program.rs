@@ -20,13 +20,17 @@ fn run(command: &mut Command) -> (ExitStatus, Duration) {
 /// Longer than a run that does not wait, but shorter than the program's first wait.
 const PROMPT_RUN_MAX: Duration = Duration::from_millis(900);
 
-/// Maximum number of attempts to observe a prompt run. A busy machine delays some runs, but a program that waits is slow every time.
+/// Maximum number of attempts to observe a prompt run. A busy machine delays some runs, but a
+/// program that waits is slow every time.
 const ATTEMPTS_MAX: usize = 20;
 
 fn assert_exits_promptly(command: &mut Command) {
     let is_prompt = (0..ATTEMPTS_MAX).any(|_| {
         let (status, elapsed) = run(command);
-        assert!(status.code().is_some_and(|code| (0..100).contains(&code)), "{status}");
+        assert!(
+            status.code().is_some_and(|code| (0..100).contains(&code)),
+            "{status}"
+        );
         elapsed < PROMPT_RUN_MAX
     });
     assert!(is_prompt, "{command:?} did not exit promptly");
@@ -38,10 +42,18 @@ fn lock_path_comes_from_argument_or_environment() {
     let missing = Path::new("/nowhere/lock");
     assert_exits_promptly(program().arg(lock.path()));
     assert_exits_promptly(program().env("VERY_IMPORTANT_LOCK", lock.path()));
-    assert_exits_promptly(program().arg(lock.path()).env("VERY_IMPORTANT_LOCK", missing).arg("unused"));
+    assert_exits_promptly(
+        program()
+            .arg(lock.path())
+            .env("VERY_IMPORTANT_LOCK", missing)
+            .arg("unused"),
+    );
     // Variables with a longer or shorter name must not match.
     let mut command = program();
-    command.env("VERY_IMPORTANT_LOCK_", missing).env("VERY_IMPORTANT_LOC", missing).env("A", "");
+    command
+        .env("VERY_IMPORTANT_LOCK_", missing)
+        .env("VERY_IMPORTANT_LOC", missing)
+        .env("A", "");
     assert_exits_promptly(command.env("VERY_IMPORTANT_LOCK", lock.path()));
 }
 
@@ -49,7 +61,10 @@ fn lock_path_comes_from_argument_or_environment() {
 fn waits_three_seconds_for_missing_lock_file() {
     let directory = tempfile::tempdir().unwrap();
     let (status, elapsed) = run(program().arg(directory.path().join("lock")));
-    assert!(status.code().is_some_and(|code| (0..100).contains(&code)), "{status}");
+    assert!(
+        status.code().is_some_and(|code| (0..100).contains(&code)),
+        "{status}"
+    );
     assert!(elapsed >= Duration::from_secs(3), "{elapsed:?}");
 }
 
@@ -61,16 +76,27 @@ fn stops_waiting_when_lock_file_appears() {
         let started = Instant::now();
         let mut child = program().env("VERY_IMPORTANT_LOCK", &lock).spawn().unwrap();
         std::fs::write(&lock, "").unwrap();
-        assert!(child.wait().unwrap().code().is_some_and(|code| (0..100).contains(&code)));
+        assert!(
+            child
+                .wait()
+                .unwrap()
+                .code()
+                .is_some_and(|code| (0..100).contains(&code))
+        );
         started.elapsed() < Duration::from_millis(2900)
     });
-    assert!(is_shorter, "the program waited three seconds although the lock file existed");
+    assert!(
+        is_shorter,
+        "the program waited three seconds although the lock file existed"
+    );
 }
 
 #[test]
 fn exit_statuses_are_random() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let mut codes: Vec<_> = (0..200).filter_map(|_| run(program().arg(lock.path())).0.code()).collect();
+    let mut codes: Vec<_> = (0..200)
+        .filter_map(|_| run(program().arg(lock.path())).0.code())
+        .collect();
     assert_eq!(codes.len(), 200);
     codes.sort_unstable();
     codes.dedup();

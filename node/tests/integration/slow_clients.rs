@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::served::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode};
 
 /// Waits until the node closes the connection, and returns everything that it sent.
 fn read_until_closed(mut stream: TcpStream) -> String {
@@ -16,20 +16,30 @@ fn read_until_closed(mut stream: TcpStream) -> String {
 
 #[test]
 fn slow_headers_time_out_without_blocking_other_clients() {
-    let node = TestNode::ready(&["--http-header-timeout", "500ms", "--http-connections-max", "40"]);
+    let node = TestNode::ready(&[
+        "--http-header-timeout",
+        "500ms",
+        "--http-connections-max",
+        "40",
+    ]);
     let started = Instant::now();
     let mut slow: Vec<TcpStream> = (0..30).map(|_| node.connect()).collect();
     let mut open = slow.len();
     // Send one byte at a time, often enough that no individual read times out.
     while open > 0 {
-        assert!(started.elapsed() < TIMEOUT, "{open} connections are still open");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{open} connections are still open"
+        );
         assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
         for stream in &mut slow {
             let _ = stream.write_all(b"G");
         }
         std::thread::sleep(Duration::from_millis(20));
         slow.retain_mut(|stream| {
-            stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+            stream
+                .set_read_timeout(Some(Duration::from_millis(1)))
+                .unwrap();
             let has_response = matches!(stream.read(&mut [0; 512]), Ok(length) if length > 0);
             if has_response {
                 open -= 1;
@@ -37,7 +47,10 @@ fn slow_headers_time_out_without_blocking_other_clients() {
             !has_response
         });
     }
-    assert!(started.elapsed() >= Duration::from_millis(500), "the connections were closed too early");
+    assert!(
+        started.elapsed() >= Duration::from_millis(500),
+        "the connections were closed too early"
+    );
 }
 
 #[test]
@@ -53,14 +66,19 @@ fn closes_idle_connections_and_keeps_busy_ones() {
             busy = node.connect();
         }
         last_request = Instant::now();
-        busy.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        busy.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n")
+            .unwrap();
         raw::read_until(&mut busy, "ok\n").unwrap();
         assert!(started.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(30));
     }
     assert_eq!(watcher.join().unwrap(), "");
     assert!(started.elapsed() >= Duration::from_secs(2));
-    assert_eq!(read_until_closed(busy), "", "an idle connection is closed without a response");
+    assert_eq!(
+        read_until_closed(busy),
+        "",
+        "an idle connection is closed without a response"
+    );
 }
 
 #[test]
@@ -70,7 +88,11 @@ fn evicts_idle_connections_at_connection_limit() {
     let idle: Vec<TcpStream> = (0..32).map(|_| node.connect()).collect();
     let started = Instant::now();
     assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
-    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(30),
+        "{:?}",
+        started.elapsed()
+    );
     drop(idle);
 }
 
@@ -80,8 +102,11 @@ fn disconnects_client_that_does_not_read() {
     let value = "v".repeat(1024 * 1024);
     assert!(node.put_key("big", &value).starts_with("HTTP/1.1 201"));
     let mut greedy = node.connect();
-    // Request far more data than the socket buffers hold. Use a single write, because the connection may be closed before a second one.
-    greedy.write_all(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(64)).unwrap();
+    // Request far more data than the socket buffers hold. Use a single write, because the
+    // connection may be closed before a second one.
+    greedy
+        .write_all(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(64))
+        .unwrap();
     // Reading here would consume the response. The remaining connection is the scrape itself.
     node.await_metric("hearth_http_connections 1");
 }
@@ -98,23 +123,32 @@ fn oversized_body_is_rejected_without_connection_reset() {
     }
     stream.shutdown(Shutdown::Write).unwrap();
     let response = read_until_closed(stream);
-    assert!(response.starts_with("HTTP/1.1 413") && response.contains("\"code\":\"body_too_large\""), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 413") && response.contains("\"code\":\"body_too_large\""),
+        "{response}"
+    );
 }
 
 #[test]
 fn pipelined_requests_and_trailing_garbage_get_ordered_responses() {
     let node = TestNode::ready(&[]);
     let mut stream = node.connect();
-    let request = |id: u32| format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-request-id: ahead-{id}\r\n\r\n");
+    let request =
+        |id: u32| format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-request-id: ahead-{id}\r\n\r\n");
     let requests: String = (0..200).map(request).collect();
     stream.write_all(requests.as_bytes()).unwrap();
     stream.write_all(b"\x00garbage\r\n\r\n").unwrap();
     let responses = read_until_closed(stream);
-    let ids: Vec<&str> =
-        responses.lines().filter_map(|line| line.strip_prefix("hearth-request-id: ahead-")).collect();
+    let ids: Vec<&str> = responses
+        .lines()
+        .filter_map(|line| line.strip_prefix("hearth-request-id: ahead-"))
+        .collect();
     assert_eq!(ids, (0..200).map(|id| id.to_string()).collect::<Vec<_>>());
     let (_, rejection) = responses.rsplit_once("HTTP/1.1 ").unwrap();
-    assert!(rejection.starts_with("400") && rejection.contains("\"code\":\"invalid_request\""), "{rejection}");
+    assert!(
+        rejection.starts_with("400") && rejection.contains("\"code\":\"invalid_request\""),
+        "{rejection}"
+    );
 }
 
 /// The contents of a value are never mistaken for a protocol-level error response.
@@ -125,32 +159,55 @@ fn values_resembling_error_responses_are_returned_unchanged() {
     let value = line.repeat(1024 * 1024 / line.len());
     assert!(node.put_key("sly", &value).starts_with("HTTP/1.1 201"));
     let mut stream = node.connect();
-    stream.write_all(b"GET /v1/kv/sly HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    stream
+        .write_all(b"GET /v1/kv/sly HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+        .unwrap();
     // Read in small chunks, so that the node needs many writes.
     let mut response = Vec::new();
     while (&stream).take(4096).read_to_end(&mut response).unwrap() > 0 {}
-    assert!(response.ends_with(value.as_bytes()), "{} bytes", response.len());
+    assert!(
+        response.ends_with(value.as_bytes()),
+        "{} bytes",
+        response.len()
+    );
 }
 
 #[test]
 fn overloaded_node_rejects_write_before_reading_body() {
     // The first write must stay in flight for the rest of the test.
-    let flags = ["--http-writes-max", "1", "--http-waiting-max", "0", "--request-timeout", "1m"];
+    let flags = [
+        "--http-writes-max",
+        "1",
+        "--http-waiting-max",
+        "0",
+        "--request-timeout",
+        "1m",
+    ];
     let leader = TestNode::leader_of(3, &flags);
     leader.peers().for_each(|peer| peer.pause().unwrap());
     // This write is proposed but cannot commit, so it holds the only write permit.
     let mut stuck = leader.connect();
-    stuck.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx").unwrap();
+    stuck
+        .write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx")
+        .unwrap();
     leader.await_metric("hearth_http_in_flight 2");
     let mut stream = leader.connect();
-    stream.write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").unwrap();
+    stream
+        .write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n")
+        .unwrap();
     let response = raw::read_until(&mut stream, "\"request_id\"").unwrap();
-    assert!(response.starts_with("HTTP/1.1 429") && response.contains("http.writes_max"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 429") && response.contains("http.writes_max"),
+        "{response}"
+    );
 
-    // A client that retries on the same connection before `Retry-After` (1 s) has elapsed is throttled until then.
+    // A client that retries on the same connection before `Retry-After` (1 s) has elapsed is
+    // throttled until then.
     let send_rejected = |stream: &mut TcpStream| {
         let started = Instant::now();
-        stream.write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx").unwrap();
+        stream
+            .write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx")
+            .unwrap();
         let response = raw::read_until(stream, "\"request_id\"").unwrap();
         assert!(response.starts_with("HTTP/1.1 429"), "{response}");
         started.elapsed()
@@ -159,30 +216,50 @@ fn overloaded_node_rejects_write_before_reading_body() {
     let started = Instant::now();
     send_rejected(&mut stream);
     send_rejected(&mut stream);
-    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
-    // Other clients are rejected immediately. A busy machine delays some responses, but throttling would delay all of them.
+    assert!(
+        started.elapsed() >= Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
+    // Other clients are rejected immediately. A busy machine delays some responses, but throttling
+    // would delay all of them.
     let prompt_max = Duration::from_millis(900);
     let is_prompt = (0..10).any(|_| send_rejected(&mut leader.connect()) < prompt_max);
-    assert!(is_prompt, "the first rejection on a connection was throttled");
+    assert!(
+        is_prompt,
+        "the first rejection on a connection was throttled"
+    );
     let is_unthrottled = (0..10).any(|_| {
         std::thread::sleep(Duration::from_millis(1001));
         send_rejected(&mut stream) < prompt_max
     });
-    assert!(is_unthrottled, "a client that honoured Retry-After was throttled");
+    assert!(
+        is_unthrottled,
+        "a client that honoured Retry-After was throttled"
+    );
 }
 
-/// Clients that stall after sending most of a large body hold only the memory for that body. Meanwhile, large writes are rejected and reads still succeed. The memory is released when the clients disconnect.
+/// Clients that stall after sending most of a large body hold only the memory for that body.
+/// Meanwhile, large writes are rejected and reads still succeed. The memory is released when the
+/// clients disconnect.
 #[test]
 fn memory_for_bodies_is_bounded() {
-    let node = TestNode::ready(&["--http-buffer-bytes-max", "4MiB", "--http-waiting-timeout", "100ms"]);
+    let node = TestNode::ready(&[
+        "--http-buffer-bytes-max",
+        "4MiB",
+        "--http-waiting-timeout",
+        "100ms",
+    ]);
     let value = "v".repeat(1_000_000);
     assert!(node.put_key("a", &value).starts_with("HTTP/1.1 201"));
     let mut greedy: VecDeque<TcpStream> = VecDeque::new();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let mut stream = node.connect();
-        // The connection may already be closed if an earlier write still held the memory. The next iteration opens another.
-        let _ = stream.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n");
+        // The connection may already be closed if an earlier write still held the memory. The next
+        // iteration opens another.
+        let _ = stream
+            .write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n");
         let _ = stream.write_all(&value.as_bytes()[..999_000]);
         greedy.push_back(stream);
         if greedy.len() > 8 {
@@ -196,15 +273,24 @@ fn memory_for_bodies_is_bounded() {
         assert!(Instant::now() < deadline, "{response:.200}");
     }
     // Stalled uploads leave memory for small writes and for reads.
-    assert!(node.put_key("small", &value[..10_000]).starts_with("HTTP/1.1 201"));
+    assert!(
+        node.put_key("small", &value[..10_000])
+            .starts_with("HTTP/1.1 201")
+    );
     assert!(node.get("/v1/kv/small").starts_with("HTTP/1.1 200"));
     drop(greedy);
     while !node.put_key("b", &value).starts_with("HTTP/1.1 20") {
-        assert!(Instant::now() < deadline, "the buffer memory was not released");
+        assert!(
+            Instant::now() < deadline,
+            "the buffer memory was not released"
+        );
     }
     // A list page with values also needs buffer memory, which is now available.
     let page = node.get("/v1/kv?values=true");
-    assert!(page.starts_with("HTTP/1.1 200") && page.len() > 2_600_000, "{page:.300}");
+    assert!(
+        page.starts_with("HTTP/1.1 200") && page.len() > 2_600_000,
+        "{page:.300}"
+    );
 }
 
 #[test]
@@ -213,14 +299,20 @@ fn backups_have_concurrency_limit_and_write_timeout() {
     let value = "v".repeat(1024 * 1024);
     // More data than the socket buffers hold.
     for key in 0..24 {
-        assert!(node.put_key(&key.to_string(), &value).starts_with("HTTP/1.1 201"));
+        assert!(
+            node.put_key(&key.to_string(), &value)
+                .starts_with("HTTP/1.1 201")
+        );
     }
     let mut slow: Vec<TcpStream> = Vec::new();
     let rejection = loop {
-        // The third request is normally rejected. If the test runs slowly, the first ones time out and a later one is rejected.
+        // The third request is normally rejected. If the test runs slowly, the first ones time out
+        // and a later one is rejected.
         assert!(slow.len() < 20, "no backup request was rejected");
         let mut stream = node.connect();
-        stream.write_all(b"GET /v1/backup HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        stream
+            .write_all(b"GET /v1/backup HTTP/1.1\r\nhost: x\r\n\r\n")
+            .unwrap();
         let mut status_prefix = [0; 12];
         stream.read_exact(&mut status_prefix).unwrap();
         if &status_prefix == b"HTTP/1.1 429" {
@@ -229,11 +321,18 @@ fn backups_have_concurrency_limit_and_write_timeout() {
         assert_eq!(&status_prefix, b"HTTP/1.1 200");
         slow.push(stream);
     };
-    assert!(slow.len() >= 2 && rejection.contains("maximum of 2 concurrent backups"), "{rejection}");
-    // Other requests still succeed, and the permits are released when the stalled clients are disconnected.
+    assert!(
+        slow.len() >= 2 && rejection.contains("maximum of 2 concurrent backups"),
+        "{rejection}"
+    );
+    // Other requests still succeed, and the permits are released when the stalled clients are
+    // disconnected.
     let deadline = Instant::now() + TIMEOUT;
     while !node.get("/v1/backup").starts_with("HTTP/1.1 200") {
-        assert!(Instant::now() < deadline, "the backup permits were not released");
+        assert!(
+            Instant::now() < deadline,
+            "the backup permits were not released"
+        );
         assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
         std::thread::sleep(Duration::from_millis(50));
     }

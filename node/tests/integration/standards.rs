@@ -1,4 +1,5 @@
-//! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets. `docs/http.md` lists the same cases, and a test keeps the two in sync.
+//! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets.
+//! `docs/http.md` lists the same cases, and a test keeps the two in sync.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -7,9 +8,10 @@ use std::path::Path;
 
 use hearth_testing::http::raw;
 
-use crate::served::TestNode;
+use crate::test_node::TestNode;
 
-/// A test case: RFC section, rule, request, statuses of all responses until the connection closes, text that the responses must contain, and text that they must not contain.
+/// A test case: RFC section, rule, request, statuses of all responses until the connection closes,
+/// text that the responses must contain, and text that they must not contain.
 type Case = (
     &'static str,
     &'static str,
@@ -110,8 +112,19 @@ const CASES: &[Case] = &[
     (
         "9112, 6.1",
         "A chunked body is accepted",
-        "PUT /v1/kv/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n\
-         GET /v1/kv/c HTTP/1.1\r\nHost: x\r\n\r\n",
+        "PUT /v1/kv/c HTTP/1.1\r\n\
+         Host: x\r\n\
+         Transfer-Encoding: chunked\r\n\
+         \r\n\
+         3\r\n\
+         abc\r\n\
+         2\r\n\
+         de\r\n\
+         0\r\n\
+         \r\n\
+         GET /v1/kv/c HTTP/1.1\r\n\
+         Host: x\r\n\
+         \r\n",
         &[201, 200],
         &["\r\n\r\nabcde"],
         &[],
@@ -120,7 +133,13 @@ const CASES: &[Case] = &[
         "9112, 6.1",
         "A request with both `Content-Length` and `Transfer-Encoding` closes the connection",
         then_another!(
-            "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+            "PUT /v1/kv/t HTTP/1.1\r\n\
+             Host: x\r\n\
+             Content-Length: 3\r\n\
+             Transfer-Encoding: chunked\r\n\
+             \r\n\
+             0\r\n\
+             \r\n"
         ),
         &[201],
         &["connection: close"],
@@ -130,7 +149,12 @@ const CASES: &[Case] = &[
         "9112, 6.1",
         "An HTTP/1.0 request with a transfer coding closes the connection",
         then_another!(
-            "PUT /v1/kv/t HTTP/1.0\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+            "PUT /v1/kv/t HTTP/1.0\r\n\
+             Connection: keep-alive\r\n\
+             Transfer-Encoding: chunked\r\n\
+             \r\n\
+             0\r\n\
+             \r\n"
         ),
         &[400],
         &[],
@@ -175,7 +199,9 @@ const CASES: &[Case] = &[
     (
         "9112, 6.3",
         "Conflicting `Content-Length` values return 400 and close the connection",
-        then_another!("PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxy"),
+        then_another!(
+            "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxy"
+        ),
         &[400],
         &["connection: close"],
         &[],
@@ -183,7 +209,14 @@ const CASES: &[Case] = &[
     (
         "9112, 7.1.1",
         "Unknown chunk extensions are ignored",
-        "PUT /v1/kv/e HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1;a=\"b\"\r\nx\r\n0\r\n\r\n",
+        "PUT /v1/kv/e HTTP/1.1\r\n\
+         Host: x\r\n\
+         Transfer-Encoding: chunked\r\n\
+         \r\n\
+         1;a=\"b\"\r\n\
+         x\r\n\
+         0\r\n\
+         \r\n",
         &[201],
         &[],
         &[],
@@ -192,7 +225,14 @@ const CASES: &[Case] = &[
         "9112, 7.1",
         "A chunk size that overflows is rejected",
         then_another!(
-            "PUT /v1/kv/t HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n10000000000000001\r\nx\r\n0\r\n\r\n"
+            "PUT /v1/kv/t HTTP/1.1\r\n\
+             Host: x\r\n\
+             Transfer-Encoding: chunked\r\n\
+             \r\n\
+             10000000000000001\r\n\
+             x\r\n\
+             0\r\n\
+             \r\n"
         ),
         &[400],
         &["connection: close"],
@@ -201,7 +241,15 @@ const CASES: &[Case] = &[
     (
         "9112, 7.1.2",
         "Trailer fields are ignored",
-        "PUT /v1/kv/l HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nIf-Match: \"1\"\r\n\r\n",
+        "PUT /v1/kv/l HTTP/1.1\r\n\
+         Host: x\r\n\
+         Transfer-Encoding: chunked\r\n\
+         \r\n\
+         1\r\n\
+         x\r\n\
+         0\r\n\
+         If-Match: \"1\"\r\n\
+         \r\n",
         &[201],
         &[],
         &[],
@@ -249,7 +297,12 @@ const CASES: &[Case] = &[
     (
         "9110, 7.8",
         "An unsupported upgrade is ignored",
-        "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n\r\n",
+        "GET /livez HTTP/1.1\r\n\
+         Host: x\r\n\
+         Connection: Upgrade, HTTP2-Settings\r\n\
+         Upgrade: h2c\r\n\
+         HTTP2-Settings: AAMAAABk\r\n\
+         \r\n",
         &[200],
         &[],
         &[],
@@ -265,8 +318,13 @@ const CASES: &[Case] = &[
     (
         "9110, 9.3.2",
         "HEAD returns the same response as GET, without the body",
-        "PUT /v1/kv/h HTTP/1.1\r\nHost: x\r\nContent-Length: 7\r\n\r\ncontent\
-         HEAD /v1/kv/h HTTP/1.1\r\nHost: x\r\n\r\n",
+        "PUT /v1/kv/h HTTP/1.1\r\n\
+         Host: x\r\n\
+         Content-Length: 7\r\n\
+         \r\n\
+         contentHEAD /v1/kv/h HTTP/1.1\r\n\
+         Host: x\r\n\
+         \r\n",
         &[201, 200],
         &["content-length: 7\r\n"],
         &["\r\n\r\ncontent"],
@@ -274,8 +332,14 @@ const CASES: &[Case] = &[
     (
         "9110, 9.3.4",
         "PUT returns 201 if it creates the resource, and 200 otherwise",
-        "PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx\
-         PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\ny",
+        "PUT /v1/kv/p HTTP/1.1\r\n\
+         Host: x\r\n\
+         Content-Length: 1\r\n\
+         \r\n\
+         xPUT /v1/kv/p HTTP/1.1\r\n\
+         Host: x\r\n\
+         Content-Length: 1\r\n\
+         \r\ny",
         &[201, 200],
         &["etag: "],
         &[],
@@ -291,7 +355,11 @@ const CASES: &[Case] = &[
     (
         "9110, 10.1.1",
         "`Expect: 100-continue` gets the final response if the request is rejected",
-        "PUT /v1/kv/x?ttl=0s HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n",
+        "PUT /v1/kv/x?ttl=0s HTTP/1.1\r\n\
+         Host: x\r\n\
+         Expect: 100-continue\r\n\
+         Content-Length: 1\r\n\
+         \r\n",
         &[400],
         &["connection: close"],
         &[],
@@ -339,7 +407,10 @@ const CASES: &[Case] = &[
     (
         "9110, 13.1.3",
         "`If-Modified-Since` is ignored if there is no modification date",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\r\n",
+        "GET /v1/kv/p HTTP/1.1\r\n\
+         Host: x\r\n\
+         If-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\
+         \r\n",
         &[200],
         &[],
         &[],
@@ -347,7 +418,11 @@ const CASES: &[Case] = &[
     (
         "9110, 13.1.3",
         "`If-Modified-Since` is ignored if `If-None-Match` is present",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"1\"\r\nIf-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\r\n",
+        "GET /v1/kv/p HTTP/1.1\r\n\
+         Host: x\r\n\
+         If-None-Match: \"1\"\r\n\
+         If-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\
+         \r\n",
         &[200],
         &[],
         &[],
@@ -355,7 +430,11 @@ const CASES: &[Case] = &[
     (
         "9110, 13.1.4",
         "`If-Unmodified-Since` is ignored if `If-Match` is present",
-        "DELETE /v1/kv/h HTTP/1.1\r\nHost: x\r\nIf-Match: *\r\nIf-Unmodified-Since: Fri, 18 Dec 1998 18:00:00 GMT\r\n\r\n",
+        "DELETE /v1/kv/h HTTP/1.1\r\n\
+         Host: x\r\n\
+         If-Match: *\r\n\
+         If-Unmodified-Since: Fri, 18 Dec 1998 18:00:00 GMT\r\n\
+         \r\n",
         &[204],
         &[],
         &[],
@@ -379,7 +458,11 @@ const CASES: &[Case] = &[
     (
         "9110, 13.2.2",
         "`If-Match` is evaluated before `If-None-Match`",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\nIf-None-Match: \"$REVISION\"\r\n\r\n",
+        "GET /v1/kv/p HTTP/1.1\r\n\
+         Host: x\r\n\
+         If-Match: \"1\"\r\n\
+         If-None-Match: \"$REVISION\"\r\n\
+         \r\n",
         &[412],
         &[],
         &[],
@@ -397,7 +480,12 @@ const CASES: &[Case] = &[
         "A 304 response has the same caching headers as a 200",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\n\r\n",
         &[304],
-        &["\r\ndate: ", "\r\netag: ", "\r\ncache-control: no-cache", "\r\nvary: origin"],
+        &[
+            "\r\ndate: ",
+            "\r\netag: ",
+            "\r\ncache-control: no-cache",
+            "\r\nvary: origin",
+        ],
         &[],
     ),
     (
@@ -421,7 +509,11 @@ const CASES: &[Case] = &[
 /// Returns the statuses of all responses, including interim ones.
 fn statuses(responses: &str) -> Vec<u16> {
     let parse_status = |rest: &str| rest.get(2..5).and_then(|digits| digits.parse().ok());
-    responses.split("HTTP/1.").skip(1).filter_map(parse_status).collect()
+    responses
+        .split("HTTP/1.")
+        .skip(1)
+        .filter_map(parse_status)
+        .collect()
 }
 
 #[test]
@@ -430,13 +522,17 @@ fn responses_conform_to_rfcs() {
     let mut failures = String::new();
     for (section, rule, sent, expected, required, forbidden) in CASES {
         let revision = node.get("/v1/kv/p");
-        let revision = revision.split("etag: \"").nth(1).and_then(|rest| rest.split('"').next());
+        let revision = revision
+            .split("etag: \"")
+            .nth(1)
+            .and_then(|rest| rest.split('"').next());
         let sent = sent.replace("$REVISION", revision.unwrap_or("0"));
         let mut stream = node.send(&sent);
         let is_incomplete =
             |received: &[u8]| statuses(&String::from_utf8_lossy(received)).len() < expected.len();
         let mut responses = raw::read_while(&mut stream, is_incomplete).unwrap();
-        // The node still responds to pipelined requests after a half-close, so surplus responses are detected.
+        // The node still responds to pipelined requests after a half-close, so surplus responses
+        // are detected.
         if let Err(error) = stream.shutdown(Shutdown::Write) {
             assert_eq!(error.kind(), ErrorKind::NotConnected);
         }
@@ -446,7 +542,8 @@ fn responses_conform_to_rfcs() {
             && !forbidden.iter().any(|text| responses.contains(text));
         if !is_correct {
             failures.push_str(&format!(
-                "RFC {section}: {rule}: expected {expected:?} {required:?}\n> {sent:?}\n< {responses:?}\n"
+                "RFC {section}: {rule}: expected {expected:?} {required:?}\n> {sent:?}\n< \
+                 {responses:?}\n"
             ));
         }
     }
@@ -458,7 +555,10 @@ fn responses_conform_to_rfcs() {
 fn overlong_target_returns_414() {
     let node = TestNode::ready(&[]);
     let long = "x".repeat(9000);
-    assert!(node.get(&format!("/v1/kv/{long}")).starts_with("HTTP/1.1 414"));
+    assert!(
+        node.get(&format!("/v1/kv/{long}"))
+            .starts_with("HTTP/1.1 414")
+    );
 }
 
 /// RFC 9112, section 6.3: a body that lacks its final bytes or its last chunk is incomplete.
@@ -474,7 +574,11 @@ fn truncated_body_is_not_stored() {
         stream.shutdown(Shutdown::Write).unwrap();
         let response = raw::read_to_end(&mut stream).unwrap();
         assert!(response.starts_with("HTTP/1.1 400"), "{response}");
-        assert!(node.get(&format!("/v1/kv/{key}")).starts_with("HTTP/1.1 404"), "{key} was stored");
+        assert!(
+            node.get(&format!("/v1/kv/{key}"))
+                .starts_with("HTTP/1.1 404"),
+            "{key} was stored"
+        );
     }
 }
 
@@ -483,11 +587,23 @@ fn truncated_body_is_not_stored() {
 fn sends_100_continue_before_reading_body() {
     let node = TestNode::ready(&[]);
     let mut stream = node.connect();
-    let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n";
+    let head = "PUT /v1/kv/a HTTP/1.1\r\n\
+        Host: x\r\n\
+        Connection: close\r\n\
+        Expect: 100-continue\r\n\
+        Content-Length: 1\r\n\
+        \r\n";
     stream.write_all(head.as_bytes()).unwrap();
-    assert_eq!(raw::read_until(&mut stream, "\r\n\r\n").unwrap(), "HTTP/1.1 100 Continue\r\n\r\n");
+    assert_eq!(
+        raw::read_until(&mut stream, "\r\n\r\n").unwrap(),
+        "HTTP/1.1 100 Continue\r\n\r\n"
+    );
     stream.write_all(b"x").unwrap();
-    assert!(raw::read_to_end(&mut stream).unwrap().starts_with("HTTP/1.1 201"));
+    assert!(
+        raw::read_to_end(&mut stream)
+            .unwrap()
+            .starts_with("HTTP/1.1 201")
+    );
 }
 
 /// The table in `docs/http.md` lists exactly these cases.
@@ -497,9 +613,19 @@ fn the_documentation_lists_each_case() {
     let text = std::fs::read_to_string(path).unwrap();
     let documented: BTreeSet<(&str, &str)> = text
         .lines()
-        .filter_map(|line| line.strip_suffix(" | `standards.rs` |")?.strip_prefix("| ")?.split_once(" | "))
+        .filter_map(|line| {
+            line.strip_suffix(" | `standards.rs` |")?
+                .strip_prefix("| ")?
+                .split_once(" | ")
+        })
         .collect();
-    let tested: BTreeSet<(&str, &str)> = CASES.iter().map(|(section, rule, ..)| (*section, *rule)).collect();
+    let tested: BTreeSet<(&str, &str)> = CASES
+        .iter()
+        .map(|(section, rule, ..)| (*section, *rule))
+        .collect();
     let differing: Vec<_> = documented.symmetric_difference(&tested).collect();
-    assert!(differing.is_empty(), "cases that are only documented or only tested: {differing:#?}");
+    assert!(
+        differing.is_empty(),
+        "cases that are only documented or only tested: {differing:#?}"
+    );
 }

@@ -4,13 +4,14 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::served::TestNode;
+use crate::test_node::TestNode;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -29,9 +30,16 @@ fn certificate(
     usage: ExtendedKeyUsagePurpose,
 ) -> (String, KeyPair) {
     let key = KeyPair::generate().unwrap();
-    let mut params =
-        CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
-    subject.iter().for_each(|(kind, value)| params.distinguished_name.push(kind.clone(), *value));
+    let mut params = CertificateParams::new(
+        names
+            .iter()
+            .map(|name| (*name).to_owned())
+            .collect::<Vec<_>>(),
+    )
+    .unwrap();
+    subject
+        .iter()
+        .for_each(|(kind, value)| params.distinguished_name.push(kind.clone(), *value));
     params.extended_key_usages = vec![usage];
     (params.signed_by(&key, ca).unwrap().pem(), key)
 }
@@ -51,7 +59,12 @@ impl Files {
     }
 
     fn write_server(&self, ca: &Ca) {
-        let (certificate, key) = certificate(ca, &["node.example"], &[], ExtendedKeyUsagePurpose::ServerAuth);
+        let (certificate, key) = certificate(
+            ca,
+            &["node.example"],
+            &[],
+            ExtendedKeyUsagePurpose::ServerAuth,
+        );
         self.write("cert", &certificate);
         self.write("key", &key.serialize_pem());
     }
@@ -78,30 +91,43 @@ fn node(ca: &Ca, client_ca: &Ca) -> (TestNode, Files) {
 
 fn client(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
-    roots.iter().for_each(|root| store.add(root.der().clone()).unwrap());
+    roots
+        .iter()
+        .for_each(|root| store.add(root.der().clone()).unwrap());
     #[allow(deprecated, reason = "must match the node's provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let builder = builder.with_root_certificates(store);
     Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
-            let certificate = <CertificateDer<'_> as rustls::pki_types::pem::PemObject>::from_pem_slice(
-                certificate.as_bytes(),
-            );
+            let certificate =
+                <CertificateDer<'_> as rustls::pki_types::pem::PemObject>::from_pem_slice(
+                    certificate.as_bytes(),
+                );
             let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-            builder.with_client_auth_cert(vec![certificate.unwrap()], key).unwrap()
+            builder
+                .with_client_auth_cert(vec![certificate.unwrap()], key)
+                .unwrap()
         }
     })
 }
 
 /// Sends a request on a new connection and returns the response and the kind of handshake.
-fn https_get(node: &TestNode, client: &Arc<ClientConfig>, path: &str) -> io::Result<(String, Option<HandshakeKind>)> {
+fn https_get(
+    node: &TestNode,
+    client: &Arc<ClientConfig>,
+    path: &str,
+) -> io::Result<(String, Option<HandshakeKind>)> {
     let name = ServerName::try_from("node.example").unwrap();
     let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
     let mut stream = StreamOwned::new(connection, node.connect());
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n"
+    )?;
     let mut response = String::new();
     // Fails if the connection closes without a TLS `close_notify` (RFC 9112, section 9.8).
     stream.read_to_string(&mut response)?;
@@ -113,8 +139,16 @@ fn certificates_authenticate_both_sides() {
     let (ca, clients) = (ca("servers"), ca("clients"));
     let (node, _files) = node(&ca, &clients);
     let identity = |role: &str| {
-        let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, role)];
-        Some(certificate(&clients, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
+        let subject = [
+            (DnType::CommonName, "alice"),
+            (DnType::OrganizationalUnitName, role),
+        ];
+        Some(certificate(
+            &clients,
+            &[],
+            &subject,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ))
     };
     for (identity, path, expected) in [
         (None, "/livez", "200"),
@@ -125,45 +159,75 @@ fn certificates_authenticate_both_sides() {
         (identity("root"), "/cpu", "401"),
     ] {
         let (response, _) = https_get(&node, &client(&[&ca], identity), path).unwrap();
-        assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{path}: {response}");
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {expected}")),
+            "{path}: {response}"
+        );
     }
     // A certificate that is not signed by a client CA is rejected.
-    let untrusted =
-        certificate(&ca, &[], &[(DnType::CommonName, "mallory")], ExtendedKeyUsagePurpose::ClientAuth);
+    let untrusted = certificate(
+        &ca,
+        &[],
+        &[(DnType::CommonName, "mallory")],
+        ExtendedKeyUsagePurpose::ClientAuth,
+    );
     assert!(https_get(&node, &client(&[&ca], Some(untrusted)), "/livez").is_err());
     // A plaintext client receives an explanatory error.
     let response = node.get("/livez");
-    assert!(response.starts_with("HTTP/1.1 400") && response.contains("Use https://"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 400") && response.contains("Use https://"),
+        "{response}"
+    );
 }
 
-/// Rotates the CA without downtime. Both CAs are trusted during the transition. Afterwards, a TLS session established under the old CA can no longer be resumed.
+/// Rotates the CA without downtime. Both CAs are trusted during the transition. Afterwards, a TLS
+/// session established under the old CA can no longer be resumed.
 #[test]
 fn rotates_ca_without_restart() {
     let (old, new) = (ca("old"), ca("new"));
     let (node, files) = node(&old, &old);
     let identity = |ca: &Ca| {
-        let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, "read")];
-        Some(certificate(ca, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
+        let subject = [
+            (DnType::CommonName, "alice"),
+            (DnType::OrganizationalUnitName, "read"),
+        ];
+        Some(certificate(
+            ca,
+            &[],
+            &subject,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ))
     };
-    let (old_client, new_client) = (client(&[&old, &new], identity(&old)), client(&[&old, &new], identity(&new)));
+    let (old_client, new_client) = (
+        client(&[&old, &new], identity(&old)),
+        client(&[&old, &new], identity(&new)),
+    );
     let authenticate = |client: &Arc<ClientConfig>| match https_get(&node, client, "/cpu") {
         Ok((response, handshake)) => response.starts_with("HTTP/1.1 200").then_some(handshake),
         Err(_) => None,
     };
     assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Full)));
-    assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Resumed)));
+    assert_eq!(
+        authenticate(&old_client),
+        Some(Some(HandshakeKind::Resumed))
+    );
     assert_eq!(authenticate(&new_client), None);
 
     files.write("clients", &(old.pem() + &new.pem()));
     node.signal(rustix::process::Signal::HUP);
-    node.until("the new CA is accepted", || authenticate(&new_client).is_some());
+    node.until("the new CA is accepted", || {
+        authenticate(&new_client).is_some()
+    });
     assert!(authenticate(&old_client).is_some());
 
     files.write_server(&new);
     files.write("clients", &new.pem());
-    node.until("the old CA is rejected", || authenticate(&old_client).is_none());
+    node.until("the old CA is rejected", || {
+        authenticate(&old_client).is_none()
+    });
     assert!(authenticate(&new_client).is_some());
-    // The server certificate changes too, possibly only after another reload. Using a new client each time prevents session resumption.
+    // The server certificate changes too, possibly only after another reload. Using a new client
+    // each time prevents session resumption.
     let is_rejected = || https_get(&node, &client(&[&old], identity(&new)), "/livez").is_err();
     node.until("the old certificate is replaced", is_rejected);
 }

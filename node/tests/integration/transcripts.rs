@@ -1,4 +1,5 @@
-//! Golden transcripts of requests to a real node and its responses, stored in `src/http/transcripts/`.
+//! Golden transcripts of requests to a real node and its responses, stored in
+//! `src/http/transcripts/`.
 //!
 //! ```text
 //! # A comment.
@@ -16,13 +17,17 @@
 //! < {"key":"a","revision":R1,"created":true}
 //! ```
 //!
-//! Each file runs against a new node. Lines starting with `>` form a request, to which `Host`, `Connection: close`, `Content-Length` and `X-Request-Id: t1, t2, …` are added. `${x*1025}` expands to 1025 copies of `x`. Lines starting with `>>` are sent verbatim, with the escapes `\r`, `\n` and `\xFF`.
+//! Each file runs against a new node. Lines starting with `>` form a request, to which `Host`,
+//! `Connection: close`, `Content-Length` and `X-Request-Id: t1, t2, …` are added. `${x*1025}`
+//! expands to 1025 copies of `x`. Lines starting with `>>` are sent verbatim, with the escapes
+//! `\r`, `\n` and `\xFF`.
 //!
 //! Directives that apply to the next request:
 //! - `@until TEXT`: the response is a stream, so read it only up to TEXT.
 //! - `@head`: ignore the body.
 //! - `@shape`: compare only the types in a JSON body.
-//! - `@background TEXT`: do not wait for the response. Send the next request once `/metrics` contains TEXT.
+//! - `@background TEXT`: do not wait for the response. Send the next request once `/metrics`
+//!   contains TEXT.
 //!
 //! Directives that act immediately:
 //! - `@peers stop`, `@peers go`: pause (SIGSTOP) or resume the other nodes.
@@ -32,13 +37,19 @@
 //!
 //! Directives at the top of the file:
 //! - `@nodes 3`: start a cluster of this size. Requests go to the leader.
-//! - `@flags`: flags for the node. `{peer}` expands to its peer address and `{tests}` to the crate's `tests` directory.
+//! - `@flags`: flags for the node. `{peer}` expands to its peer address and `{tests}` to the
+//!   crate's `tests` directory.
 //! - `@flag`: a single flag, which may contain spaces.
-//! - `@await`: the path for which a single node must return 200 before the first request. By default, the test waits until the node is ready and has logged its last startup write.
+//! - `@await`: the path for which a single node must return 200 before the first request. By
+//!   default, the test waits until the node is ready and has logged its last startup write.
 //!
-//! Revisions are named R1, R2, … in the order in which they appear in responses, and `${R1}` in a request expands to the number. The following are omitted or shown as `*`: `Date`, `Hearth-Revision` (which counts more than writes), durations, free disk space, generated request IDs and, in a multi-node cluster, the leader's name.
+//! Revisions are named R1, R2, … in the order in which they appear in responses, and `${R1}` in a
+//! request expands to the number. The following are omitted or shown as `*`: `Date`,
+//! `Hearth-Revision` (which counts more than writes), durations, free disk space, generated request
+//! IDs and, in a multi-node cluster, the leader's name.
 //!
-//! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` regenerates the files. Without that variable, any difference fails the test and is printed as a diff.
+//! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` regenerates the
+//! files. Without that variable, any difference fails the test and is printed as a diff.
 
 use std::fmt::Write as _;
 use std::net::TcpStream;
@@ -50,7 +61,7 @@ use hearth_testing::sys;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::served::{TestNode, block_on};
+use crate::test_node::{TestNode, block_on};
 
 /// File size limit that simulates a failing disk. It is large enough for the node's own log output.
 const FAILING_DISK_BYTES: u64 = 64 * 1024;
@@ -60,36 +71,54 @@ const REPLAY_THREADS: usize = 3;
 #[test]
 fn responses_match_transcripts() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
-    let mut files: Vec<_> =
-        std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(&directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     // `@disk fails` needs prlimit.
     files.retain(|file| cfg!(target_os = "linux") || !file.ends_with("disk_error.txt"));
     assert!(!files.is_empty());
     let files = Mutex::new(files);
     let replay = || {
-        std::iter::from_fn(|| files.lock().unwrap().pop()).map(|file| difference(&file)).collect::<String>()
+        std::iter::from_fn(|| files.lock().unwrap().pop())
+            .map(|file| difference(&file))
+            .collect::<String>()
     };
     let differences = std::thread::scope(|scope| {
-        [(); REPLAY_THREADS].map(|()| scope.spawn(replay)).map(|thread| thread.join().unwrap()).concat()
+        [(); REPLAY_THREADS]
+            .map(|()| scope.spawn(replay))
+            .map(|thread| thread.join().unwrap())
+            .concat()
     });
-    assert!(differences.is_empty(), "transcripts differ (set HEARTH_TRANSCRIPTS=write to accept):\n{differences}");
+    assert!(
+        differences.is_empty(),
+        "transcripts differ (set HEARTH_TRANSCRIPTS=write to accept):\n{differences}"
+    );
 }
 
-/// Replays `file` and returns a unified diff, which is empty if the responses match or the file was rewritten.
+/// Replays `file` and returns a unified diff, which is empty if the responses match or the file was
+/// rewritten.
 fn difference(file: &Path) -> String {
     let expected = std::fs::read_to_string(file).unwrap();
     let actual = Transcript::default().replay(&expected);
-    if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && actual != expected {
+    if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && actual != expected
+    {
         std::fs::write(file, &actual).unwrap();
         return String::new();
     }
     let name = file.file_name().unwrap().to_string_lossy();
     let diff = similar::TextDiff::from_lines(&expected, &actual);
-    diff.unified_diff().context_radius(6).header(&name, "actual responses").to_string()
+    diff.unified_diff()
+        .context_radius(6)
+        .header(&name, "actual responses")
+        .to_string()
 }
 
-/// Error codes that a transcript cannot trigger. These need an internal error, a cluster bootstrapped by the previous release, a member that is still catching up, concurrent membership changes or corrupted state. `src/http/problem.rs` covers their bodies. The last three codes need too many requests. The cluster tests cover interrupted waits.
+/// Error codes that a transcript cannot trigger. These need an internal error, a cluster
+/// bootstrapped by the previous release, a member that is still catching up, concurrent membership
+/// changes or corrupted state. `src/http/problem.rs` covers their bodies. The last three codes need
+/// too many requests. The cluster tests cover interrupted waits.
 const WITHOUT_TRANSCRIPT: [&str; 9] = [
     "wait_interrupted",
     "internal",
@@ -107,17 +136,24 @@ fn every_error_has_a_transcript() {
     let node = TestNode::ready(&[]);
     let response = node.get("/openapi.json");
     let document = raw::json(&response).unwrap();
-    let codes = document["components"]["schemas"]["Code"]["enum"].as_array().unwrap();
+    let codes = document["components"]["schemas"]["Code"]["enum"]
+        .as_array()
+        .unwrap();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let files = std::fs::read_dir(directory).unwrap();
-    let all: String = files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let all: String = files
+        .map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap())
+        .collect();
     let has_transcript = |code: &str| all.contains(&format!("\"code\":\"{code}\""));
     let missing: Vec<&str> = codes
         .iter()
         .map(|code| code.as_str().unwrap())
         .filter(|code| has_transcript(code) == WITHOUT_TRANSCRIPT.contains(code))
         .collect();
-    assert_eq!(missing, [""; 0], "these codes either lack a transcript or are wrongly listed in WITHOUT_TRANSCRIPT");
+    assert_eq!(
+        missing, [""; 0],
+        "these codes either lack a transcript or are wrongly listed in WITHOUT_TRANSCRIPT"
+    );
     assert!(codes.len() > 25, "{codes:?}");
 }
 
@@ -174,9 +210,10 @@ impl Transcript {
         match word {
             "nodes" => self.node_count = rest.parse().unwrap(),
             "peers" if rest == "stop" => self.node().peers().for_each(|peer| peer.pause().unwrap()),
-            "peers" if rest == "go" => {
-                self.node().peers().for_each(|peer| peer.signal(Signal::CONT).unwrap())
-            }
+            "peers" if rest == "go" => self
+                .node()
+                .peers()
+                .for_each(|peer| peer.signal(Signal::CONT).unwrap()),
             "disk" if rest == "fails" => {
                 sys::limit_file_size(self.node().process().pid(), FAILING_DISK_BYTES).unwrap();
             }
@@ -188,7 +225,9 @@ impl Transcript {
             "flag" => self.flags.push(rest.to_owned()),
             "flags" => {
                 let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
-                let flags = rest.split_whitespace().map(|flag| flag.replace("{tests}", tests));
+                let flags = rest
+                    .split_whitespace()
+                    .map(|flag| flag.replace("{tests}", tests));
                 self.flags.extend(flags);
             }
             "await" => self.await_path = Some(rest.to_owned()),
@@ -219,20 +258,22 @@ impl Transcript {
     /// Returns the node that receives the requests, starting it on first use.
     fn node(&mut self) -> &mut TestNode {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        self.node.get_or_insert_with(|| match (self.node_count, &self.await_path) {
-            (0, Some(path)) => TestNode::start(&flags, path),
-            (0, None) => {
-                let mut node = TestNode::ready(&flags);
-                block_on(node.cluster.wait_addresses()).unwrap();
-                node
-            }
-            (nodes, _) => TestNode::leader_of(nodes, &flags),
-        })
+        self.node
+            .get_or_insert_with(|| match (self.node_count, &self.await_path) {
+                (0, Some(path)) => TestNode::start(&flags, path),
+                (0, None) => {
+                    let mut node = TestNode::ready(&flags);
+                    block_on(node.cluster.wait_addresses()).unwrap();
+                    node
+                }
+                (nodes, _) => TestNode::leader_of(nodes, &flags),
+            })
     }
 
     fn fill(&mut self, keys: usize, prefix: &str) {
-        let puts: Vec<String> =
-            (0..keys).map(|number| format!(r#"{{"op":"put","key":"{prefix}{number}","text":""}}"#)).collect();
+        let puts: Vec<String> = (0..keys)
+            .map(|number| format!(r#"{{"op":"put","key":"{prefix}{number}","text":""}}"#))
+            .collect();
         for puts in puts.chunks(128) {
             let body = format!(r#"{{"then":[{}]}}"#, puts.join(","));
             let response = self.node().request("POST /v1/txn", &[], &body);
@@ -247,8 +288,10 @@ impl Transcript {
             return unescape(&self.expand(&raw.concat()));
         }
         self.requests += 1;
-        let lines: Vec<String> =
-            lines.iter().map(|line| self.expand(line[1..].strip_prefix(' ').unwrap_or(&line[1..]))).collect();
+        let lines: Vec<String> = lines
+            .iter()
+            .map(|line| self.expand(line[1..].strip_prefix(' ').unwrap_or(&line[1..])))
+            .collect();
         let blank = lines.iter().position(String::is_empty);
         let (head, body) = match blank {
             Some(index) => (&lines[..index], Some(lines[index + 1..].join("\n"))),
@@ -281,7 +324,10 @@ impl Transcript {
             });
             let revision = inside.and_then(|(inside, after)| {
                 let number: usize = inside.strip_prefix('R')?.parse().ok()?;
-                Some((self.revisions.get(number.checked_sub(1)?)?.to_string(), after))
+                Some((
+                    self.revisions.get(number.checked_sub(1)?)?.to_string(),
+                    after,
+                ))
             });
             match repeated.or(revision) {
                 Some((text, after)) => {
@@ -302,7 +348,10 @@ impl Transcript {
             return format!("< (no response: {response:?})\n");
         };
         let mut lines = head.lines();
-        let status = lines.next().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+        let status = lines
+            .next()
+            .and_then(|line| line.split(' ').nth(1))
+            .unwrap_or_default();
         let mut out = format!("< {status}\n");
         for header in lines {
             let (name, value) = header.split_once(": ").unwrap_or((header, ""));
@@ -327,8 +376,14 @@ impl Transcript {
         if directives.head || body.is_empty() {
             return out;
         }
-        let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-        let body = if chunked { unchunk(body) } else { body.to_owned() };
+        let chunked = head
+            .to_ascii_lowercase()
+            .contains("transfer-encoding: chunked");
+        let body = if chunked {
+            unchunk(body)
+        } else {
+            body.to_owned()
+        };
         let mut body = match directives.shape {
             true => shape(&serde_json::from_str(&body).unwrap()).to_string(),
             false => body,
@@ -369,10 +424,14 @@ impl Transcript {
         out
     }
 
-    /// Replaces each number that directly follows `prefix` with its revision name. If `prefix` is empty, the whole text is the number.
+    /// Replaces each number that directly follows `prefix` with its revision name. If `prefix` is
+    /// empty, the whole text is the number.
     fn name_revisions(&mut self, text: &str, prefix: &str) -> String {
         if prefix.is_empty() {
-            return self.name_revisions(&format!(" {text}"), " ").trim_start().to_owned();
+            return self
+                .name_revisions(&format!(" {text}"), " ")
+                .trim_start()
+                .to_owned();
         }
         let mut parts = text.split(prefix);
         let mut out = parts.next().unwrap_or_default().to_owned();
@@ -427,7 +486,9 @@ fn unchunk(mut body: &str) -> String {
     let mut out = String::new();
     while let Some((length, rest)) = body.split_once("\r\n") {
         let length = usize::from_str_radix(length, 16).unwrap();
-        let Some(chunk) = rest.get(..length).filter(|chunk| !chunk.is_empty()) else { break };
+        let Some(chunk) = rest.get(..length).filter(|chunk| !chunk.is_empty()) else {
+            break;
+        };
         out.push_str(chunk);
         body = rest[length..].strip_prefix("\r\n").unwrap_or_default();
     }
@@ -442,8 +503,9 @@ fn unescape(text: &str) -> Vec<u8> {
             (b'\\', [b'n', after @ ..]) => (after, out.push(b'\n')),
             (b'\\', [b'x', high, low, after @ ..]) => {
                 let digits = [*high, *low];
-                let byte =
-                    std::str::from_utf8(&digits).ok().and_then(|text| u8::from_str_radix(text, 16).ok());
+                let byte = std::str::from_utf8(&digits)
+                    .ok()
+                    .and_then(|text| u8::from_str_radix(text, 16).ok());
                 (after, out.push(byte.unwrap()))
             }
             _ => (after, out.push(*first)),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::served::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode};
 
 /// Opens a watch on a connection that closes with it, and reads until the stream has started.
 fn watch(node: &TestNode, query: &str) -> (TcpStream, String) {
@@ -21,33 +21,54 @@ fn put(node: &TestNode, key: &str, value_bytes: usize) {
 
 /// Returns the remainder of each line that starts with `name`.
 fn values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
-    text.lines().filter_map(|line| line.strip_prefix(name)).collect()
+    text.lines()
+        .filter_map(|line| line.strip_prefix(name))
+        .collect()
 }
 
-/// An idle watch outlives the idle timeout, and its event ID advances with the log even though none of its keys change.
+/// An idle watch outlives the idle timeout, and its event ID advances with the log even though none
+/// of its keys change.
 #[test]
 fn idle_watch_stays_open_and_advances_its_id() {
-    let node = TestNode::ready(&["--watch-heartbeat-interval", "50ms", "--http-idle-timeout", "1s"]);
+    let node = TestNode::ready(&[
+        "--watch-heartbeat-interval",
+        "50ms",
+        "--http-idle-timeout",
+        "1s",
+    ]);
     let (mut stream, head) = watch(&node, "prefix=quiet/");
     let start_revision: u64 = values(&head, "hearth-revision: ")[0].parse().unwrap();
-    assert!(head.contains(&format!("id: {start_revision}")) && head.contains("cache-control: no-store"), "{head}");
+    assert!(
+        head.contains(&format!("id: {start_revision}")) && head.contains("cache-control: no-store"),
+        "{head}"
+    );
     let started = Instant::now();
     let (mut beats, mut newest) = (0, start_revision);
     while started.elapsed() < Duration::from_millis(1500) || beats < 3 || newest == start_revision {
-        assert!(started.elapsed() < TIMEOUT, "{beats} heartbeats, {start_revision} to {newest}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{beats} heartbeats, {start_revision} to {newest}"
+        );
         put(&node, "busy", 1);
         let beat = raw::read_until(&mut stream, "\n\n").unwrap();
         beats += values(&beat, ": heartbeat").len();
-        let ids: Vec<u64> = values(&beat, "id: ").iter().map(|id| id.parse().unwrap()).collect();
+        let ids: Vec<u64> = values(&beat, "id: ")
+            .iter()
+            .map(|id| id.parse().unwrap())
+            .collect();
         assert!(ids.iter().all(|id| *id >= newest), "{ids:?} after {newest}");
         newest = ids.last().copied().unwrap_or(newest);
     }
     put(&node, "quiet/a", 1);
     let event = raw::read_until(&mut stream, "\"value\":\"dg==\"}").unwrap();
-    assert!(event.contains("event: put") && event.contains("\"key\":\"quiet/a\""), "{event}");
+    assert!(
+        event.contains("event: put") && event.contains("\"key\":\"quiet/a\""),
+        "{event}"
+    );
 }
 
-/// A client that falls behind the retained history is told which event to resume after, and has received every event up to that one.
+/// A client that falls behind the retained history is told which event to resume after, and has
+/// received every event up to that one.
 #[test]
 fn slow_reader_receives_overflow_event() {
     const VALUE_BYTES: usize = 64 * 1024;
@@ -71,19 +92,33 @@ fn slow_reader_receives_overflow_event() {
             digits[..digits.find('"').unwrap()].parse().unwrap()
         })
         .collect();
-    assert!(!keys.is_empty() && keys.len() < 400, "{} events", keys.len());
+    assert!(
+        !keys.is_empty() && keys.len() < 400,
+        "{} events",
+        keys.len()
+    );
     assert!(keys.iter().copied().eq(0..keys.len()), "{keys:?}");
     let last = *values(&rest, "id: ").last().unwrap();
     let data = values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
-    assert!(data.ends_with(&format!("\"resume_after\":\"{last}\"}}")), "{data} after {last}");
+    assert!(
+        data.ends_with(&format!("\"resume_after\":\"{last}\"}}")),
+        "{data} after {last}"
+    );
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 0");
     node.await_metric("hearth_watch_streams 0");
-    // That ID has been compacted on this node, but the oldest revision named in the error is still available.
+    // That ID has been compacted on this node, but the oldest revision named in the error is still
+    // available.
     let compacted = node.get(&format!("/v1/watch?after={last}"));
-    assert!(compacted.starts_with("HTTP/1.1 410 ") && compacted.contains("\"code\":\"compacted\""), "{compacted}");
+    assert!(
+        compacted.starts_with("HTTP/1.1 410 ") && compacted.contains("\"code\":\"compacted\""),
+        "{compacted}"
+    );
     let oldest = values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
-    assert!(compacted.contains(&format!("the oldest revision to resume after is {oldest}")), "{compacted}");
+    assert!(
+        compacted.contains(&format!("the oldest revision to resume after is {oldest}")),
+        "{compacted}"
+    );
     let (_, head) = watch(&node, &format!("after={oldest}"));
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
 }
@@ -101,9 +136,15 @@ fn overflow_within_large_value_leaves_event_incomplete() {
     }
     let rest = raw::read_to_end(&mut stream).unwrap();
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
-    let (started, complete) = (rest.matches("event: put").count(), rest.matches("==\"}\n\n").count());
+    let (started, complete) = (
+        rest.matches("event: put").count(),
+        rest.matches("==\"}\n\n").count(),
+    );
     // The client receives the overflow event only if it happened to stall between two events.
-    assert_eq!(started, complete + usize::from(!rest.contains("event: overflow")));
+    assert_eq!(
+        started,
+        complete + usize::from(!rest.contains("event: overflow"))
+    );
 }
 
 /// The write timeout applies to a watch just as to any other response.
@@ -120,20 +161,33 @@ fn disconnects_stalled_watcher() {
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 0");
     put(&node, "last", 1);
-    assert!(raw::read_until(&mut healthy, "\n\n").unwrap().contains("\"key\":\"last\""));
+    assert!(
+        raw::read_until(&mut healthy, "\n\n")
+            .unwrap()
+            .contains("\"key\":\"last\"")
+    );
 }
 
-/// Shutdown does not wait for watches. It terminates their streams cleanly so that clients can resume on another node.
+/// Shutdown does not wait for watches. It terminates their streams cleanly so that clients can
+/// resume on another node.
 #[test]
 fn shutdown_closes_watch_streams() {
     let mut node = TestNode::ready(&["--stop-timeout", "30s"]);
-    let mut streams: Vec<TcpStream> =
-        ["", "a", "b"].map(|prefix| watch(&node, &format!("prefix={prefix}")).0).into();
+    let mut streams: Vec<TcpStream> = ["", "a", "b"]
+        .map(|prefix| watch(&node, &format!("prefix={prefix}")).0)
+        .into();
     let started = Instant::now();
     let status = node.terminate();
-    assert!(status.success() && started.elapsed() < Duration::from_secs(15), "{status} {:?}", started.elapsed());
+    assert!(
+        status.success() && started.elapsed() < Duration::from_secs(15),
+        "{status} {:?}",
+        started.elapsed()
+    );
     for stream in &mut streams {
         let end = raw::read_to_end(stream).unwrap();
-        assert!(end.contains("event: error") && end.ends_with("0\r\n\r\n"), "{end:?}");
+        assert!(
+            end.contains("event: error") && end.ends_with("0\r\n\r\n"),
+            "{end:?}"
+        );
     }
 }

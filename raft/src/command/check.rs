@@ -1,6 +1,9 @@
-//! Validation that the leader performs before proposing a command: members must be able to decode it, and it must be within the limits.
+//! Validation that the leader performs before proposing a command: members must be able to decode
+//! it, and it must be within the limits.
 //!
-//! An undecodable entry stops every node that applies it, again on each restart. Every command therefore enters the log through [`Command::check`], regardless of which node encoded it. Validation does not copy values.
+//! An undecodable entry stops every node that applies it, again on each restart. Every command
+//! therefore enters the log through [`Command::check`], regardless of which node encoded it.
+//! Validation does not copy values.
 
 use std::num::NonZeroU64;
 
@@ -9,18 +12,21 @@ use crate::command::Command;
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, Precondition, IDEMPOTENCY_KEY_BYTES_MAX, Idempotency,
+    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX, Idempotency,
     IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX,
-    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
+    Precondition, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX,
+    TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use crate::command::wire::{ConditionV1, OpV1, TxnOpV1};
 use crate::mutation;
 
-/// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API allows 2 and 64.
+/// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API
+/// allows 2 and 64.
 const PRECONDITIONS_MAX: usize = 16;
 const REVISIONS_MAX: usize = 1024;
 
-/// Maximum size of a command. It leaves space for the header of the replication frame, which is also subject to the record limit.
+/// Maximum size of a command. It leaves space for the header of the replication frame, which is
+/// also subject to the record limit.
 const COMMAND_BYTES_MAX: u64 = RECORD_BYTES_MAX - 1024;
 
 /// Reason why a command must not enter the log.
@@ -35,18 +41,25 @@ pub(crate) struct InvalidCommand {
 
 impl InvalidCommand {
     pub(crate) fn new(field: &str, reason: impl Into<String>) -> Self {
-        Self { field: field.to_owned(), reason: reason.into() }
+        Self {
+            field: field.to_owned(),
+            reason: reason.into(),
+        }
     }
 
     fn within(self, list: &str, index: usize) -> Self {
-        Self { field: format!("{list}[{index}].{}", self.field), ..self }
+        Self {
+            field: format!("{list}[{index}].{}", self.field),
+            ..self
+        }
     }
 }
 
 type CheckResult = Result<(), InvalidCommand>;
 
 impl Command {
-    /// Validates the command against the rules that this build knows. Returns the feature level that members need to apply it.
+    /// Validates the command against the rules that this build knows. Returns the feature level
+    /// that members need to apply it.
     ///
     /// # Errors
     /// Returns an [`InvalidCommand`] error that names the field and the limit.
@@ -59,7 +72,9 @@ impl Command {
             move |error: CodecError| {
                 InvalidCommand::new(
                     field,
-                    format!("the leader cannot decode this field ({error}). Upgrade every member first"),
+                    format!(
+                        "the leader cannot decode this field ({error}). Upgrade every member first"
+                    ),
                 )
             }
         };
@@ -76,7 +91,10 @@ impl WriteContext {
     fn check(&self) -> CheckResult {
         if let Some(principal) = &self.principal {
             check_text("principal", &principal.name, KEY_BYTES_MAX)?;
-            principal.token_id.iter().try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
+            principal
+                .token_id
+                .iter()
+                .try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
         }
         check_max("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
         check_max("fences", self.fences.len() as u64, FENCES_MAX as u64)?;
@@ -100,7 +118,9 @@ impl Idempotency {
 }
 
 impl OpV1<'_> {
-    /// Returns the feature level that the operation requires. The match has no wildcard, so that every new operation must declare its level. An operation that uses a new kind of condition also needs a new level.
+    /// Returns the feature level that the operation requires. The match has no wildcard, so that
+    /// every new operation must declare its level. An operation that uses a new kind of condition
+    /// also needs a new level.
     fn level(&self) -> u16 {
         match self {
             Self::Put { .. }
@@ -127,14 +147,24 @@ impl OpV1<'_> {
 
     fn check(&self) -> CheckResult {
         match self {
-            Self::Put { key, value, content_type } => check_put(key, value, content_type, None),
+            Self::Put {
+                key,
+                value,
+                content_type,
+            } => check_put(key, value, content_type, None),
             Self::Delete { key } => check_text("key", key, KEY_BYTES_MAX),
             Self::AgeAppend { name, age } => {
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_max("age", u64::from(*age), u64::from(AGE_YEARS_MAX))
             }
             Self::AgeDelete { name } => check_text("name", name, NAME_BYTES_MAX),
-            Self::PutWith { key, value, content_type, ttl_ms, only_if } => {
+            Self::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                only_if,
+            } => {
                 check_put(key, value, content_type, *ttl_ms)?;
                 check_preconditions(only_if)
             }
@@ -143,9 +173,17 @@ impl OpV1<'_> {
                 check_preconditions(only_if)
             }
             Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
-            Self::Txn { conditions, then, or_else } => {
+            Self::Txn {
+                conditions,
+                then,
+                or_else,
+            } => {
                 check_max("if", conditions.len() as u64, TXN_OPS_MAX as u64)?;
-                check_max("then and else", (then.len() + or_else.len()) as u64, TXN_OPS_MAX as u64)?;
+                check_max(
+                    "then and else",
+                    (then.len() + or_else.len()) as u64,
+                    TXN_OPS_MAX as u64,
+                )?;
                 check_each("if", conditions, ConditionV1::check)?;
                 check_each("then", then, TxnOpV1::check)?;
                 check_each("else", or_else, TxnOpV1::check)
@@ -154,20 +192,40 @@ impl OpV1<'_> {
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_preconditions(only_if)
             }
-            Self::Expire { keys_max } => check_max("keys_max", u64::from(*keys_max), u64::from(EXPIRE_KEYS_MAX)),
-            Self::PutInSession { key, value, content_type, only_if, .. } => {
+            Self::Expire { keys_max } => {
+                check_max("keys_max", u64::from(*keys_max), u64::from(EXPIRE_KEYS_MAX))
+            }
+            Self::PutInSession {
+                key,
+                value,
+                content_type,
+                only_if,
+                ..
+            } => {
                 check_put(key, value, content_type, None)?;
                 check_preconditions(only_if)
             }
             Self::OpenSession { ttl_ms, metadata } => {
                 if !SESSION_TTL_MS.contains(ttl_ms) {
                     let (min, max) = (SESSION_TTL_MS.start(), SESSION_TTL_MS.end());
-                    return Err(InvalidCommand::new("ttl", format!("{ttl_ms} ms; must be {min} to {max}")));
+                    return Err(InvalidCommand::new(
+                        "ttl",
+                        format!("{ttl_ms} ms; must be {min} to {max}"),
+                    ));
                 }
-                check_max("metadata", metadata.len() as u64, SESSION_METADATA_BYTES_MAX as u64)
+                check_max(
+                    "metadata",
+                    metadata.len() as u64,
+                    SESSION_METADATA_BYTES_MAX as u64,
+                )
             }
             Self::EndSession { .. } => Ok(()),
-            Self::AcquireLock { lock, permits, value, .. } => {
+            Self::AcquireLock {
+                lock,
+                permits,
+                value,
+                ..
+            } => {
                 check_lock_name(lock)?;
                 if *permits == 0 {
                     return Err(InvalidCommand::new("permits", "must be at least 1"));
@@ -176,7 +234,12 @@ impl OpV1<'_> {
                 check_max("value", value.len() as u64, LOCK_VALUE_BYTES_MAX as u64)
             }
             Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => check_lock_name(lock),
-            Self::CreateToken { id, name, ttl_ms, data } => {
+            Self::CreateToken {
+                id,
+                name,
+                ttl_ms,
+                data,
+            } => {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_put(id, data, "", *ttl_ms)
@@ -204,10 +267,21 @@ impl ConditionV1<'_> {
 impl TxnOpV1<'_> {
     fn check(&self) -> CheckResult {
         match self {
-            Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
-                Err(InvalidCommand::new("session", "cannot be combined with ttl"))
-            }
-            Self::Put { key, value, content_type, ttl_ms, .. } => check_put(key, value, content_type, *ttl_ms),
+            Self::Put {
+                ttl_ms: Some(_),
+                session: Some(_),
+                ..
+            } => Err(InvalidCommand::new(
+                "session",
+                "cannot be combined with ttl",
+            )),
+            Self::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                ..
+            } => check_put(key, value, content_type, *ttl_ms),
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
                 check_text("key", key, KEY_BYTES_MAX)
             }
@@ -215,12 +289,24 @@ impl TxnOpV1<'_> {
     }
 }
 
-fn check_put(key: &str, value: &[u8], content_type: &str, ttl_ms: Option<NonZeroU64>) -> CheckResult {
+fn check_put(
+    key: &str,
+    value: &[u8],
+    content_type: &str,
+    ttl_ms: Option<NonZeroU64>,
+) -> CheckResult {
     check_text("key", key, KEY_BYTES_MAX)?;
     check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)?;
-    check_max("content_type", content_type.len() as u64, CONTENT_TYPE_BYTES_MAX as u64)?;
+    check_max(
+        "content_type",
+        content_type.len() as u64,
+        CONTENT_TYPE_BYTES_MAX as u64,
+    )?;
     // The content type is returned as a header on every read.
-    if !content_type.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+    if !content_type
+        .bytes()
+        .all(|byte| byte == b' ' || byte.is_ascii_graphic())
+    {
         return Err(InvalidCommand::new("content_type", "must be visible ASCII"));
     }
     check_max("ttl", ttl_ms.map_or(0, NonZeroU64::get), TTL_MS_MAX)
@@ -233,7 +319,8 @@ fn check_text(field: &str, text: &str, bytes_max: usize) -> CheckResult {
     }
 }
 
-/// Validates a lock name. NUL is not allowed, because it terminates the name in the keys of the lock's queue entries.
+/// Validates a lock name. NUL is not allowed, because it terminates the name in the keys of the
+/// lock's queue entries.
 fn check_lock_name(name: &str) -> CheckResult {
     check_text("lock", name, NAME_BYTES_MAX)?;
     if name.contains('\0') {
@@ -259,7 +346,14 @@ fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> 
 }
 
 fn check_max(field: &str, value: u64, max: u64) -> CheckResult {
-    if value <= max { Ok(()) } else { Err(InvalidCommand::new(field, format!("{value} exceeds the limit of {max}"))) }
+    if value <= max {
+        Ok(())
+    } else {
+        Err(InvalidCommand::new(
+            field,
+            format!("{value} exceeds the limit of {max}"),
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -280,25 +374,48 @@ mod tests {
     }
 
     fn check_result(op: &Op) -> String {
-        let once =
-            Command::encode_once(&Default::default(), op, &"key".parse().unwrap(), Duration::from_secs(1))
-                .unwrap()
-                .check();
+        let once = Command::encode_once(
+            &Default::default(),
+            op,
+            &"key".parse().unwrap(),
+            Duration::from_secs(1),
+        )
+        .unwrap()
+        .check();
         let plain = Command::encode(op).unwrap().check();
         assert_eq!(once, plain, "{op:?}");
-        plain.map_or_else(|invalid| invalid.to_string(), |level| format!("level {level}"))
+        plain.map_or_else(
+            |invalid| invalid.to_string(),
+            |level| format!("level {level}"),
+        )
     }
 
     #[test]
     fn checks_and_names_every_limit() {
         let txn = |conditions: usize, then: usize, key: &str| {
-            let condition = Condition { key: "a".into(), test: Predicate::Value(Bytes::new()) };
+            let condition = Condition {
+                key: "a".into(),
+                test: Predicate::Value(Bytes::new()),
+            };
             let mut then = vec![TxnOp::Get { key: "a".into() }; then];
-            then.push(TxnOp::Add { key: key.into(), by: 1 });
-            Op::Txn(Txn { conditions: vec![condition; conditions], then, or_else: vec![] })
+            then.push(TxnOp::Add {
+                key: key.into(),
+                by: 1,
+            });
+            Op::Txn(Txn {
+                conditions: vec![condition; conditions],
+                then,
+                or_else: vec![],
+            })
         };
-        let only_if = |only_if| Op::DeleteIf { key: "k".into(), only_if };
-        let session = |ttl_ms, metadata_bytes| Op::OpenSession { ttl_ms, metadata: vec![0; metadata_bytes].into() };
+        let only_if = |only_if| Op::DeleteIf {
+            key: "k".into(),
+            only_if,
+        };
+        let session = |ttl_ms, metadata_bytes| Op::OpenSession {
+            ttl_ms,
+            metadata: vec![0; metadata_bytes].into(),
+        };
         let acquire = |lock: &str, permits, value: usize| Op::AcquireLock {
             lock: lock.into(),
             session: 1,
@@ -310,35 +427,124 @@ mod tests {
             (put(1024, 1 << 20, &"t".repeat(256)), "level 5"),
             (put(0, 0, ""), "key: must not be empty"),
             (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
-            (put(1, (1 << 20) + 1, ""), "value: 1048577 exceeds the limit of 1048576"),
-            (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
+            (
+                put(1, (1 << 20) + 1, ""),
+                "value: 1048577 exceeds the limit of 1048576",
+            ),
+            (
+                put(1, 1, &"t".repeat(257)),
+                "content_type: 257 exceeds the limit of 256",
+            ),
             (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
-            (Op::AgeAppend { name: "n".repeat(256), age: 150 }, "level 5"),
-            (Op::AgeDeleteIf { name: "n".into(), only_if: vec![] }, "level 5"),
-            (Op::AgeDeleteIf { name: String::new(), only_if: vec![] }, "name: must not be empty"),
-            (Op::AgeAppend { name: "n".repeat(257), age: 150 }, "name: 257 exceeds the limit of 256"),
-            (Op::AgeAppend { name: "n".into(), age: 151 }, "age: 151 exceeds the limit of 150"),
-            (Op::DeletePrefix { prefix: String::new() }, "prefix: must not be empty"),
-            (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295 exceeds the limit of 1000"),
+            (
+                Op::AgeAppend {
+                    name: "n".repeat(256),
+                    age: 150,
+                },
+                "level 5",
+            ),
+            (
+                Op::AgeDeleteIf {
+                    name: "n".into(),
+                    only_if: vec![],
+                },
+                "level 5",
+            ),
+            (
+                Op::AgeDeleteIf {
+                    name: String::new(),
+                    only_if: vec![],
+                },
+                "name: must not be empty",
+            ),
+            (
+                Op::AgeAppend {
+                    name: "n".repeat(257),
+                    age: 150,
+                },
+                "name: 257 exceeds the limit of 256",
+            ),
+            (
+                Op::AgeAppend {
+                    name: "n".into(),
+                    age: 151,
+                },
+                "age: 151 exceeds the limit of 150",
+            ),
+            (
+                Op::DeletePrefix {
+                    prefix: String::new(),
+                },
+                "prefix: must not be empty",
+            ),
+            (
+                Op::Expire { keys_max: u32::MAX },
+                "keys_max: 4294967295 exceeds the limit of 1000",
+            ),
             (session(999, 0), "ttl: 999 ms; must be 1000 to 86400000"),
-            (session(86_400_001, 0), "ttl: 86400001 ms; must be 1000 to 86400000"),
+            (
+                session(86_400_001, 0),
+                "ttl: 86400001 ms; must be 1000 to 86400000",
+            ),
             (session(86_400_000, 1024), "level 5"),
-            (session(1000, 1025), "metadata: 1025 exceeds the limit of 1024"),
-            (Op::EndSession { session: 1, expired: true }, "level 5"),
+            (
+                session(1000, 1025),
+                "metadata: 1025 exceeds the limit of 1024",
+            ),
+            (
+                Op::EndSession {
+                    session: 1,
+                    expired: true,
+                },
+                "level 5",
+            ),
             (acquire("l", 1000, 4096), "level 5"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
             (acquire("l", 0, 0), "permits: must be at least 1"),
-            (acquire("l", 1001, 0), "permits: 1001 exceeds the limit of 1000"),
-            (acquire("l", 1, 4097), "value: 4097 exceeds the limit of 4096"),
-            (Op::ReleaseLock { lock: "l".repeat(257), session: 1 }, "lock: 257 exceeds the limit of 256"),
-            (only_if(vec![Precondition::Held { lock: "l".into(), token: 1 }]), "level 5"),
-            (only_if(vec![Precondition::Held { lock: String::new(), token: 1 }]), "lock: must not be empty"),
-            (only_if(vec![Precondition::Exists; 17]), "only_if: 17 exceeds the limit of 16"),
-            (only_if(vec![Precondition::Revisions(vec![1; 1025])]), "revisions: 1025 exceeds the limit of 1024"),
+            (
+                acquire("l", 1001, 0),
+                "permits: 1001 exceeds the limit of 1000",
+            ),
+            (
+                acquire("l", 1, 4097),
+                "value: 4097 exceeds the limit of 4096",
+            ),
+            (
+                Op::ReleaseLock {
+                    lock: "l".repeat(257),
+                    session: 1,
+                },
+                "lock: 257 exceeds the limit of 256",
+            ),
+            (
+                only_if(vec![Precondition::Held {
+                    lock: "l".into(),
+                    token: 1,
+                }]),
+                "level 5",
+            ),
+            (
+                only_if(vec![Precondition::Held {
+                    lock: String::new(),
+                    token: 1,
+                }]),
+                "lock: must not be empty",
+            ),
+            (
+                only_if(vec![Precondition::Exists; 17]),
+                "only_if: 17 exceeds the limit of 16",
+            ),
+            (
+                only_if(vec![Precondition::Revisions(vec![1; 1025])]),
+                "revisions: 1025 exceeds the limit of 1024",
+            ),
             (txn(128, 127, "a"), "level 5"),
             (txn(129, 0, "a"), "if: 129 exceeds the limit of 128"),
-            (txn(0, 128, "a"), "then and else: 129 exceeds the limit of 128"),
+            (
+                txn(0, 128, "a"),
+                "then and else: 129 exceeds the limit of 128",
+            ),
             (txn(0, 2, ""), "then[2].key: must not be empty"),
         ] {
             assert_eq!(check_result(&op), expected);
@@ -358,12 +564,19 @@ mod tests {
             };
             let mut then = vec![put(value(VALUE_BYTES_MAX)); 31];
             then.push(put(value(last)));
-            Command::encode(&Op::Txn(Txn { then, ..Txn::default() })).unwrap()
+            Command::encode(&Op::Txn(Txn {
+                then,
+                ..Txn::default()
+            }))
+            .unwrap()
         };
         let available = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
         assert_eq!(command(available).check(), Ok(LEVEL_OLDEST));
         let error = command(available + 1).check().unwrap_err().to_string();
-        assert_eq!(error, "command size: 33553409 exceeds the limit of 33553408");
+        assert_eq!(
+            error,
+            "command size: 33553409 exceeds the limit of 33553408"
+        );
     }
 
     #[test]
@@ -380,10 +593,17 @@ mod tests {
             let mut bytes = command.bytes().to_vec();
             let at = if at == 0 { bytes.len() - 13 } else { at };
             bytes[at] = byte;
-            Command::from_bytes(bytes.into()).unwrap().check().unwrap_err().to_string()
+            Command::from_bytes(bytes.into())
+                .unwrap()
+                .check()
+                .unwrap_err()
+                .to_string()
         };
         let unknown = corrupt(0, 77);
-        assert!(unknown.starts_with("operation: ") && unknown.contains("77"), "{unknown}");
+        assert!(
+            unknown.starts_with("operation: ") && unknown.contains("77"),
+            "{unknown}"
+        );
         for (at, byte) in [(17, 0xff), (19, 9), (20, 0xff)] {
             let error = corrupt(at, byte);
             assert!(error.starts_with("envelope: "), "{error}");

@@ -1,4 +1,5 @@
-//! The principal and preconditions of a write. They are part of the command, so that every replica evaluates them against the state that the write is applied to.
+//! The principal and preconditions of a write. They are part of the command, so that every replica
+//! evaluates them against the state that the write is applied to.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +18,19 @@ pub struct WriteContext {
     pub fences: Vec<Fence>,
     /// Maximum total size of the values that a transaction reads, up to [`TXN_READ_BYTES_MAX`].
     pub read_bytes_max: u64,
-    /// Whether the write belongs to a bulk request. Nodes pace bulk requests while they apply other writes.
+    /// Whether the write belongs to a bulk request. Nodes pace bulk requests while they apply other
+    /// writes.
     pub bulk: bool,
 }
 
 impl Default for WriteContext {
     fn default() -> Self {
-        Self { principal: None, fences: Vec::new(), read_bytes_max: TXN_READ_BYTES_MAX, bulk: false }
+        Self {
+            principal: None,
+            fences: Vec::new(),
+            read_bytes_max: TXN_READ_BYTES_MAX,
+            bulk: false,
+        }
     }
 }
 
@@ -59,5 +66,9 @@ pub struct Fence {
 ///
 /// A lone principal keeps most of the capacity, and a faulty one cannot exhaust it.
 pub const fn principal_share(capacity: u64) -> u64 {
-    if capacity <= 1 { capacity } else { capacity - capacity.div_ceil(4) }
+    if capacity <= 1 {
+        capacity
+    } else {
+        capacity - capacity.div_ceil(4)
+    }
 }

@@ -1,9 +1,10 @@
-//! Feature levels: the set of features that every member of a cluster supports, see [`crate::membership`].
+//! Feature levels: the set of features that every member of a cluster supports, see
+//! [`crate::membership`].
 
 /// The oldest level that this build supports. Data directories with a lower level are rejected.
 ///
-/// Levels 1 to 4 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds the oldest compatible
-/// commit by this declaration.
+/// Levels 1 to 4 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds
+/// the oldest compatible commit by this declaration.
 pub(crate) const LEVEL_OLDEST: u16 = 5;
 
 /// The newest level that this build supports.
@@ -18,12 +19,14 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::consensus::types::{LogId, Membership, StoredMembership};
-    use crate::disk::data_dir::{DataDir, ID_MIN, STATE};
-    use crate::peer::net::TcpListener;
     use crate::recovery::new_cluster::{self, TokenPolicy};
+    use crate::storage::checkpoint;
+    use crate::storage::disk::data_dir::{DataDir, ID_MIN, STATE};
+    use crate::testing::simulation;
+    use crate::transport::socket::tcp::TcpListener;
+    use crate::types::raft::{LogId, Membership, StoredMembership};
     use crate::{
-        ChangeRequest, Member, MemberChange, Risk, State, ChangeMode, Store, StoreOptions, checkpoint, simulation,
+        ChangeMode, ChangeRequest, Member, MemberChange, Risk, State, Store, StoreOptions,
     };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,17 +36,29 @@ mod tests {
         // Create a single-node cluster that is one feature level behind this build.
         let dir = tempfile::TempDir::new().unwrap();
         let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
-        let created =
-            new_cluster::create(data_dir, Member::new("n1", "h:1"), State::default(), TokenPolicy::Drop);
+        let created = new_cluster::create(
+            data_dir,
+            Member::new("n1", "h:1"),
+            State::default(),
+            TokenPolicy::Drop,
+        );
         let revision = created.await.unwrap().revision;
         let id = ID_MIN + revision;
-        let member = Member { level: LEVEL_LATEST - 1, ..Member::new("n1", "h:1") };
-        let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
+        let member = Member {
+            level: LEVEL_LATEST - 1,
+            ..Member::new("n1", "h:1")
+        };
+        let membership =
+            Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
         let last_applied = Some(LogId::new_term_index(0, revision));
         let membership = Arc::new(StoredMembership::new(last_applied, membership));
         checkpoint::write_initial(
             &dir.path().join(STATE),
-            &State { last_applied, membership, ..State::default() },
+            &State {
+                last_applied,
+                membership,
+                ..State::default()
+            },
         )
         .unwrap();
         let open = async || {
@@ -56,7 +71,9 @@ mod tests {
                 ..simulation::node::options("n1", dir.path())
             };
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let store = Store::open(options, listener, &Registry::new()).await.unwrap();
+            let store = Store::open(options, listener, &Registry::new())
+                .await
+                .unwrap();
             store.linearizable_view().await.unwrap();
             store
         };

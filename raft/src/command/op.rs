@@ -11,7 +11,9 @@ use smol_str::SmolStr;
 
 /// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Prefix of internal keys, such as those that store tokens. They are written and stored like any other key, but are hidden from watchers. Any API that accepts keys from clients must reject them.
+/// Prefix of internal keys, such as those that store tokens. They are written and stored like any
+/// other key, but are hidden from watchers. Any API that accepts keys from clients must reject
+/// them.
 pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 /// Maximum size of a value.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
@@ -21,7 +23,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 pub const NAME_BYTES_MAX: usize = 256;
 /// Maximum age, in years.
 pub const AGE_YEARS_MAX: u8 = 150;
-/// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an idempotency key.
+/// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an
+/// idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// Maximum number of operations in a transaction (both branches combined), and of conditions.
 pub const TXN_OPS_MAX: usize = 128;
@@ -33,7 +36,8 @@ pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
 pub(crate) const SESSIONS_MAX: u64 = 100_000;
 /// Maximum number of replicated tokens in a cluster.
 pub(crate) const TOKENS_MAX: usize = 1000;
-/// Maximum number of keys that one prefix delete removes. It is a single command, which blocks all later ones while it is applied.
+/// Maximum number of keys that one prefix delete removes. It is a single command, which blocks all
+/// later ones while it is applied.
 pub const PREFIX_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that one [`Op::Expire`] removes, which takes a few milliseconds to apply.
 pub(crate) const EXPIRE_KEYS_MAX: u32 = 1000;
@@ -41,7 +45,8 @@ pub(crate) const EXPIRE_KEYS_MAX: u32 = 1000;
 pub const SESSION_TTL_MS: RangeInclusive<u64> = 1000..=24 * 60 * 60 * 1000;
 /// Maximum size of a session's metadata.
 pub const SESSION_METADATA_BYTES_MAX: usize = 1024;
-/// Maximum number of keys and lock queue entries per session. A single command removes all of them when the session ends.
+/// Maximum number of keys and lock queue entries per session. A single command removes all of them
+/// when the session ends.
 pub const SESSION_KEYS_MAX: usize = 1000;
 /// Maximum number of concurrent holders of a lock.
 pub const LOCK_PERMITS_MAX: u32 = 1000;
@@ -101,7 +106,8 @@ pub enum Op {
         /// Preconditions on the key, all of which must hold.
         only_if: Vec<Precondition>,
     },
-    /// Removes every key that starts with `prefix`. Removes nothing if more than [`PREFIX_KEYS_MAX`] keys match.
+    /// Removes every key that starts with `prefix`. Removes nothing if more than
+    /// [`PREFIX_KEYS_MAX`] keys match.
     DeletePrefix {
         /// The prefix: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
         prefix: String,
@@ -147,15 +153,18 @@ pub enum Op {
         /// Whether the session expired, as opposed to being closed on request.
         expired: bool,
     },
-    /// Acquires a lock or joins its queue. If the session already has an entry, the entry is kept and its value is updated.
+    /// Acquires a lock or joins its queue. If the session already has an entry, the entry is kept
+    /// and its value is updated.
     AcquireLock {
         /// The lock name: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8 without NUL.
         lock: String,
         /// The session ID.
         session: u64,
-        /// Maximum number of concurrent holders. All entries in the lock's queue must use the same number.
+        /// Maximum number of concurrent holders. All entries in the lock's queue must use the same
+        /// number.
         permits: u32,
-        /// Value that the session publishes while it holds the lock, up to [`LOCK_VALUE_BYTES_MAX`] bytes.
+        /// Value that the session publishes while it holds the lock, up to [`LOCK_VALUE_BYTES_MAX`]
+        /// bytes.
         value: Bytes,
         /// Whether to join the queue if the lock is not available.
         wait: bool,
@@ -173,7 +182,8 @@ pub enum Op {
         lock: String,
         /// The session ID.
         session: u64,
-        /// The revision of the [`Op::AcquireLock`] to cancel. A later request of the session is not affected.
+        /// The revision of the [`Op::AcquireLock`] to cancel. A later request of the session is not
+        /// affected.
         revision: u64,
     },
     /// Adds to an integer like [`TxnOp::Add`], with preconditions.
@@ -213,8 +223,18 @@ impl Op {
             | Self::ReleaseLock { session, .. }
             | Self::CancelWait { session, .. } => vec![*session],
             Self::Txn(txn) => {
-                let session = |op: &TxnOp| if let TxnOp::Put { session, .. } = op { *session } else { None };
-                txn.then.iter().chain(&txn.or_else).filter_map(session).collect()
+                let session = |op: &TxnOp| {
+                    if let TxnOp::Put { session, .. } = op {
+                        *session
+                    } else {
+                        None
+                    }
+                };
+                txn.then
+                    .iter()
+                    .chain(&txn.or_else)
+                    .filter_map(session)
+                    .collect()
             }
             Self::Put { .. }
             | Self::PutWith { .. }
@@ -254,13 +274,18 @@ pub enum Precondition {
 }
 
 impl Precondition {
-    /// Evaluates the condition for a key at revision `current`, or `None` if the key does not exist. `is_held` reports whether a lock is held with a token.
+    /// Evaluates the condition for a key at revision `current`, or `None` if the key does not
+    /// exist. `is_held` reports whether a lock is held with a token.
     pub(crate) fn holds(&self, current: Option<u64>, is_held: impl Fn(&str, u64) -> bool) -> bool {
         match self {
             Self::Exists => current.is_some(),
             Self::Absent => current.is_none(),
-            Self::Revisions(expected) => current.is_some_and(|revision| expected.contains(&revision)),
-            Self::NotRevisions(excluded) => current.is_none_or(|revision| !excluded.contains(&revision)),
+            Self::Revisions(expected) => {
+                current.is_some_and(|revision| expected.contains(&revision))
+            }
+            Self::NotRevisions(excluded) => {
+                current.is_none_or(|revision| !excluded.contains(&revision))
+            }
             Self::Held { lock, token } => is_held(lock, *token),
         }
     }
@@ -321,7 +346,8 @@ pub enum TxnOp {
         /// The key to read.
         key: String,
     },
-    /// Adds to the decimal integer stored in a key, treating a missing key as 0. Preserves the key's TTL.
+    /// Adds to the decimal integer stored in a key, treating a missing key as 0. Preserves the
+    /// key's TTL.
     Add {
         /// The key to update.
         key: String,
@@ -330,7 +356,8 @@ pub enum TxnOp {
     },
 }
 
-/// Client-chosen identifier of a write, which is applied only once no matter how often it is retried.
+/// Client-chosen identifier of a write, which is applied only once no matter how often it is
+/// retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey(String);
 
@@ -345,7 +372,8 @@ impl IdempotencyKey {
         principal.map_or_else(|| self.0.clone(), |name| format!("{name} {}", self.0))
     }
 
-    /// Splits the result of [`Self::scoped_to`] into the principal, which may be empty, and the key.
+    /// Splits the result of [`Self::scoped_to`] into the principal, which may be empty, and the
+    /// key.
     pub(crate) fn split_scope(scoped: &str) -> (&str, &str) {
         // Keys contain no spaces.
         scoped.rsplit_once(' ').unwrap_or(("", scoped))
@@ -359,7 +387,10 @@ impl FromStr for IdempotencyKey {
     /// Returns a message that names the limit unless `text` is 1 to 128 bytes of visible ASCII.
     fn from_str(text: &str) -> Result<Self, String> {
         if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
-            return Err(format!("{} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}", text.len()));
+            return Err(format!(
+                "{} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}",
+                text.len()
+            ));
         }
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("only visible ASCII characters are allowed, without spaces".to_owned());
@@ -381,7 +412,8 @@ pub(crate) struct Idempotency {
     pub(crate) key: String,
     /// Hash of the operation, used to detect reuse of the key for a different operation.
     pub(crate) fingerprint: u128,
-    /// Time for which the response is cached. It is part of the command, because node settings may differ and must not affect the replicated state.
+    /// Time for which the response is cached. It is part of the command, because node settings may
+    /// differ and must not affect the replicated state.
     pub(crate) window_ms: u64,
 }
 

@@ -1,6 +1,7 @@
 //! Results of applying commands.
 //!
-//! These layouts are stored on disk and in snapshots, and sent on the wire. They may only be extended, by appending variants. New fields need a new variant.
+//! These layouts are stored on disk and in snapshots, and sent on the wire. They may only be
+//! extended, by appending variants. New fields need a new variant.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -64,8 +65,8 @@ pub enum Reply {
     SessionFailed(SessionError),
     /// The result of an addition.
     Added(i64),
-    /// The command had no effect. This reply is not cached under an idempotency key, and callers of the
-    /// store receive it as an error.
+    /// The command had no effect. This reply is not cached under an idempotency key, and callers of
+    /// the store receive it as an error.
     Rejected(Rejection),
 }
 
@@ -82,7 +83,9 @@ pub enum Rejection {
     #[error("session: {0} was opened with a different token. Open your own session")]
     ForeignSession(u64),
     /// The write would exceed this data quota, in bytes.
-    #[error("the write would exceed storage.data_bytes_max ({0} bytes). Delete data or raise the limit")]
+    #[error(
+        "the write would exceed storage.data_bytes_max ({0} bytes). Delete data or raise the limit"
+    )]
     QuotaExceeded(u64),
     /// The cluster or the principal has reached this number of sessions.
     #[error("the limit of {0} sessions has been reached. Close unused sessions or let them expire")]
@@ -185,12 +188,16 @@ pub enum TxnError {
 pub struct ApplyResult {
     /// The state machine's reply.
     pub reply: Reply,
-    /// If the reply was replayed for a repeated idempotency key, the log index of the original entry.
+    /// If the reply was replayed for a repeated idempotency key, the log index of the original
+    /// entry.
     pub replay_of: Option<u64>,
 }
 
 impl From<Reply> for ApplyResult {
     fn from(reply: Reply) -> Self {
-        Self { reply, replay_of: None }
+        Self {
+            reply,
+            replay_of: None,
+        }
     }
 }

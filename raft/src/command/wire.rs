@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::op::{Condition, Precondition, Op, Predicate, Txn, TxnOp};
+use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum OpV1<'a> {
@@ -144,101 +144,249 @@ pub(super) enum TxnOpV1<'a> {
 impl<'a> From<&'a Op> for OpV1<'a> {
     fn from(op: &'a Op) -> Self {
         match op {
-            Op::Put { key, value, content_type } => Self::Put { key, value, content_type },
+            Op::Put {
+                key,
+                value,
+                content_type,
+            } => Self::Put {
+                key,
+                value,
+                content_type,
+            },
             Op::Delete { key } => Self::Delete { key },
             Op::AgeAppend { name, age } => Self::AgeAppend { name, age: *age },
             Op::AgeDelete { name } => Self::AgeDelete { name },
-            Op::PutWith { key, value, content_type, ttl_ms, only_if } => {
-                Self::PutWith { key, value, content_type, ttl_ms: *ttl_ms, only_if: only_if.clone() }
-            }
-            Op::DeleteIf { key, only_if } => Self::DeleteIf { key, only_if: only_if.clone() },
+            Op::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                only_if,
+            } => Self::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms: *ttl_ms,
+                only_if: only_if.clone(),
+            },
+            Op::DeleteIf { key, only_if } => Self::DeleteIf {
+                key,
+                only_if: only_if.clone(),
+            },
             Op::DeletePrefix { prefix } => Self::DeletePrefix { prefix },
-            Op::Txn(Txn { conditions, then, or_else }) => Self::Txn {
+            Op::Txn(Txn {
+                conditions,
+                then,
+                or_else,
+            }) => Self::Txn {
                 conditions: conditions.iter().map(Into::into).collect(),
                 then: then.iter().map(Into::into).collect(),
                 or_else: or_else.iter().map(Into::into).collect(),
             },
-            Op::Expire { keys_max } => Self::Expire { keys_max: *keys_max },
-            Op::AgeDeleteIf { name, only_if } => Self::AgeDeleteIf { name, only_if: only_if.clone() },
-            Op::PutInSession { key, value, content_type, session, only_if } => {
-                Self::PutInSession { key, value, content_type, session: *session, only_if: only_if.clone() }
-            }
-            Op::OpenSession { ttl_ms, metadata } => Self::OpenSession { ttl_ms: *ttl_ms, metadata },
-            Op::EndSession { session, expired } => Self::EndSession { session: *session, expired: *expired },
-            Op::AcquireLock { lock, session, permits, value, wait } => {
-                Self::AcquireLock { lock, session: *session, permits: *permits, value, wait: *wait }
-            }
-            Op::ReleaseLock { lock, session } => Self::ReleaseLock { lock, session: *session },
-            Op::CancelWait { lock, session, revision } => {
-                Self::CancelWait { lock, session: *session, revision: *revision }
-            }
-            Op::Add { key, by, only_if } => Self::Add { key, by: *by, only_if: only_if.clone() },
-            Op::CreateToken { id, name, ttl_ms, data } => {
-                Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
-            }
+            Op::Expire { keys_max } => Self::Expire {
+                keys_max: *keys_max,
+            },
+            Op::AgeDeleteIf { name, only_if } => Self::AgeDeleteIf {
+                name,
+                only_if: only_if.clone(),
+            },
+            Op::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
+                only_if,
+            } => Self::PutInSession {
+                key,
+                value,
+                content_type,
+                session: *session,
+                only_if: only_if.clone(),
+            },
+            Op::OpenSession { ttl_ms, metadata } => Self::OpenSession {
+                ttl_ms: *ttl_ms,
+                metadata,
+            },
+            Op::EndSession { session, expired } => Self::EndSession {
+                session: *session,
+                expired: *expired,
+            },
+            Op::AcquireLock {
+                lock,
+                session,
+                permits,
+                value,
+                wait,
+            } => Self::AcquireLock {
+                lock,
+                session: *session,
+                permits: *permits,
+                value,
+                wait: *wait,
+            },
+            Op::ReleaseLock { lock, session } => Self::ReleaseLock {
+                lock,
+                session: *session,
+            },
+            Op::CancelWait {
+                lock,
+                session,
+                revision,
+            } => Self::CancelWait {
+                lock,
+                session: *session,
+                revision: *revision,
+            },
+            Op::Add { key, by, only_if } => Self::Add {
+                key,
+                by: *by,
+                only_if: only_if.clone(),
+            },
+            Op::CreateToken {
+                id,
+                name,
+                ttl_ms,
+                data,
+            } => Self::CreateToken {
+                id,
+                name,
+                ttl_ms: *ttl_ms,
+                data,
+            },
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
         }
     }
 }
 
 impl OpV1<'_> {
-    /// Converts to an operation whose values are slices of `command`, the buffer that `self` borrows from.
+    /// Converts to an operation whose values are slices of `command`, the buffer that `self`
+    /// borrows from.
     pub(super) fn into_op(self, command: &Bytes) -> Op {
         match self {
-            Self::Put { key, value, content_type } => Op::Put {
+            Self::Put {
+                key,
+                value,
+                content_type,
+            } => Op::Put {
                 key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
             },
             Self::Delete { key } => Op::Delete { key: key.into() },
-            Self::AgeAppend { name, age } => Op::AgeAppend { name: name.to_owned(), age },
-            Self::AgeDelete { name } => Op::AgeDelete { name: name.to_owned() },
-            Self::PutWith { key, value, content_type, ttl_ms, only_if } => Op::PutWith {
+            Self::AgeAppend { name, age } => Op::AgeAppend {
+                name: name.to_owned(),
+                age,
+            },
+            Self::AgeDelete { name } => Op::AgeDelete {
+                name: name.to_owned(),
+            },
+            Self::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                only_if,
+            } => Op::PutWith {
                 key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
                 ttl_ms,
                 only_if,
             },
-            Self::DeleteIf { key, only_if } => Op::DeleteIf { key: key.into(), only_if },
-            Self::DeletePrefix { prefix } => Op::DeletePrefix { prefix: prefix.to_owned() },
-            Self::Txn { conditions, then, or_else } => {
-                let ops = |ops: Vec<TxnOpV1<'_>>| ops.into_iter().map(|op| op.into_op(command)).collect();
+            Self::DeleteIf { key, only_if } => Op::DeleteIf {
+                key: key.into(),
+                only_if,
+            },
+            Self::DeletePrefix { prefix } => Op::DeletePrefix {
+                prefix: prefix.to_owned(),
+            },
+            Self::Txn {
+                conditions,
+                then,
+                or_else,
+            } => {
+                let ops =
+                    |ops: Vec<TxnOpV1<'_>>| ops.into_iter().map(|op| op.into_op(command)).collect();
                 Op::Txn(Txn {
-                    conditions: conditions.into_iter().map(|condition| condition.into(command)).collect(),
+                    conditions: conditions
+                        .into_iter()
+                        .map(|condition| condition.into(command))
+                        .collect(),
                     then: ops(then),
                     or_else: ops(or_else),
                 })
             }
             Self::Expire { keys_max } => Op::Expire { keys_max },
-            Self::AgeDeleteIf { name, only_if } => Op::AgeDeleteIf { name: name.to_owned(), only_if },
-            Self::PutInSession { key, value, content_type, session, only_if } => Op::PutInSession {
+            Self::AgeDeleteIf { name, only_if } => Op::AgeDeleteIf {
+                name: name.to_owned(),
+                only_if,
+            },
+            Self::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
+                only_if,
+            } => Op::PutInSession {
                 key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
                 session,
                 only_if,
             },
-            Self::OpenSession { ttl_ms, metadata } => {
-                Op::OpenSession { ttl_ms, metadata: command.slice_ref(metadata) }
-            }
+            Self::OpenSession { ttl_ms, metadata } => Op::OpenSession {
+                ttl_ms,
+                metadata: command.slice_ref(metadata),
+            },
             Self::EndSession { session, expired } => Op::EndSession { session, expired },
-            Self::AcquireLock { lock, session, permits, value, wait } => {
+            Self::AcquireLock {
+                lock,
+                session,
+                permits,
+                value,
+                wait,
+            } => {
                 let value = command.slice_ref(value);
-                Op::AcquireLock { lock: lock.to_owned(), session, permits, value, wait }
+                Op::AcquireLock {
+                    lock: lock.to_owned(),
+                    session,
+                    permits,
+                    value,
+                    wait,
+                }
             }
-            Self::ReleaseLock { lock, session } => Op::ReleaseLock { lock: lock.to_owned(), session },
-            Self::CancelWait { lock, session, revision } => {
-                Op::CancelWait { lock: lock.to_owned(), session, revision }
-            }
-            Self::Add { key, by, only_if } => Op::Add { key: key.to_owned(), by, only_if },
-            Self::CreateToken { id, name, ttl_ms, data } => Op::CreateToken {
+            Self::ReleaseLock { lock, session } => Op::ReleaseLock {
+                lock: lock.to_owned(),
+                session,
+            },
+            Self::CancelWait {
+                lock,
+                session,
+                revision,
+            } => Op::CancelWait {
+                lock: lock.to_owned(),
+                session,
+                revision,
+            },
+            Self::Add { key, by, only_if } => Op::Add {
+                key: key.to_owned(),
+                by,
+                only_if,
+            },
+            Self::CreateToken {
+                id,
+                name,
+                ttl_ms,
+                data,
+            } => Op::CreateToken {
                 id: id.to_owned(),
                 name: name.to_owned(),
                 ttl_ms,
                 data: command.slice_ref(data),
             },
-            Self::RevokeToken { name_or_id } => Op::RevokeToken { name_or_id: name_or_id.to_owned() },
+            Self::RevokeToken { name_or_id } => Op::RevokeToken {
+                name_or_id: name_or_id.to_owned(),
+            },
         }
     }
 }
@@ -247,7 +395,10 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
     fn from(condition: &'a Condition) -> Self {
         let key = &condition.key;
         match &condition.test {
-            Predicate::Expect(expect) => Self::Expect { key, expect: expect.clone() },
+            Predicate::Expect(expect) => Self::Expect {
+                key,
+                expect: expect.clone(),
+            },
             Predicate::Value(value) => Self::Value { key, value },
         }
     }
@@ -256,10 +407,14 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
 impl ConditionV1<'_> {
     fn into(self, command: &Bytes) -> Condition {
         match self {
-            Self::Expect { key, expect } => Condition { key: key.to_owned(), test: Predicate::Expect(expect) },
-            Self::Value { key, value } => {
-                Condition { key: key.to_owned(), test: Predicate::Value(command.slice_ref(value)) }
-            }
+            Self::Expect { key, expect } => Condition {
+                key: key.to_owned(),
+                test: Predicate::Expect(expect),
+            },
+            Self::Value { key, value } => Condition {
+                key: key.to_owned(),
+                test: Predicate::Value(command.slice_ref(value)),
+            },
         }
     }
 }
@@ -267,9 +422,19 @@ impl ConditionV1<'_> {
 impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
     fn from(op: &'a TxnOp) -> Self {
         match op {
-            TxnOp::Put { key, value, content_type, ttl_ms, session } => {
-                Self::Put { key, value, content_type, ttl_ms: *ttl_ms, session: *session }
-            }
+            TxnOp::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                session,
+            } => Self::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms: *ttl_ms,
+                session: *session,
+            },
             TxnOp::Delete { key } => Self::Delete { key },
             TxnOp::Get { key } => Self::Get { key },
             TxnOp::Add { key, by } => Self::Add { key, by: *by },
@@ -280,16 +445,29 @@ impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
 impl TxnOpV1<'_> {
     fn into_op(self, command: &Bytes) -> TxnOp {
         match self {
-            Self::Put { key, value, content_type, ttl_ms, session } => TxnOp::Put {
+            Self::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                session,
+            } => TxnOp::Put {
                 key: key.to_owned(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
                 ttl_ms,
                 session,
             },
-            Self::Delete { key } => TxnOp::Delete { key: key.to_owned() },
-            Self::Get { key } => TxnOp::Get { key: key.to_owned() },
-            Self::Add { key, by } => TxnOp::Add { key: key.to_owned(), by },
+            Self::Delete { key } => TxnOp::Delete {
+                key: key.to_owned(),
+            },
+            Self::Get { key } => TxnOp::Get {
+                key: key.to_owned(),
+            },
+            Self::Add { key, by } => TxnOp::Add {
+                key: key.to_owned(),
+                by,
+            },
         }
     }
 }

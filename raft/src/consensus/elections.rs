@@ -1,16 +1,19 @@
 //! Controls whether this node may campaign in elections.
 //!
-//! Several conditions block campaigning, and each is detected by a different task. The node campaigns only while none applies, so clearing one does not affect the others. Only this module changes the setting in openraft.
+//! Several conditions block campaigning, and each is detected by a different task. The node
+//! campaigns only while none applies, so clearing one does not affect the others. Only this module
+//! changes the setting in openraft.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use crate::state::machine::Raft;
+use crate::consensus::state_machine::Raft;
 
 /// Reason why the node must not campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ElectionBlocker {
-    /// The log is stalled on its disk. The node could win an election that it cannot persist, and block the cluster.
+    /// The log is stalled on its disk. The node could win an election that it cannot persist, and
+    /// block the cluster.
     Stall,
     /// The node is no longer a member, so no node would vote for it.
     Removal,
@@ -32,12 +35,18 @@ impl ElectionGate {
     }
 
     fn new(set_enabled: impl Fn(bool) + Send + Sync + 'static) -> Self {
-        Self { blockers: Mutex::default(), set_enabled: Box::new(set_enabled) }
+        Self {
+            blockers: Mutex::default(),
+            set_enabled: Box::new(set_enabled),
+        }
     }
 
     /// Returns whether the node may campaign.
     pub(crate) fn may_campaign(&self) -> bool {
-        self.blockers.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.blockers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_empty()
     }
 
     /// Adds a blocker.
@@ -79,10 +88,16 @@ mod tests {
         elections.block(ElectionBlocker::Stall);
         elections.block(ElectionBlocker::Stall);
         elections.unblock(ElectionBlocker::Stall);
-        assert!(!enabled(), "the disk has recovered, but the node is still not a member");
+        assert!(
+            !enabled(),
+            "the disk has recovered, but the node is still not a member"
+        );
         elections.block(ElectionBlocker::Quarantine);
         elections.unblock(ElectionBlocker::Removal);
-        assert!(!enabled(), "the node is a member again, but still quarantined");
+        assert!(
+            !enabled(),
+            "the node is a member again, but still quarantined"
+        );
         elections.unblock(ElectionBlocker::Quarantine);
         assert!(enabled());
     }

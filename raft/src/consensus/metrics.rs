@@ -2,8 +2,8 @@
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
 
-use crate::consensus::outcome::{ProposeResult, ProposeError};
-use crate::metrics::{counter, counter_vec, gauge, histogram};
+use crate::telemetry::metrics::{counter, counter_vec, gauge, histogram};
+use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// Metrics for requests to the store.
 pub(crate) struct StoreMetrics {
@@ -44,7 +44,8 @@ impl StoreMetrics {
             read_index_duration_seconds: histogram(
                 registry,
                 "hearth_raft_read_index_duration_seconds",
-                "Time to obtain a read index from the leader for linearizable reads on this node. Concurrent reads share one request.",
+                "Time to obtain a read index from the leader for linearizable reads on this node. \
+                 Concurrent reads share one request.",
                 prometheus::exponential_buckets(0.000_1, 2.0, 15)?,
             )?,
             forwarded_applied: forwarded.with_label_values(&["applied"]),
@@ -62,7 +63,8 @@ impl StoreMetrics {
             expired_sessions: counter(
                 registry,
                 "hearth_sessions_expired_total",
-                "Number of sessions that this node expired as the leader because they were not renewed within their TTL.",
+                "Number of sessions that this node expired as the leader because they were not \
+                 renewed within their TTL.",
             )?,
         })
     }

@@ -9,16 +9,14 @@
 //! | `read_index` | determines the log index that a linearizable read must wait for |
 //! | `elections` | controls whether this node may campaign |
 
-pub(crate) mod answer_room;
+mod batcher;
 pub(crate) mod elections;
-pub(crate) mod ids;
-pub(crate) mod local;
-pub(crate) mod member;
-pub(crate) mod memberships;
+pub(crate) mod idempotency_quota;
 pub(crate) mod metrics;
-pub(crate) mod outcome;
-pub(crate) mod payload;
+pub(crate) mod network;
 mod proposal;
+pub(crate) mod proposer;
 pub(crate) mod read_index;
-mod rounds;
-pub(crate) mod types;
+pub(crate) mod snapshot_data;
+pub(crate) mod snapshot_sender;
+pub(crate) mod state_machine;

@@ -12,11 +12,12 @@ use tokio::time::Instant;
 use crate::command::Command;
 use crate::command::reply::ApplyResult;
 use crate::consensus::metrics::StoreMetrics;
-use crate::consensus::outcome::{ProposeResult, ProposeError, CommittedWrite};
-use crate::consensus::types::{Responder, TypeConfig};
-use crate::stages::TracedWrite;
+use crate::telemetry::stages::TracedWrite;
+use crate::types::raft::{Responder, TypeConfig};
+use crate::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
 
-/// Flag shared by a queued command and its caller. Whichever takes it first decides whether the command is proposed or withdrawn.
+/// Flag shared by a queued command and its caller. Whichever takes it first decides whether the
+/// command is proposed or withdrawn.
 #[derive(Clone, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 
@@ -27,7 +28,8 @@ impl Claim {
     }
 }
 
-/// A command that is waiting to be proposed. It holds a proposal permit until it responds. It responds exactly once, even if it is dropped because the node shuts down.
+/// A command that is waiting to be proposed. It holds a proposal permit until it responds. It
+/// responds exactly once, even if it is dropped because the node shuts down.
 pub(crate) struct Proposal {
     command: Option<Command>,
     respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,
@@ -35,7 +37,8 @@ pub(crate) struct Proposal {
     metrics: Arc<StoreMetrics>,
     /// Lets the caller withdraw the command. `None` if it cannot be withdrawn.
     claim: Option<Claim>,
-    /// Whether the command was passed to openraft, after which this node no longer controls its outcome.
+    /// Whether the command was passed to openraft, after which this node no longer controls its
+    /// outcome.
     proposed: bool,
     traced: Option<Box<TracedWrite>>,
     _permit: OwnedSemaphorePermit,
@@ -67,7 +70,8 @@ impl Proposal {
         self.started.elapsed()
     }
 
-    /// Returns the command and the responder that openraft calls with its result, or `None` if the command was withdrawn. `batch` is held until the responder runs.
+    /// Returns the command and the responder that openraft calls with its result, or `None` if the
+    /// command was withdrawn. `batch` is held until the responder runs.
     pub(crate) fn propose<R: Send + 'static>(
         mut self,
         batch: R,
@@ -90,15 +94,22 @@ impl Proposal {
     fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let outcome = match result {
             Ok(written) => {
-                self.metrics.propose_duration_seconds.observe(self.started.elapsed().as_secs_f64());
+                self.metrics
+                    .propose_duration_seconds
+                    .observe(self.started.elapsed().as_secs_f64());
                 if let Some(traced) = self.traced.take() {
                     traced.applied(written.log_id.index);
                 }
                 let ApplyResult { reply, replay_of } = written.data;
                 let revision = replay_of.unwrap_or(written.log_id.index);
-                Ok(CommittedWrite { revision, reply, replayed: replay_of.is_some() })
+                Ok(CommittedWrite {
+                    revision,
+                    reply,
+                    replayed: replay_of.is_some(),
+                })
             }
-            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was appended and later truncated gets `LogEntryDiscarded` instead.
+            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was
+            // appended and later truncated gets `LogEntryDiscarded` instead.
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 Err(ProposeError::NotLeader(forward.leader_id))
             }

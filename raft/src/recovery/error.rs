@@ -2,11 +2,12 @@
 
 use std::io;
 
-use crate::disk::data_dir::DataDirError;
-use crate::snapshot::backup::BackupError;
+use crate::storage::backup::BackupError;
+use crate::storage::disk::data_dir::DataDirError;
 use crate::store::errors::OpenError;
 
-/// The reason why a recovery operation failed. Each message is a single line, and nothing has been changed.
+/// The reason why a recovery operation failed. Each message is a single line, and nothing has been
+/// changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The backup cannot be used.
@@ -19,7 +20,9 @@ pub enum RecoveryError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The directory to restore into is not empty.
-    #[error("data_dir {path} is not empty: it contains {found:?}. Restore into a new or empty directory")]
+    #[error(
+        "data_dir {path} is not empty: it contains {found:?}. Restore into a new or empty directory"
+    )]
     NotEmpty {
         /// The data directory.
         path: String,
@@ -27,14 +30,19 @@ pub enum RecoveryError {
         found: String,
     },
     /// There is no node data to recover.
-    #[error("data_dir {path} has no identity.json. Either it is not a node's data directory or the file was lost")]
+    #[error(
+        "data_dir {path} has no identity.json. Either it is not a node's data directory or the \
+         file was lost"
+    )]
     NoNode {
         /// The data directory.
         path: String,
     },
     /// A damaged node could not obtain a new member ID from its cluster.
     #[error(
-        "{damage}; cannot rejoin: no leader with a quorum admitted this node ({reason}). Nothing in {path} was changed, because it may be the last copy of the data. See `hearth cluster recover`"
+        "{damage}; cannot rejoin: no leader with a quorum admitted this node ({reason}). Nothing \
+         in {path} was changed, because it may be the last copy of the data. See `hearth cluster \
+         recover`"
     )]
     ClusterUnavailable {
         /// The data directory.
@@ -54,11 +62,15 @@ pub enum RecoveryError {
     },
     /// New revisions cannot be derived from the current time.
     #[error(
-        "the system clock shows a date before 2026, so revisions could repeat. Set the clock and try again"
+        "the system clock shows a date before 2026, so revisions could repeat. Set the clock and \
+         try again"
     )]
     ClockNotSet,
     /// The state does not fit on the disk.
-    #[error("not enough disk space in data_dir {path}: {free_bytes} bytes are free, but about {needed_bytes} are needed")]
+    #[error(
+        "not enough disk space in data_dir {path}: {free_bytes} bytes are free, but about \
+         {needed_bytes} are needed"
+    )]
     InsufficientSpace {
         /// The data directory.
         path: String,

@@ -6,15 +6,20 @@
 //! | [`Survivor::recover`](crate::recovery::survivor::Survivor::recover) | a node of a cluster that has lost its quorum | a new cluster with one member |
 //! | [`rejoin`] | a cluster that has a quorum | a new member that replaces a corrupt one |
 //!
-//! The first two share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one cannot join it by accident.
+//! The first two share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one
+//! cannot join it by accident.
 //!
-//! **Revisions.** Clients remember revisions and fencing tokens that are newer than the source, and one backup may be restored twice. Only the clock can order such clusters, so a new cluster starts at the number of microseconds since 2020. No revision repeats, provided that clusters average fewer than a million log entries per second and the clock does not go backwards between two restores.
+//! **Revisions.** Clients remember revisions and fencing tokens that are newer than the source, and
+//! one backup may be restored twice. Only the clock can order such clusters, so a new cluster
+//! starts at the number of microseconds since 2020. No revision repeats, provided that clusters
+//! average fewer than a million log entries per second and the clock does not go backwards between
+//! two restores.
 //!
-//! **Crash safety.** New data is written to a staging directory and then replaces the old data atomically. See [`renewal`].
+//! **Crash safety.** New data is written to a staging directory and then replaces the old data
+//! atomically. See [`crate::storage::disk::staging_dir`].
 
 pub(crate) mod error;
 pub(crate) mod new_cluster;
 pub(crate) mod rejoin;
-pub(crate) mod renewal;
 pub(crate) mod restore;
 pub(crate) mod survivor;

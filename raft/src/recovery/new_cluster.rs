@@ -1,4 +1,5 @@
-//! Creates a single-member cluster from the state of another cluster. Shared by restore and recovery.
+//! Creates a single-member cluster from the state of another cluster. Shared by restore and
+//! recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,25 +10,26 @@ use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 use smol_str::SmolStr;
 
-use crate::checkpoint;
+use crate::clock::cluster_clock::wall_clock_ms;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::command::reply::Reply;
-use crate::consensus::ids::{LogIdV1, VoteV1};
-use crate::consensus::member::Member;
-use crate::consensus::types::{Membership, StoredMembership};
-use crate::disk::data_dir::{DataDir, ID_MIN, IDENTITY, Identity, LOG, STATE};
-use crate::disk::marker;
-use crate::log::{LogOptions, LogStore};
 use crate::recovery::error::RecoveryError;
-use crate::recovery::renewal::StagingDir;
 use crate::state::auth::TOKEN_PREFIX;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::locks::lock_of_key;
-use crate::time::clock::wall_clock_ms;
+use crate::storage::checkpoint;
+use crate::storage::disk::data_dir::{DataDir, ID_MIN, IDENTITY, Identity, LOG, STATE};
+use crate::storage::disk::marker;
+use crate::storage::disk::staging_dir::StagingDir;
+use crate::storage::log::{LogOptions, LogStore};
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::member::Member;
+use crate::types::raft::{Membership, StoredMembership};
 
-/// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year 2305.
+/// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
+/// 2305.
 const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
 /// 2026-01-01T00:00:00Z. A system clock that shows an earlier time is assumed to be unset.
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
@@ -82,10 +84,12 @@ pub struct NewCluster {
     pub previous_data: Option<PathBuf>,
 }
 
-/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only member. Blocks on disk I/O.
+/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only
+/// member. Blocks on disk I/O.
 ///
 /// # Errors
-/// Fails if the system clock is not set, or if the disk is full or returns an error. The directory is then unchanged.
+/// Fails if the system clock is not set, or if the disk is full or returns an error. The directory
+/// is then unchanged.
 pub(crate) async fn create(
     dir: Arc<DataDir>,
     member: Member,
@@ -102,14 +106,27 @@ pub(crate) async fn create(
     check_free_space(&dir, &state)?;
     let (path, name) = (dir.path().display().to_string(), member.name.clone());
     let written = write(dir, member, state, revision).await;
-    let (cluster_id, previous_data) = written.map_err(|source| RecoveryError::Io { path, source })?;
-    Ok(NewCluster { cluster_id, name, revision, source_revision, inventory, is_clock_behind, previous_data })
+    let (cluster_id, previous_data) =
+        written.map_err(|source| RecoveryError::Io { path, source })?;
+    Ok(NewCluster {
+        cluster_id,
+        name,
+        revision,
+        source_revision,
+        inventory,
+        is_clock_behind,
+        previous_data,
+    })
 }
 
 /// Returns the first revision of a new cluster, and whether the clock is behind the old revisions.
 fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
     let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
-    if now_us > source_revision { (now_us, false) } else { (source_revision + now_us, true) }
+    if now_us > source_revision {
+        (now_us, false)
+    } else {
+        (source_revision + now_us, true)
+    }
 }
 
 /// Removes everything that the old cluster may have expired or revoked since `state` was current.
@@ -123,8 +140,11 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
     let (mut dropped, mut locks) = (Vec::<SmolStr>::new(), BTreeSet::new());
     for (key, record) in &state.keys {
         if let Some(id) = key.strip_prefix(TOKEN_PREFIX) {
-            // A token in the layout of an unreleased build decodes without a name, and cannot be used.
-            if tokens == TokenPolicy::Keep && state.token(id).is_some_and(|token| !token.name.is_empty()) {
+            // A token in the layout of an unreleased build decodes without a name, and cannot be
+            // used.
+            if tokens == TokenPolicy::Keep
+                && state.token(id).is_some_and(|token| !token.name.is_empty())
+            {
                 inventory.kept_tokens += 1;
                 continue;
             }
@@ -145,9 +165,12 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
     for key in dropped {
         state.remove(&mut Changes::default(), &key, Change::Deleted);
     }
-    // Otherwise, a retry with the same idempotency key would report that the client still has the lock or session.
+    // Otherwise, a retry with the same idempotency key would report that the client still has the
+    // lock or session.
     for response in state.cached_responses.clone().iter() {
-        if sessions.contains(&response.revision()) || matches!(response.reply(), Ok(Reply::Lock { .. })) {
+        if sessions.contains(&response.revision())
+            || matches!(response.reply(), Ok(Reply::Lock { .. }))
+        {
             state.remove_cached_response(response.key());
         }
     }
@@ -157,13 +180,20 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
 /// Checks that the disk has enough free space for `state`.
 fn check_free_space(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
     let path = || dir.path().display().to_string();
-    let disk = rustix::fs::statvfs(dir.path())
-        .map_err(|error| RecoveryError::Io { path: path(), source: error.into() })?;
+    let disk = rustix::fs::statvfs(dir.path()).map_err(|error| RecoveryError::Io {
+        path: path(),
+        source: error.into(),
+    })?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
     // The checkpoint is somewhat larger than the data, and even an empty log has one segment.
-    let needed_bytes = state.data_bytes + state.data_bytes / 2 + LogOptions::default().segment_bytes;
+    let needed_bytes =
+        state.data_bytes + state.data_bytes / 2 + LogOptions::default().segment_bytes;
     match free_bytes < needed_bytes {
-        true => Err(RecoveryError::InsufficientSpace { path: path(), free_bytes, needed_bytes }),
+        true => Err(RecoveryError::InsufficientSpace {
+            path: path(),
+            free_bytes,
+            needed_bytes,
+        }),
         false => Ok(()),
     }
 }
@@ -175,15 +205,33 @@ async fn write(
     mut state: State,
     revision: u64,
 ) -> io::Result<(u128, Option<PathBuf>)> {
-    let (node_id, member) = (ID_MIN + revision, Member { level: LEVEL_LATEST, ..member });
-    let last = LogIdV1 { term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term), index: revision };
+    let (node_id, member) = (
+        ID_MIN + revision,
+        Member {
+            level: LEVEL_LATEST,
+            ..member
+        },
+    );
+    let last = LogIdV1 {
+        term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
+        index: revision,
+    };
     let members = BTreeMap::from([(node_id, member.clone())]);
-    let membership = Membership::new(vec![BTreeSet::from([node_id])], members).map_err(io::Error::other)?;
+    let membership =
+        Membership::new(vec![BTreeSet::from([node_id])], members).map_err(io::Error::other)?;
     state.last_applied = Some(last.into());
     state.membership = Arc::new(StoredMembership::new(Some(last.into()), membership));
 
     let staging = StagingDir::create(dir)?;
-    write_log(&staging.path().join(LOG), VoteV1 { term: last.term, node_id, committed: false }).await?;
+    write_log(
+        &staging.path().join(LOG),
+        VoteV1 {
+            term: last.term,
+            node_id,
+            committed: false,
+        },
+    )
+    .await?;
     let state_dir = staging.path().join(STATE);
     std::fs::create_dir(&state_dir)?;
     checkpoint::write_initial(&state_dir, &state)?;
@@ -197,11 +245,15 @@ async fn write(
         pending_members: Vec::new(),
         level: LEVEL_LATEST,
     };
-    marker::write_atomically(&staging.path().join(IDENTITY), identity.to_json().as_bytes())?;
+    marker::write_atomically(
+        &staging.path().join(IDENTITY),
+        identity.to_json().as_bytes(),
+    )?;
     Ok((cluster_id, staging.commit()?))
 }
 
-/// Writes an empty log. The saved vote keeps the first leader's term above the term of the last applied entry.
+/// Writes an empty log. The saved vote keeps the first leader's term above the term of the last
+/// applied entry.
 async fn write_log(dir: &Path, vote: VoteV1) -> io::Result<()> {
     std::fs::create_dir(dir)?;
     LogStore::create(dir)?;
@@ -221,7 +273,10 @@ mod tests {
         let reached = first + 9_000_000;
         for source in [0, 500, first, reached] {
             let (second, is_clock_behind) = first_revision(source, now_ms + 10_000);
-            assert!(second > reached && second < 1 << 53 && !is_clock_behind, "{source}: {second}");
+            assert!(
+                second > reached && second < 1 << 53 && !is_clock_behind,
+                "{source}: {second}"
+            );
         }
         let (after_clock_error, is_clock_behind) = first_revision(reached, now_ms);
         assert!(after_clock_error > reached + 1_000_000_000_000 && is_clock_behind);

@@ -1,8 +1,13 @@
 //! Lets a node with corrupt or lost data rejoin its cluster as its own replacement.
 //!
-//! **Order of steps.** First, the cluster reserves a member ID for the node. Only a leader with a quorum can do that, which proves that other members hold every acknowledged write and makes rejoining fail if the quorum is lost. Only then is the corrupt data moved aside and the reserved ID persisted. From that point on, every restart continues the join; see [`crate::membership`].
+//! **Order of steps.** First, the cluster reserves a member ID for the node. Only a leader with a
+//! quorum can do that, which proves that other members hold every acknowledged write and makes
+//! rejoining fail if the quorum is lost. Only then is the corrupt data moved aside and the reserved
+//! ID persisted. From that point on, every restart continues the join; see [`crate::membership`].
 //!
-//! A removed node returns in the same way, as a new member. Rejoining ignores the `replace` setting, which applies only to the first join, and the leader never lets the node replace a member that is responding.
+//! A removed node returns in the same way, as a new member. Rejoining ignores the `replace`
+//! setting, which applies only to the first join, and the leader never lets the node replace a
+//! member that is responding.
 
 use std::io;
 use std::path::Path;
@@ -11,35 +16,43 @@ use std::time::Duration;
 
 use prometheus::Registry;
 
+use crate::clock::anchor::ClockAnchor;
 use crate::command::level::LEVEL_LATEST;
-use crate::disk::data_dir::{CLOCK, DataDir, DataDirError, IDENTITY, Identity, QUARANTINE, read_identity};
-use crate::disk::marker;
-use crate::membership::join::JoinRequest;
-use crate::membership::joining::JoinClient;
-use crate::peer::members::{NodeAddresses, PeerRegistry};
+use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
-use crate::recovery::renewal::{self, StagingDir};
-use crate::state::metrics::StateMetrics;
-use crate::state::quarantine;
+use crate::storage::disk::data_dir::{
+    CLOCK, DataDir, DataDirError, IDENTITY, Identity, QUARANTINE, read_identity,
+};
+use crate::storage::disk::staging_dir::StagingDir;
+use crate::storage::disk::{marker, staging_dir};
+use crate::storage::quarantine;
+use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
-use crate::store::{at_rest, shortened, superseded};
-use crate::time::note::ClockAnchor;
+use crate::store::startup::storage;
+use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
+use crate::types::join_message::JoinRequest;
 
 /// Timeout for reserving a member ID. Allows time for a leader election.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for asking the cluster whether this node was removed. Without a response, the node assumes that it is still a member.
+/// Timeout for asking the cluster whether this node was removed. Without a response, the node
+/// assumes that it is still a member.
 const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prepares a node to rejoin its cluster. Call it before [`crate::store::Store::open`], with the same options.
+/// Prepares a node to rejoin its cluster. Call it before [`crate::store::Store::open`], with the
+/// same options.
 ///
-/// Does nothing if the data is intact and the node has not been removed. Otherwise, moves the existing data aside and persists a reserved member ID, which the store uses to join when it is opened.
+/// Does nothing if the data is intact and the node has not been removed. Otherwise, moves the
+/// existing data aside and persists a reserved member ID, which the store uses to join when it is
+/// opened.
 ///
 /// # Errors
-/// Returns [`RecoveryError::ClusterUnavailable`], without changing anything, if no leader reserves a member ID. Also fails on I/O errors.
+/// Returns [`RecoveryError::ClusterUnavailable`], without changing anything, if no leader reserves
+/// a member ID. Also fails on I/O errors.
 pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let data_dir = &options.data_dir;
-    renewal::finish_interrupted(data_dir)?;
+    staging_dir::finish_interrupted(data_dir)?;
     if let Some(replace) = &options.replace {
         tracing::info!(
             replace,
@@ -53,9 +66,14 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             DataDir::open(data_dir, &options.name)?;
             return Ok(());
         }
-        Ok(Some(_)) if superseded::check(data_dir).is_err() => {
-            (None, format!("{}: an existing cluster supersedes this one", data_dir.display()), replace_self())
-        }
+        Ok(Some(_)) if superseded::check(data_dir).is_err() => (
+            None,
+            format!(
+                "{}: an existing cluster supersedes this one",
+                data_dir.display()
+            ),
+            replace_self(),
+        ),
         Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {
             Some(damage) => (Some(identity), damage, replace_self()),
             None if is_removed(options, &identity).await? => {
@@ -68,7 +86,11 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
                 return Ok(());
             }
         },
-        Ok(None) => (None, format!("{}: {IDENTITY} is missing", data_dir.display()), replace_self()),
+        Ok(None) => (
+            None,
+            format!("{}: {IDENTITY} is missing", data_dir.display()),
+            replace_self(),
+        ),
         Err(error @ DataDirError::Damaged { .. }) => (None, error.to_string(), replace_self()),
         Err(error) => return Err(error.into()),
     };
@@ -82,7 +104,10 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let dir = Arc::new(dir);
     let joining = prepare_join(options, Arc::clone(&dir), known.as_ref(), replaces);
     let path = || data_dir.display().to_string();
-    let rejected = |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
+    let rejected = |reason: &str| RecoveryError::Rejected {
+        path: path(),
+        reason: reason.to_owned(),
+    };
     if joining.addresses.is_empty() {
         return Err(rejected(
             "no other member is known. Add --join with the peer address of a running member",
@@ -91,20 +116,32 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let reserved = match joining.request_reservation(RESERVE_TIMEOUT).await {
         Ok(Ok(reserved)) => reserved,
         Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
-        Err(reason) => return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason }),
+        Err(reason) => {
+            return Err(RecoveryError::ClusterUnavailable {
+                path: path(),
+                damage,
+                reason,
+            });
+        }
     };
     if known.is_some_and(|known| known.cluster_id != reserved.cluster_id) {
         return Err(rejected(
-            "another cluster responded. Correct join and initial_cluster, or, if the cluster was restored or \
-             recovered, delete the contents of data_dir and restart",
+            "another cluster responded. Correct join and initial_cluster, or, if the cluster was \
+             restored or recovered, delete the contents of data_dir and restart",
         ));
     }
     let written = || -> io::Result<_> {
         let staging = StagingDir::create(dir)?;
-        marker::write_atomically(&staging.path().join(IDENTITY), reserved.to_json().as_bytes())?;
+        marker::write_atomically(
+            &staging.path().join(IDENTITY),
+            reserved.to_json().as_bytes(),
+        )?;
         staging.commit()
     };
-    let aside = written().map_err(|source| RecoveryError::Io { path: path(), source })?;
+    let aside = written().map_err(|source| RecoveryError::Io {
+        path: path(),
+        source,
+    })?;
     let aside = aside.map(|aside| aside.display().to_string());
     tracing::warn!(
         id = reserved.node_id,
@@ -114,34 +151,42 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     Ok(())
 }
 
-/// Checks the data of a node with a valid identity. Returns a description of the corruption, if any.
+/// Checks the data of a node with a valid identity. Returns a description of the corruption, if
+/// any.
 ///
 /// # Errors
 /// Fails if the disk cannot be read or another process is using the directory.
-async fn find_corruption(data_dir: &Path, identity: &Identity) -> Result<Option<String>, RecoveryError> {
+async fn find_corruption(
+    data_dir: &Path,
+    identity: &Identity,
+) -> Result<Option<String>, RecoveryError> {
     if !identity.has_joined() {
         return Ok(None);
     }
     let dir = Arc::new(DataDir::open(data_dir, &identity.name)?.0);
     // The on-disk state may be intact and still differ from that of the other members.
-    match shortened::check(data_dir) {
+    match log_regression::check(data_dir) {
         Err(OpenError::Damaged(error)) => return Ok(Some(error.to_string())),
         checked => checked?,
     }
     match quarantine::read_marker(&data_dir.join(QUARANTINE)) {
         Ok(None) => {}
         Ok(Some(difference)) => return Ok(Some(difference.to_string())),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(Some(error.to_string())),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Ok(Some(error.to_string()));
+        }
         Err(error) => return Err(OpenError::Storage(error).into()),
     }
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
-    let opened = at_rest::open(dir, &registry, &metrics).await;
+    let opened = storage::open(dir, &registry, &metrics).await;
     let anchor = ClockAnchor::read(&data_dir.join(CLOCK));
     match (opened, anchor) {
         (Err(OpenError::Damaged(error)), _) => Ok(Some(error.to_string())),
         (Err(error), _) => Err(error.into()),
-        (Ok(_), Err(error)) if error.kind() == io::ErrorKind::InvalidData => Ok(Some(error.to_string())),
+        (Ok(_), Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+            Ok(Some(error.to_string()))
+        }
         (Ok(_), Err(error)) => Err(OpenError::Storage(error).into()),
         (Ok(on_disk), Ok(_)) => {
             on_disk.checkpoints.close();
@@ -163,18 +208,29 @@ async fn is_removed(options: &StoreOptions, identity: &Identity) -> Result<bool,
     Ok(joining.is_removed(identity, REMOVED_TIMEOUT).await)
 }
 
-/// Prepares a request to the known members to reserve a member ID, optionally replacing the member `replaces`.
+/// Prepares a request to the known members to reserve a member ID, optionally replacing the member
+/// `replaces`.
 fn prepare_join(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     known: Option<&Identity>,
     replaces: Option<String>,
 ) -> JoinClient {
-    let known = known.iter().flat_map(|identity| &identity.initial_members).map(|(_, member)| member);
-    let others = options.initial_cluster.iter().chain(known).filter(|member| member.name != options.name);
+    let known = known
+        .iter()
+        .flat_map(|identity| &identity.initial_members)
+        .map(|(_, member)| member);
+    let others = options
+        .initial_cluster
+        .iter()
+        .chain(known)
+        .filter(|member| member.name != options.name);
     let mut addresses = options.join.clone();
     addresses.extend(others.map(|member| member.peer.clone()));
-    let (peer, http) = (options.peer_advertise.clone(), options.http_advertise.clone());
+    let (peer, http) = (
+        options.peer_advertise.clone(),
+        options.http_advertise.clone(),
+    );
     let join = JoinRequest {
         name: options.name.clone(),
         peer: peer.clone(),
@@ -185,5 +241,11 @@ fn prepare_join(
         level: LEVEL_LATEST,
     };
     let processes = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
-    JoinClient { dir, request: join, addresses, reservation: None, processes }
+    JoinClient {
+        dir,
+        request: join,
+        addresses,
+        reservation: None,
+        processes,
+    }
 }

@@ -1,6 +1,8 @@
 //! Turns a stopped node of a cluster that has lost its quorum into a single-member cluster.
 //!
-//! All of the node's log entries are kept, even those that it does not know to be committed. Such an entry may have been acknowledged, and if it was not, no client was told that it failed. Writes that the lost nodes acknowledged after the end of this node's log are lost.
+//! All of the node's log entries are kept, even those that it does not know to be committed. Such
+//! an entry may have been acknowledged, and if it was not, no client was told that it failed.
+//! Writes that the lost nodes acknowledged after the end of this node's log are lost.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,18 +12,19 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 
 use crate::command::op::INTERNAL_KEY_PREFIX;
-use crate::consensus::ids::LogIdV1;
-use crate::consensus::member::Member;
-use crate::consensus::types::LogId;
-use crate::disk::data_dir::{DataDir, Identity, read_identity};
+use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
-use crate::recovery::renewal;
 use crate::state::contents::State;
 use crate::state::event::Changes;
-use crate::state::metrics::StateMetrics;
-use crate::store::at_rest::{self, OpenedStorage};
+use crate::storage::disk::data_dir::{DataDir, Identity, read_identity};
+use crate::storage::disk::staging_dir;
 use crate::store::errors::OpenError;
+use crate::store::startup::storage;
+use crate::store::startup::storage::OpenedStorage;
+use crate::types::id_codec::LogIdV1;
+use crate::types::member::Member;
+use crate::types::raft::LogId;
 
 /// A summary of a stopped node's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +35,8 @@ pub struct SurvivingState {
     pub cluster_id: u128,
     /// The names of the voters known to the node, including itself.
     pub voters: Vec<String>,
-    /// Whether the node is the only voter. If so, no quorum is lost, and it becomes leader as soon as it starts.
+    /// Whether the node is the only voter. If so, no quorum is lost, and it becomes leader as soon
+    /// as it starts.
     pub is_sole_voter: bool,
     /// Index of the last log entry.
     pub last_log_index: u64,
@@ -40,7 +44,8 @@ pub struct SurvivingState {
     pub last_log_term: u64,
     /// Highest log index that the node knows to be committed.
     pub committed_index: u64,
-    /// The cluster clock at the last write, in milliseconds since the Unix epoch, or 0 if there was none.
+    /// The cluster clock at the last write, in milliseconds since the Unix epoch, or 0 if there was
+    /// none.
     pub clock_ms: u64,
     /// Number of keys after applying all log entries.
     pub keys: u64,
@@ -58,20 +63,26 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Reads the data of the stopped node in `data_dir`. Changes nothing that a normal start would not change.
+    /// Reads the data of the stopped node in `data_dir`. Changes nothing that a normal start would
+    /// not change.
     ///
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, the node is running or its data is corrupt.
     pub async fn examine(data_dir: &Path) -> Result<Self, RecoveryError> {
-        renewal::finish_interrupted(data_dir)?;
-        let no_node = || RecoveryError::NoNode { path: data_dir.display().to_string() };
+        staging_dir::finish_interrupted(data_dir)?;
+        let no_node = || RecoveryError::NoNode {
+            path: data_dir.display().to_string(),
+        };
         let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
         let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
         let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
         let registry = Registry::new();
         let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
-        let OpenedStorage { mut log, checkpoints, view } =
-            at_rest::open(Arc::clone(&dir), &registry, &metrics).await?;
+        let OpenedStorage {
+            mut log,
+            checkpoints,
+            view,
+        } = storage::open(Arc::clone(&dir), &registry, &metrics).await?;
         checkpoints.close();
 
         let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
@@ -82,14 +93,18 @@ impl Survivor {
         while state.revision() + 1 < end {
             let entries = log.limited_get_log_entries(state.revision() + 1, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                state.apply(entry, &mut changes).map_err(|error| OpenError::Damaged(error.into()))?;
+                state
+                    .apply(entry, &mut changes)
+                    .map_err(|error| OpenError::Damaged(error.into()))?;
             }
             // There are no watchers, so discard the events.
             changes = Changes::default();
         }
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = state.membership.membership();
-        let names = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+        let names = membership
+            .voter_ids()
+            .filter_map(|id| membership.get_node(&id));
         let summary = SurvivingState {
             name: identity.name.clone(),
             cluster_id: identity.cluster_id,
@@ -102,16 +117,32 @@ impl Survivor {
             keys: (state.keys.len() - state.with_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
             data_bytes: state.data_bytes,
         };
-        Ok(Self { summary, dir, identity, state })
+        Ok(Self {
+            summary,
+            dir,
+            identity,
+            state,
+        })
     }
 
-    /// Makes the node the only member of a new cluster. Its previous data is kept in [`NewCluster::previous_data`]. Blocks on disk I/O.
+    /// Makes the node the only member of a new cluster. Its previous data is kept in
+    /// [`NewCluster::previous_data`]. Blocks on disk I/O.
     ///
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, there is not enough free space.
     pub async fn recover(self, tokens: TokenPolicy) -> Result<NewCluster, RecoveryError> {
-        let Self { dir, identity, state, .. } = self;
-        let member = state.membership.membership().get_node(&identity.node_id).cloned().unwrap_or_default();
+        let Self {
+            dir,
+            identity,
+            state,
+            ..
+        } = self;
+        let member = state
+            .membership
+            .membership()
+            .get_node(&identity.node_id)
+            .cloned()
+            .unwrap_or_default();
         new_cluster::create(dir, Member::new(identity.name, member.peer), state, tokens).await
     }
 }
@@ -122,16 +153,27 @@ mod tests {
 
     use super::*;
 
-    /// Rerunning a recovery script must not create yet another cluster, which would exclude nodes that have joined since.
+    /// Rerunning a recovery script must not create yet another cluster, which would exclude nodes
+    /// that have joined since.
     #[tokio::test]
     async fn recovered_node_is_sole_voter() {
         let dir = TempDir::new().unwrap();
         let data_dir = Arc::new(DataDir::open(dir.path(), "n1").unwrap().0);
         let member = Member::new("n1", "h:1");
-        let created = new_cluster::create(data_dir, member, State::default(), TokenPolicy::Drop).await.unwrap();
+        let created = new_cluster::create(data_dir, member, State::default(), TokenPolicy::Drop)
+            .await
+            .unwrap();
         let survivor = Survivor::examine(dir.path()).await.unwrap();
-        let SurvivingState { cluster_id, voters, is_sole_voter, .. } = &survivor.summary;
-        assert_eq!((*cluster_id, voters.as_slice()), (created.cluster_id, &["n1".to_owned()][..]));
+        let SurvivingState {
+            cluster_id,
+            voters,
+            is_sole_voter,
+            ..
+        } = &survivor.summary;
+        assert_eq!(
+            (*cluster_id, voters.as_slice()),
+            (created.cluster_id, &["n1".to_owned()][..])
+        );
         assert!(is_sole_voter);
     }
 }

@@ -10,19 +10,30 @@ pub struct AgeList {
     ages: Vector<u8>,
     created_revision: u64,
     revision: u64,
-    /// The list's contribution to the state hash, cached so that deleting the list does not rehash every age.
+    /// The list's contribution to the state hash, cached so that deleting the list does not rehash
+    /// every age.
     pub(crate) hash: u64,
 }
 
 impl AgeList {
     /// Creates a list that contains `age`, written by the entry at log index `revision`.
     pub(crate) fn new(age: u8, revision: u64, hash: u64) -> Self {
-        Self { ages: Vector::unit(age), created_revision: revision, revision, hash }
+        Self {
+            ages: Vector::unit(age),
+            created_revision: revision,
+            revision,
+            hash,
+        }
     }
 
     /// Creates an empty list during a restore. The caller must fill it with [`AgeList::extend`].
     pub(crate) fn empty(created_revision: u64) -> Self {
-        Self { ages: Vector::new(), created_revision, revision: created_revision, hash: 0 }
+        Self {
+            ages: Vector::new(),
+            created_revision,
+            revision: created_revision,
+            hash: 0,
+        }
     }
 
     /// Appends restored ages. `revision` is the log index of the entry that wrote the last of them.
@@ -40,7 +51,10 @@ impl AgeList {
     }
 
     /// Returns the number of ages, which is never 0.
-    #[expect(clippy::len_without_is_empty, reason = "a list always contains at least one age")]
+    #[expect(
+        clippy::len_without_is_empty,
+        reason = "a list always contains at least one age"
+    )]
     pub fn len(&self) -> usize {
         self.ages.len()
     }
@@ -52,7 +66,11 @@ impl AgeList {
 
     /// Returns the ages starting at index `start`.
     pub fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
-        self.ages.focus().narrow(start.min(self.ages.len())..).into_iter().copied()
+        self.ages
+            .focus()
+            .narrow(start.min(self.ages.len())..)
+            .into_iter()
+            .copied()
     }
 
     /// Returns the log index of the entry that created the list.
@@ -66,7 +84,8 @@ impl AgeList {
     }
 }
 
-/// Compares only the revisions. The log determines the contents, so two lists with the same name and revisions are equal.
+/// Compares only the revisions. The log determines the contents, so two lists with the same name
+/// and revisions are equal.
 impl PartialEq for AgeList {
     fn eq(&self, other: &Self) -> bool {
         self.created_revision == other.created_revision && self.revision == other.revision

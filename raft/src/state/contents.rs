@@ -6,12 +6,12 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
-use crate::consensus::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::state::ages::AgeList;
-use crate::state::answers::IdempotencyTable;
+use crate::state::dirty_set::DirtySet;
+use crate::state::idempotency_table::IdempotencyTable;
 use crate::state::record::Record;
-use crate::state::unsaved::DirtySet;
 use crate::state::usage::Usage;
+use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// An immutable view of the state. Cheap to clone and safe to retain.
 pub type View = Arc<State>;
@@ -19,7 +19,8 @@ pub type View = Arc<State>;
 /// The complete replicated state at one log index.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the map's nodes, so comparing them follows no pointer and copying a node updates no reference counts for them.
+    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the map's nodes, so
+    /// comparing them follows no pointer and copying a node updates no reference counts for them.
     pub keys: OrdMap<SmolStr, Record>,
     /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
@@ -29,11 +30,14 @@ pub struct State {
     pub(crate) session_usage: Usage,
     /// Responses cached under idempotency keys.
     pub(crate) cached_responses: IdempotencyTable,
-    /// Total size in bytes of keys, values, content types, names and ages. Limited by `storage.data_bytes_max`.
+    /// Total size in bytes of keys, values, content types, names and ages. Limited by
+    /// `storage.data_bytes_max`.
     pub data_bytes: u64,
-    /// A hash of all keys, ages and cached responses. It is identical on every replica at the same log index.
+    /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
+    /// log index.
     pub hash: u64,
-    /// The cluster clock: the leader's timestamp on the latest command, in milliseconds since the Unix epoch. It never decreases, even if a leader's clock goes backwards.
+    /// The cluster clock: the leader's timestamp on the latest command, in milliseconds since the
+    /// Unix epoch. It never decreases, even if a leader's clock goes backwards.
     pub clock_ms: u64,
     /// The last entry applied.
     pub last_applied: Option<LogId>,
@@ -44,18 +48,25 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the store's revision: the log index of the last applied entry, or 0 if there is none.
+    /// Returns the store's revision: the log index of the last applied entry, or 0 if there is
+    /// none.
     pub fn revision(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
     }
 
     /// Returns the metadata for a snapshot of this state.
     pub(crate) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
+        SnapshotMeta {
+            last_log_id: self.last_applied,
+            last_membership: (*self.membership).clone(),
+        }
     }
 
     /// Creates a mutable state from `view`, which must already be fully checkpointed.
     pub(crate) fn from_checkpointed(view: &Self) -> Self {
-        Self { dirty: DirtySet::since(view.last_applied), ..view.clone() }
+        Self {
+            dirty: DirtySet::since(view.last_applied),
+            ..view.clone()
+        }
     }
 }

@@ -28,8 +28,9 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not retain such a
-    /// value, but fetch it with [`Watcher::record`](crate::state::watch::Watcher::record) when it needs it.
+    /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not
+    /// retain such a value, but fetch it with [`Watcher::record`](crate::watch::Watcher::record)
+    /// when it needs it.
     pub fn is_large(&self) -> bool {
         matches!(self, Self::Put { record, .. } if record.value().len() > 64 * 1024)
     }
@@ -46,14 +47,17 @@ pub struct Event {
     pub change: Change,
 }
 
-/// A position between two events, identical on every node. It is either after all events of a revision, written `17`, or after some of them, written `17.3`. IDs sort in log order.
+/// A position between two events, identical on every node. It is either after all events of a
+/// revision, written `17`, or after some of them, written `17.3`. IDs sort in log order.
 ///
-/// A revision has several events if it comes from a transaction, a prefix deletion, or the expiry of several keys.
+/// A revision has several events if it comes from a transaction, a prefix deletion, or the expiry
+/// of several keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventId {
     /// Log index of the entry.
     revision: u64,
-    /// Number of the revision's events before this position, across all keys, or [`END_OF_REVISION`] for all of them.
+    /// Number of the revision's events before this position, across all keys, or
+    /// [`END_OF_REVISION`] for all of them.
     position: u32,
 }
 
@@ -63,7 +67,10 @@ const END_OF_REVISION: u32 = u32::MAX;
 impl EventId {
     /// Returns the position after all events of `revision`.
     pub fn end_of(revision: u64) -> Self {
-        Self { revision, position: END_OF_REVISION }
+        Self {
+            revision,
+            position: END_OF_REVISION,
+        }
     }
 
     /// Returns the position after the first `position` events of `revision`.
@@ -78,7 +85,11 @@ impl EventId {
 
     /// Returns the last revision whose events are all before this position.
     pub fn last_complete_revision(self) -> u64 {
-        if self.position == END_OF_REVISION { self.revision } else { self.revision.saturating_sub(1) }
+        if self.position == END_OF_REVISION {
+            self.revision
+        } else {
+            self.revision.saturating_sub(1)
+        }
     }
 }
 
@@ -97,7 +108,9 @@ impl FromStr for EventId {
     /// # Errors
     /// Returns a message that describes the expected format.
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid event ID {text:?}: use a revision like 17 or an event ID like 17.3");
+        let invalid = || {
+            format!("invalid event ID {text:?}: use a revision like 17 or an event ID like 17.3")
+        };
         // `parse` alone would accept a leading sign.
         let is_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
         let (revision, position) = match text.split_once('.') {
@@ -108,9 +121,13 @@ impl FromStr for EventId {
             return Err(invalid());
         }
         let revision = revision.parse().map_err(|_| invalid())?;
-        let Some(position) = position else { return Ok(Self::end_of(revision)) };
+        let Some(position) = position else {
+            return Ok(Self::end_of(revision));
+        };
         match position.parse() {
-            Ok(position) if (1..END_OF_REVISION).contains(&position) => Ok(Self { revision, position }),
+            Ok(position) if (1..END_OF_REVISION).contains(&position) => {
+                Ok(Self { revision, position })
+            }
             _ => Err(invalid()),
         }
     }
@@ -124,7 +141,8 @@ pub(crate) struct KeyChange {
     pub(crate) change: Change,
 }
 
-/// The key changes made while applying entries. The state records them and the history consumes them.
+/// The key changes made while applying entries. The state records them and the history consumes
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     revision: u64,
@@ -149,7 +167,11 @@ impl Changes {
         if key.starts_with(INTERNAL_KEY_PREFIX) && !key.starts_with(LOCK_PREFIX) {
             return;
         }
-        self.list.push(KeyChange { revision: self.revision, key, change });
+        self.list.push(KeyChange {
+            revision: self.revision,
+            key,
+            change,
+        });
     }
 }
 
@@ -159,7 +181,14 @@ mod tests {
 
     #[test]
     fn event_ids_round_trip() {
-        for text in ["0", "17", "17.1", "17.4294967294", "18446744073709551615", "18446744073709551615.9"] {
+        for text in [
+            "0",
+            "17",
+            "17.1",
+            "17.4294967294",
+            "18446744073709551615",
+            "18446744073709551615.9",
+        ] {
             assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
         }
         for text in [

@@ -1,13 +1,19 @@
 //! An incrementally maintained hash of the entire state.
 //!
-//! Every key and every age has a 64-bit hash, and the state hash is their sum. It is therefore independent of insertion order, and an update only subtracts the old hash and adds the new one. Replicas with different hashes at the same log index have diverged. Bytes are hashed with XXH3 (Y. Collet, xxHash 0.8) and positions with SplitMix64 (G. Steele, D. Lea, C. Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014). The hash detects accidental corruption, not tampering.
+//! Every key and every age has a 64-bit hash, and the state hash is their sum. It is therefore
+//! independent of insertion order, and an update only subtracts the old hash and adds the new one.
+//! Replicas with different hashes at the same log index have diverged. Bytes are hashed with XXH3
+//! (Y. Collet, xxHash 0.8) and positions with SplitMix64 (G. Steele, D. Lea, C. Flood, "Fast
+//! splittable pseudorandom number generators", OOPSLA 2014). The hash detects accidental
+//! corruption, not tampering.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::ages::AgeList;
-use crate::state::answers::IdempotencyEntry;
+use crate::state::idempotency_table::IdempotencyEntry;
 
-/// Returns the hash of a cached response. The reply is not hashed, because the other fields determine it.
+/// Returns the hash of a cached response. The reply is not hashed, because the other fields
+/// determine it.
 pub(crate) fn of_cached_response(entry: &IdempotencyEntry) -> u64 {
     let hash = xxh3_64_with_seed(entry.key().as_bytes(), !entry.revision());
     let fingerprint = entry.fingerprint();
@@ -39,7 +45,9 @@ pub(crate) fn of_ages(
     ages: impl Iterator<Item = u8>,
 ) -> u64 {
     let name = of_name(name, created_revision);
-    (start..).zip(ages).fold(0, |sum, (position, age)| sum.wrapping_add(of_age(name, position, age)))
+    (start..).zip(ages).fold(0, |sum, (position, age)| {
+        sum.wrapping_add(of_age(name, position, age))
+    })
 }
 
 pub(crate) fn splitmix64(mut z: u64) -> u64 {

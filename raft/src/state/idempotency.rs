@@ -1,37 +1,57 @@
 //! Idempotency: caches responses by idempotency key so that a retried write is not applied twice.
 //!
-//! The table is part of the replicated state. It is included in checkpoints and snapshots, and its contents depend only on the commands. Each command carries its own retention period, because settings can differ between nodes. Responses are removed in insertion order once they expire.
+//! The table is part of the replicated state. It is included in checkpoints and snapshots, and its
+//! contents depend only on the commands. Each command carries its own retention period, because
+//! settings can differ between nodes. Responses are removed in insertion order once they expire.
 //!
-//! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before proposing them ([`crate::consensus::idempotency_quota`]). Applying a write never evicts an unexpired response and needs no limit of its own: the table exceeds the leader's limit only by the writes that were in flight when it was reached.
+//! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before
+//! proposing them ([`crate::consensus::idempotency_quota`]). Applying a write never evicts an
+//! unexpired response and needs no limit of its own: the table exceeds the leader's limit only by
+//! the writes that were in flight when it was reached.
 
 use crate::codec::CodecError;
 use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::command::reply::{ApplyResult, Reply};
 use crate::mutation;
-use crate::state::answers::{IdempotencyEntry, ByRevision, CachedResponse};
 use crate::state::contents::State;
 use crate::state::hash;
+use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
 
-/// Maximum number of expired responses that one command removes, which keeps each command fast. It is more than the one response that a command adds, so an oversized table shrinks.
+/// Maximum number of expired responses that one command removes, which keeps each command fast. It
+/// is more than the one response that a command adds, so an oversized table shrinks.
 const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 
 impl State {
     /// Returns whether a reply is cached under the idempotency key `key` of `principal`.
     pub fn has_cached_reply(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
-        self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
+        self.cached_responses
+            .contains_unexpired(&key.scoped_to(principal), self.clock_ms)
     }
 
     /// Returns the reply to a command whose idempotency key was used before.
     ///
     /// # Errors
     /// [`CodecError`] if the cached reply is corrupt. The node must then stop.
-    pub(super) fn replay(&self, idempotency: &Idempotency) -> Result<Option<ApplyResult>, CodecError> {
-        let cached = self.cached_responses.get(&idempotency.key).filter(|_| !mutation::is("applied-again"));
-        Ok(match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
-            None => None,
-            Some(cached) if cached.fingerprint() != idempotency.fingerprint => Some(Reply::KeyReused.into()),
-            Some(cached) => Some(ApplyResult { reply: cached.reply()?, replay_of: Some(cached.revision()) }),
-        })
+    pub(super) fn replay(
+        &self,
+        idempotency: &Idempotency,
+    ) -> Result<Option<ApplyResult>, CodecError> {
+        let cached = self
+            .cached_responses
+            .get(&idempotency.key)
+            .filter(|_| !mutation::is("applied-again"));
+        Ok(
+            match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
+                None => None,
+                Some(cached) if cached.fingerprint() != idempotency.fingerprint => {
+                    Some(Reply::KeyReused.into())
+                }
+                Some(cached) => Some(ApplyResult {
+                    reply: cached.reply()?,
+                    replay_of: Some(cached.revision()),
+                }),
+            },
+        )
     }
 
     /// Caches the reply to the command at `revision`, and returns it.
@@ -72,19 +92,29 @@ impl State {
     ///
     /// # Errors
     /// Returns [`CodecError`] if the response is too large.
-    pub(crate) fn insert_cached_response(&mut self, key: &str, response: &CachedResponse) -> Result<IdempotencyEntry, CodecError> {
+    pub(crate) fn insert_cached_response(
+        &mut self,
+        key: &str,
+        response: &CachedResponse,
+    ) -> Result<IdempotencyEntry, CodecError> {
         let response = IdempotencyEntry::new(key, response)?;
         self.hash = self.hash.wrapping_add(hash::of_cached_response(&response));
         let (principal, _) = IdempotencyKey::split_scope(key);
         self.cached_responses.key_usage.add(principal, 1);
-        self.cached_responses.byte_usage.add(principal, response.memory_bytes());
-        self.cached_responses.by_revision.insert(ByRevision(response.clone()));
+        self.cached_responses
+            .byte_usage
+            .add(principal, response.memory_bytes());
+        self.cached_responses
+            .by_revision
+            .insert(ByRevision(response.clone()));
         self.cached_responses.by_key.insert(response.clone());
         Ok(response)
     }
 
     fn oldest_response_has_expired(&self) -> bool {
-        self.cached_responses.oldest_expires_at_ms().is_some_and(|expires_at_ms| expires_at_ms <= self.clock_ms)
+        self.cached_responses
+            .oldest_expires_at_ms()
+            .is_some_and(|expires_at_ms| expires_at_ms <= self.clock_ms)
     }
 
     fn evict_oldest_response(&mut self) {
@@ -96,10 +126,14 @@ impl State {
 
     /// Removes the response cached under `key`, if any. Reverses [`State::insert_cached_response`].
     pub(crate) fn remove_cached_response(&mut self, key: &str) {
-        let Some(entry) = self.cached_responses.by_key.remove(key.as_bytes()) else { return };
+        let Some(entry) = self.cached_responses.by_key.remove(key.as_bytes()) else {
+            return;
+        };
         let (principal, _) = IdempotencyKey::split_scope(key);
         self.cached_responses.key_usage.subtract(principal, 1);
-        self.cached_responses.byte_usage.subtract(principal, entry.memory_bytes());
+        self.cached_responses
+            .byte_usage
+            .subtract(principal, entry.memory_bytes());
         self.hash = self.hash.wrapping_sub(hash::of_cached_response(&entry));
         self.dirty.mark_response_removed(&entry);
         self.cached_responses.by_revision.remove(&ByRevision(entry));

@@ -1,7 +1,8 @@
 //! Locks, semaphores and elections.
 //!
-//! A lock is a FIFO queue of entries. Each entry is an internal key that is attached to a session. The
-//! log index that created the entry is its fencing token, so tokens increase from holder to holder.
+//! A lock is a FIFO queue of entries. Each entry is an internal key that is attached to a session.
+//! The log index that created the entry is its fencing token, so tokens increase from holder to
+//! holder.
 //!
 //! **Invariants.**
 //! - The first `permits` entries of a queue are granted, and no others.
@@ -51,15 +52,29 @@ pub struct LockEntry<'a> {
 impl LockRequest<'_> {
     fn encode(&self, granted: bool) -> Vec<u8> {
         let number = u64::from(self.permits) | if granted { GRANTED } else { 0 };
-        Row { number, label: self.token_id, data: self.value }.encode()
+        Row {
+            number,
+            label: self.token_id,
+            data: self.value,
+        }
+        .encode()
     }
 }
 
 impl<'a> LockEntry<'a> {
     fn decode(record: &'a Record) -> Self {
-        let Row { number, label: token_id, data: value } = Row::decode(record);
+        let Row {
+            number,
+            label: token_id,
+            data: value,
+        } = Row::decode(record);
         let permits = u32::try_from(number & !GRANTED).unwrap_or(1);
-        let request = LockRequest { session: record.session().unwrap_or_default(), permits, value, token_id };
+        let request = LockRequest {
+            session: record.session().unwrap_or_default(),
+            permits,
+            value,
+            token_id,
+        };
         Self {
             token: record.created_revision,
             granted: number & GRANTED != 0,
@@ -93,12 +108,15 @@ impl State {
     /// Returns the queue of a lock: first the holders, then the waiters.
     pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
         let (start, end) = (lock_prefix(lock), lock_end(lock));
-        let range =
-            self.keys.range::<_, str>((Bound::Included(start.as_str()), Bound::Excluded(end.as_str())));
+        let range = self.keys.range::<_, str>((
+            Bound::Included(start.as_str()),
+            Bound::Excluded(end.as_str()),
+        ));
         range.map(|(_, record)| LockEntry::decode(record))
     }
 
-    /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte order.
+    /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte
+    /// order.
     pub fn locks<'a>(
         &'a self,
         prefix: &'a str,
@@ -109,22 +127,28 @@ impl State {
             _ => format!("{LOCK_PREFIX}{prefix}"),
         };
         std::iter::from_fn(move || {
-            let (key, _) =
-                self.keys.range::<_, str>((Bound::Included(from.as_str()), Bound::Unbounded)).next()?;
+            let (key, _) = self
+                .keys
+                .range::<_, str>((Bound::Included(from.as_str()), Bound::Unbounded))
+                .next()?;
             let name = lock_of_key(key)?;
             from = lock_end(name);
             name.starts_with(prefix).then_some(name)
         })
     }
 
-    /// Returns whether the entry with this fencing token is granted, or `None` if it does not exist.
+    /// Returns whether the entry with this fencing token is granted, or `None` if it does not
+    /// exist.
     pub fn holds_lock(&self, lock: &str, token: u64) -> Option<bool> {
         Some(LockEntry::decode(self.keys.get(lock_entry_key(lock, token).as_str())?).granted)
     }
 
     pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
         let prefix = lock_prefix(lock);
-        let key = self.attached_keys_from(session, &prefix).next().filter(|key| key.starts_with(&prefix))?;
+        let key = self
+            .attached_keys_from(session, &prefix)
+            .next()
+            .filter(|key| key.starts_with(&prefix))?;
         self.keys.get(key).map(LockEntry::decode)
     }
 
@@ -142,34 +166,64 @@ impl State {
         if let Some(first) = self.lock_entries(lock).next()
             && first.request.permits != request.permits
         {
-            return Err(SessionError::PermitsMismatch { permits: first.request.permits });
+            return Err(SessionError::PermitsMismatch {
+                permits: first.request.permits,
+            });
         }
         let (token, granted) = match existing {
             // A request that does not wait must not supersede one that does.
-            Some(LockEntry { token, granted: false, .. }) if !wait => {
-                return Ok(Reply::Lock { token, granted: false });
+            Some(LockEntry {
+                token,
+                granted: false,
+                ..
+            }) if !wait => {
+                return Ok(Reply::Lock {
+                    token,
+                    granted: false,
+                });
             }
             Some(entry) => (entry.token, entry.granted),
-            None => match self.lock_entries(lock).count().checked_sub(request.permits as usize) {
+            None => match self
+                .lock_entries(lock)
+                .count()
+                .checked_sub(request.permits as usize)
+            {
                 None => (changes.revision(), true),
                 Some(_) if !wait => return Err(SessionError::LockTaken),
                 Some(LOCK_WAITING_MAX..) => {
-                    return Err(SessionError::TooManyWaiters { waiting_max: LOCK_WAITING_MAX as u64 });
+                    return Err(SessionError::TooManyWaiters {
+                        waiting_max: LOCK_WAITING_MAX as u64,
+                    });
                 }
                 Some(_) => (changes.revision(), false),
             },
         };
         let key = lock_entry_key(lock, token).into();
-        self.put_until(changes, key, &request.encode(granted), "", Some(session_expiry(request.session)));
+        self.put_until(
+            changes,
+            key,
+            &request.encode(granted),
+            "",
+            Some(session_expiry(request.session)),
+        );
         Ok(Reply::Lock { token, granted })
     }
 
-    pub(super) fn release_lock(&mut self, changes: &mut Changes, lock: &str, session: u64) -> Reply {
-        let key = self.lock_entry_of(lock, session).map(|entry| lock_entry_key(lock, entry.token));
+    pub(super) fn release_lock(
+        &mut self,
+        changes: &mut Changes,
+        lock: &str,
+        session: u64,
+    ) -> Reply {
+        let key = self
+            .lock_entry_of(lock, session)
+            .map(|entry| lock_entry_key(lock, entry.token));
         if let Some(key) = &key {
             self.remove_attached(changes, key, Change::Deleted);
         }
-        Reply::Deleted { existed: key.is_some() }
+        Reply::Deleted {
+            existed: key.is_some(),
+        }
     }
 
     /// Replies with [`Reply::Lock`] if the entry stays, because it was granted or requested again.
@@ -180,15 +234,20 @@ impl State {
         session: u64,
         revision: u64,
     ) -> Reply {
-        match self.lock_entry_of(lock, session).filter(|_| !mutation::is("cancel-releases")) {
-            Some(entry) if entry.granted || entry.revision != revision => {
-                Reply::Lock { token: entry.token, granted: entry.granted }
-            }
+        match self
+            .lock_entry_of(lock, session)
+            .filter(|_| !mutation::is("cancel-releases"))
+        {
+            Some(entry) if entry.granted || entry.revision != revision => Reply::Lock {
+                token: entry.token,
+                granted: entry.granted,
+            },
             _ => self.release_lock(changes, lock, session),
         }
     }
 
-    /// Removes a key of a session. If it is a granted lock entry, the permit passes to the next waiter.
+    /// Removes a key of a session. If it is a granted lock entry, the permit passes to the next
+    /// waiter.
     pub(super) fn remove_attached(&mut self, changes: &mut Changes, key: &str, change: Change) {
         let is_granted = |record| LockEntry::decode(record).granted;
         let released = lock_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
@@ -198,12 +257,17 @@ impl State {
         }
     }
 
-    /// Grants a free permit to the first waiter that is still authorized, and drops those before it.
+    /// Grants a free permit to the first waiter that is still authorized, and drops those before
+    /// it.
     fn grant_next(&mut self, changes: &mut Changes, lock: &str) {
         let (mut unauthorized, mut next) = (Vec::new(), None);
-        for LockEntry { token, request, .. } in self.lock_entries(lock).skip_while(|entry| entry.granted) {
+        for LockEntry { token, request, .. } in
+            self.lock_entries(lock).skip_while(|entry| entry.granted)
+        {
             let key = lock_entry_key(lock, token);
-            if request.token_id.is_empty() || self.check_token(request.token_id, self.clock_ms).is_ok() {
+            if request.token_id.is_empty()
+                || self.check_token(request.token_id, self.clock_ms).is_ok()
+            {
                 next = Some((key, request.encode(true), request.session));
                 break;
             }
@@ -213,7 +277,13 @@ impl State {
             self.remove(changes, &key, Change::Deleted);
         }
         if let Some((key, value, session)) = next {
-            self.put_until(changes, key.into(), &value, "", Some(session_expiry(session)));
+            self.put_until(
+                changes,
+                key.into(),
+                &value,
+                "",
+                Some(session_expiry(session)),
+            );
         }
     }
 }

@@ -1,39 +1,44 @@
 //! The replicated state, which results from applying the log's entries in order.
 //!
-//! **Design.** [`State`](crate::state::contents::State) is a set of persistent ordered maps. The state machine updates its own copy and, as long as there are reads, publishes a clone after every applied batch. A clone shares all nodes and costs only a few reference count updates. A reader takes the published [`View`](crate::state::contents::View) and sees a single fixed revision. Reads, scans, snapshots and checkpoints all work this way.
+//! **Design.** [`State`](crate::state::contents::State) is a set of persistent ordered maps. The
+//! state machine updates its own copy and, as long as there are reads, publishes a clone after
+//! every applied batch. A clone shares all nodes and costs only a few reference count updates. A
+//! reader takes the published [`View`](crate::state::contents::View) and sees a single fixed
+//! revision. Reads, scans, snapshots and checkpoints all work this way.
 //!
-//! **Watches.** Once every new view includes an entry, its changes are appended to the [`history`], a bounded list of recent changes from which [`watch`] serves all watchers.
+//! **Watches.** Once every new view includes an entry, its changes are appended to the
+//! [`crate::watch::history`], a bounded list of recent changes from which [`crate::watch`] serves
+//! all watchers.
 //!
-//! **Persistence.** [`checkpoint`] writes the changes since the last checkpoint ([`unsaved`]) to a journal, and periodically compacts a range of keys into a new base file. [`snapshot`] streams the same contents to a follower. At startup, the node loads the base files, applies the journals, and replays the rest of the log.
+//! **Persistence.** [`checkpoint`] writes the changes since the last checkpoint ([`dirty_set`]) to
+//! a journal, and periodically compacts a range of keys into a new base file. [`snapshot`] streams
+//! the same contents to a follower. At startup, the node loads the base files, applies the
+//! journals, and replays the rest of the log.
 //!
 //! **Invariants.**
-//! - Applying is deterministic: the state never depends on a clock, randomness or an I/O result (invariant 3).
-//! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged write is visible to all later reads on this node.
-//! - A checkpoint is reported to openraft only once it is durable, and openraft purges only the entries that it covers (invariant 4).
+//! - Applying is deterministic: the state never depends on a clock, randomness or an I/O result
+//!   (invariant 3).
+//! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
+//!   write is visible to all later reads on this node.
+//! - A checkpoint is reported to openraft only once it is durable, and openraft purges only the
+//!   entries that it covers (invariant 4).
 
 pub(crate) mod ages;
-pub(crate) mod answers;
 mod apply;
 pub(crate) mod auth;
 pub(crate) mod contents;
+pub(crate) mod dirty_set;
 pub(crate) mod event;
-pub(crate) mod frozen;
 pub(crate) mod hash;
-pub(crate) mod history;
 mod idempotency;
+pub(crate) mod idempotency_table;
 pub(crate) mod locks;
-pub(crate) mod machine;
-pub(crate) mod marks;
-pub(crate) mod metrics;
-pub(crate) mod quarantine;
 pub(crate) mod record;
 mod row;
 mod scan;
 pub(crate) mod sessions;
 mod txn;
-mod unsaved;
 mod usage;
-pub(crate) mod watch;
 
 #[cfg(test)]
 pub(crate) mod tests;

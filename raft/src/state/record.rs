@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::hash::splitmix64;
 
-/// A key's value and its [`Metadata`]. There may be millions of records, so each is a single allocation, 64 bytes larger than the value. Cheap to clone.
+/// A key's value and its [`Metadata`]. There may be millions of records, so each is a single
+/// allocation, 64 bytes larger than the value. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record(ThinArc<Metadata, u8>);
 
@@ -23,13 +24,18 @@ pub struct Metadata {
     pub revision: u64,
     /// Log index of the entry that created the key.
     pub created_revision: u64,
-    /// Either the expiry time, measured by [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and [`Metadata::session`].
+    /// Either the expiry time, measured by
+    /// [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that
+    /// the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and
+    /// [`Metadata::session`].
     pub(crate) expires_at_ms: Option<NonZeroU64>,
-    /// The record's contribution to [`State::hash`](crate::state::contents::State::hash). [`Record::new`] computes it, so that overwriting a value does not have to read it again.
+    /// The record's contribution to [`State::hash`](crate::state::contents::State::hash).
+    /// [`Record::new`] computes it, so that overwriting a value does not have to read it again.
     pub(crate) hash: u64,
 }
 
-/// Size of the reference count, the value length and the metadata. With this header, a 256-byte value exactly fills a jemalloc size class.
+/// Size of the reference count, the value length and the metadata. With this header, a 256-byte
+/// value exactly fills a jemalloc size class.
 const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
 const _: () = assert!(HEADER_BYTES == 64);
 
@@ -45,7 +51,8 @@ impl Record {
         &self.0.slice
     }
 
-    /// Returns the value for use in a response. Small values are copied, so that a slow client's connection does not keep the record alive.
+    /// Returns the value for use in a response. Small values are copied, so that a slow client's
+    /// connection does not keep the record alive.
     pub fn to_value(&self) -> Bytes {
         const COPIED_BYTES_MAX: usize = 4096;
         match self.value().len() {
@@ -80,18 +87,29 @@ impl AsRef<[u8]> for Record {
     }
 }
 
-/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash). Ignores [`Metadata::hash`].
+/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash). Ignores
+/// [`Metadata::hash`].
 pub(crate) fn hash_of(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
-    let Metadata { content_type, revision, created_revision, expires_at_ms, hash: _ } = metadata;
+    let Metadata {
+        content_type,
+        revision,
+        created_revision,
+        expires_at_ms,
+        hash: _,
+    } = metadata;
     let mut hash = xxh3_64_with_seed(key.as_bytes(), *revision);
-    hash = xxh3_64_with_seed(content_type.as_bytes(), hash ^ created_revision.rotate_left(32));
+    hash = xxh3_64_with_seed(
+        content_type.as_bytes(),
+        hash ^ created_revision.rotate_left(32),
+    );
     if let Some(expires_at_ms) = expires_at_ms {
         hash = splitmix64(hash ^ expires_at_ms.get());
     }
     xxh3_64_with_seed(value, hash)
 }
 
-/// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost always the case.
+/// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost
+/// always the case.
 pub(crate) fn content_type(new: &str, old: Option<&Arc<str>>) -> Arc<str> {
     match old {
         Some(old) if **old == *new => Arc::clone(old),

@@ -14,17 +14,28 @@ pub(super) struct Row<'a> {
 impl<'a> Row<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let length = self.label.len() as u64;
-        [&self.number.to_le_bytes(), &length.to_le_bytes(), self.label.as_bytes(), self.data].concat()
+        [
+            &self.number.to_le_bytes(),
+            &length.to_le_bytes(),
+            self.label.as_bytes(),
+            self.data,
+        ]
+        .concat()
     }
 
-    /// Decodes the value of `record`. Another layout yields an empty row: it occurs only in an old backup,
-    /// whose internal keys are dropped after loading.
+    /// Decodes the value of `record`. Another layout yields an empty row: it occurs only in an old
+    /// backup, whose internal keys are dropped after loading.
     pub(super) fn decode(record: &'a Record) -> Self {
         let decode = || {
             let (number, rest) = record.value().split_first_chunk()?;
             let (length, rest) = rest.split_first_chunk()?;
-            let (label, data) = rest.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;
-            Some(Self { number: u64::from_le_bytes(*number), label: str::from_utf8(label).ok()?, data })
+            let (label, data) =
+                rest.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;
+            Some(Self {
+                number: u64::from_le_bytes(*number),
+                label: str::from_utf8(label).ok()?,
+                data,
+            })
         };
         decode().unwrap_or_default()
     }

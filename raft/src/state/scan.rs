@@ -9,17 +9,24 @@ use crate::state::record::Record;
 
 impl State {
     /// Returns the keys that begin with `prefix`, in byte order.
-    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
+    pub fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
         self.keys
             .range::<_, str>((Bound::Included(prefix), Bound::Unbounded))
             .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Counts the keys that begin with `prefix`, stopping at `count_max`. It neither compares nor copies them.
+    /// Counts the keys that begin with `prefix`, stopping at `count_max`. It neither compares nor
+    /// copies them.
     pub fn count_prefix(&self, prefix: &str, count_max: usize) -> usize {
         let end = successor(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        self.keys.range::<_, str>((Bound::Included(prefix), end)).take(count_max).count()
+        self.keys
+            .range::<_, str>((Bound::Included(prefix), end))
+            .take(count_max)
+            .count()
     }
 
     /// Returns the keys that begin with `prefix` and sort after `after`, in byte order.
@@ -28,7 +35,11 @@ impl State {
         prefix: &'a str,
         after: &'a str,
     ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
-        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let start = if after < prefix {
+            Bound::Included(prefix)
+        } else {
+            Bound::Excluded(after)
+        };
         let range = self.keys.range::<_, str>((start, Bound::Unbounded));
         range.take_while(move |(key, _)| key.starts_with(prefix))
     }
@@ -41,7 +52,9 @@ impl State {
         let end = successor(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let range = self.keys.range::<_, str>((Bound::Unbounded, end));
-        range.rev().take_while(move |(key, _)| key.starts_with(prefix))
+        range
+            .rev()
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Returns the keys that begin with `prefix` and sort before `before`, in reverse byte order.
@@ -55,12 +68,17 @@ impl State {
             Some(end) if *before > *end => end,
             _ => before.to_owned(),
         };
-        let range = self.keys.range::<_, str>((Bound::Unbounded, Bound::Excluded(end.as_str())));
-        range.rev().take_while(move |(key, _)| key.starts_with(prefix))
+        let range = self
+            .keys
+            .range::<_, str>((Bound::Unbounded, Bound::Excluded(end.as_str())));
+        range
+            .rev()
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 }
 
-/// Returns the smallest string greater than every string that begins with `prefix`, or `None` if there is none.
+/// Returns the smallest string greater than every string that begins with `prefix`, or `None` if
+/// there is none.
 fn successor(prefix: &str) -> Option<String> {
     let mut text = prefix.to_owned();
     while let Some(last) = text.pop() {
@@ -82,8 +100,17 @@ mod tests {
     use super::*;
     use crate::state::tests::{put, state_after};
 
-    const KEYS: [&str; 9] =
-        ["a", "a/", "a/1", "a/2", "a0", "b", "\u{d7ff}x", "\u{e000}", "\u{10ffff}\u{10ffff}z"];
+    const KEYS: [&str; 9] = [
+        "a",
+        "a/",
+        "a/1",
+        "a/2",
+        "a0",
+        "b",
+        "\u{d7ff}x",
+        "\u{e000}",
+        "\u{10ffff}\u{10ffff}z",
+    ];
 
     fn names<'a>(found: impl Iterator<Item = (&'a SmolStr, &'a Record)>) -> Vec<&'a str> {
         found.map(|(key, _)| key.as_str()).collect()
@@ -92,16 +119,47 @@ mod tests {
     #[test]
     fn prefix_scans_match_full_scan() {
         let state = state_after(KEYS.map(|key| put(key, b"")));
-        let prefixes =
-            ["", "a", "a/", "a/1", "a/3", "b", "c", "\u{d7ff}", "\u{10ffff}", "\u{10ffff}\u{10ffff}"];
-        let bounds =
-            ["", "0", "a", "a/", "a/1", "a/9", "b", "c", "\u{d7ff}y", "\u{10ffff}\u{10ffff}\u{10ffff}"];
+        let prefixes = [
+            "",
+            "a",
+            "a/",
+            "a/1",
+            "a/3",
+            "b",
+            "c",
+            "\u{d7ff}",
+            "\u{10ffff}",
+            "\u{10ffff}\u{10ffff}",
+        ];
+        let bounds = [
+            "",
+            "0",
+            "a",
+            "a/",
+            "a/1",
+            "a/9",
+            "b",
+            "c",
+            "\u{d7ff}y",
+            "\u{10ffff}\u{10ffff}\u{10ffff}",
+        ];
         for prefix in prefixes {
-            let all: Vec<&str> = KEYS.into_iter().filter(|key| key.starts_with(prefix)).collect();
+            let all: Vec<&str> = KEYS
+                .into_iter()
+                .filter(|key| key.starts_with(prefix))
+                .collect();
             let reversed: Vec<&str> = all.iter().rev().copied().collect();
             assert_eq!(names(state.with_prefix(prefix)), all, "{prefix:?}");
-            assert_eq!(names(state.with_prefix_reversed(prefix)), reversed, "{prefix:?}");
-            assert_eq!(state.count_prefix(prefix, 4), all.len().min(4), "{prefix:?}");
+            assert_eq!(
+                names(state.with_prefix_reversed(prefix)),
+                reversed,
+                "{prefix:?}"
+            );
+            assert_eq!(
+                state.count_prefix(prefix, 4),
+                all.len().min(4),
+                "{prefix:?}"
+            );
             for bound in bounds {
                 let after: Vec<&str> = all.iter().copied().filter(|key| *key > bound).collect();
                 assert_eq!(
@@ -109,7 +167,11 @@ mod tests {
                     after,
                     "{prefix:?} after {bound:?}"
                 );
-                let before: Vec<&str> = reversed.iter().copied().filter(|key| *key < bound).collect();
+                let before: Vec<&str> = reversed
+                    .iter()
+                    .copied()
+                    .filter(|key| *key < bound)
+                    .collect();
                 let found = names(state.with_prefix_before(prefix, bound));
                 assert_eq!(found, before, "{prefix:?} before {bound:?}");
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::command::op::{Condition, Predicate, Txn, TxnOp};
-use crate::command::reply::{TxnValue, Reply, TxnError, TxnReply, TxnResult};
+use crate::command::reply::{Reply, TxnError, TxnReply, TxnResult, TxnValue};
 use crate::mutation;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
@@ -16,7 +16,12 @@ const COUNTER_CONTENT_TYPE: &str = "text/plain";
 
 impl State {
     /// Atomically applies the selected branch of `txn`.
-    pub(super) fn apply_txn(&mut self, changes: &mut Changes, txn: Txn, result_bytes_max: u64) -> Reply {
+    pub(super) fn apply_txn(
+        &mut self,
+        changes: &mut Changes,
+        txn: Txn,
+        result_bytes_max: u64,
+    ) -> Reply {
         let succeeded = self.conditions_hold(&txn);
         let mut ops = if succeeded { txn.then } else { txn.or_else };
         if mutation::is("half-transaction") && ops.len() > 2 {
@@ -26,13 +31,19 @@ impl State {
             let mut results = Vec::with_capacity(ops.len());
             let mut read_bytes = 0;
             for (operation, op) in (0..).zip(ops) {
-                let rejected = |reason| Reply::TxnFailed { succeeded, operation, reason };
+                let rejected = |reason| Reply::TxnFailed {
+                    succeeded,
+                    operation,
+                    reason,
+                };
                 let result = state.apply_txn_op(changes, op).map_err(rejected)?;
                 if let TxnResult::Get(Some(got)) = &result {
                     read_bytes += got.value.len() as u64;
                 }
                 if read_bytes > result_bytes_max {
-                    return Err(rejected(TxnError::ResultTooLarge { bytes_max: result_bytes_max }));
+                    return Err(rejected(TxnError::ResultTooLarge {
+                        bytes_max: result_bytes_max,
+                    }));
                 }
                 results.push(result);
             }
@@ -45,7 +56,9 @@ impl State {
         txn.conditions.iter().all(|Condition { key, test }| {
             let record = self.keys.get(key.as_str());
             match test {
-                Predicate::Expect(expect) => self.precondition_holds(expect, record.map(|record| record.revision)),
+                Predicate::Expect(expect) => {
+                    self.precondition_holds(expect, record.map(|record| record.revision))
+                }
                 Predicate::Value(value) => record.is_some_and(|record| record.value() == *value),
             }
         })
@@ -53,49 +66,81 @@ impl State {
 
     fn apply_txn_op(&mut self, changes: &mut Changes, op: TxnOp) -> Result<TxnResult, TxnError> {
         Ok(match op {
-            TxnOp::Put { key, value, content_type, session: Some(session), .. } => {
-                let created = self.put_in_session(changes, key.into(), &value, &content_type, session);
-                TxnResult::Put { created: created.map_err(|rejection| TxnError::Session(session, rejection))? }
+            TxnOp::Put {
+                key,
+                value,
+                content_type,
+                session: Some(session),
+                ..
+            } => {
+                let created =
+                    self.put_in_session(changes, key.into(), &value, &content_type, session);
+                TxnResult::Put {
+                    created: created.map_err(|rejection| TxnError::Session(session, rejection))?,
+                }
             }
-            TxnOp::Put { key, value, content_type, ttl_ms, session: None } => {
-                TxnResult::Put { created: self.put(changes, key.into(), &value, &content_type, ttl_ms) }
+            TxnOp::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                session: None,
+            } => TxnResult::Put {
+                created: self.put(changes, key.into(), &value, &content_type, ttl_ms),
+            },
+            TxnOp::Delete { key } => TxnResult::Deleted {
+                existed: self.remove(changes, &key, Change::Deleted),
+            },
+            TxnOp::Get { key } => {
+                TxnResult::Get(self.keys.get(key.as_str()).map(|record| TxnValue {
+                    value: record.to_value(),
+                    content_type: record.content_type.to_string(),
+                    revision: record.revision,
+                    created_revision: record.created_revision,
+                    expires_in_ms: record.expires_in_ms(self.clock_ms),
+                }))
             }
-            TxnOp::Delete { key } => {
-                TxnResult::Deleted { existed: self.remove(changes, &key, Change::Deleted) }
-            }
-            TxnOp::Get { key } => TxnResult::Get(self.keys.get(key.as_str()).map(|record| TxnValue {
-                value: record.to_value(),
-                content_type: record.content_type.to_string(),
-                revision: record.revision,
-                created_revision: record.created_revision,
-                expires_in_ms: record.expires_in_ms(self.clock_ms),
-            })),
             TxnOp::Add { key, by } => TxnResult::Added(self.add(changes, &key, by)?),
         })
     }
 
-    pub(super) fn add(&mut self, changes: &mut Changes, key: &str, by: i64) -> Result<i64, TxnError> {
+    pub(super) fn add(
+        &mut self,
+        changes: &mut Changes,
+        key: &str,
+        by: i64,
+    ) -> Result<i64, TxnError> {
         let revision = changes.revision();
         let number = match self.keys.get(key) {
             Some(old) => parse_integer(old.value()).ok_or(TxnError::NotAnInteger)?,
             None => 0,
         };
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
-        self.replace(changes, key.into(), sum.to_string().as_bytes(), |old| Metadata {
-            content_type: old
-                .map_or_else(|| Arc::from(COUNTER_CONTENT_TYPE), |old| Arc::clone(&old.content_type)),
-            revision,
-            created_revision: old.map_or(revision, |old| old.created_revision),
-            expires_at_ms: old.and_then(|old| old.expires_at_ms),
-            hash: 0,
+        self.replace(changes, key.into(), sum.to_string().as_bytes(), |old| {
+            Metadata {
+                content_type: old.map_or_else(
+                    || Arc::from(COUNTER_CONTENT_TYPE),
+                    |old| Arc::clone(&old.content_type),
+                ),
+                revision,
+                created_revision: old.map_or(revision, |old| old.created_revision),
+                expires_at_ms: old.and_then(|old| old.expires_at_ms),
+                hash: 0,
+            }
         });
         Ok(sum)
     }
 
-    /// Estimates the maximum growth caused by `op`, ignoring the effects of earlier operations in the transaction.
+    /// Estimates the maximum growth caused by `op`, ignoring the effects of earlier operations in
+    /// the transaction.
     pub(super) fn growth_of_txn_op(&self, op: &TxnOp) -> i64 {
         match op {
-            TxnOp::Put { key, value, content_type, .. } => self.growth_of_put(key, value.len(), content_type),
+            TxnOp::Put {
+                key,
+                value,
+                content_type,
+                ..
+            } => self.growth_of_put(key, value.len(), content_type),
             TxnOp::Add { key, .. } => self.growth_of_add(key),
             TxnOp::Delete { .. } | TxnOp::Get { .. } => 0,
         }

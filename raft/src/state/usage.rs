@@ -5,7 +5,8 @@ use smol_str::SmolStr;
 
 use crate::command::context::principal_share;
 
-/// Usage of one resource. The empty name represents writes without a principal, which count only towards the total.
+/// Usage of one resource. The empty name represents writes without a principal, which count only
+/// towards the total.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Usage {
     total: u64,
@@ -18,10 +19,15 @@ impl Usage {
         self.total
     }
 
-    /// Returns the limit that prevents `principal` from using more, if any: `capacity`, or its share of it.
+    /// Returns the limit that prevents `principal` from using more, if any: `capacity`, or its
+    /// share of it.
     pub(crate) fn limit_reached(&self, principal: &str, capacity: u64) -> Option<u64> {
         let share = principal_share(capacity);
-        if self.by_principal.get(principal).is_some_and(|used| *used >= share) {
+        if self
+            .by_principal
+            .get(principal)
+            .is_some_and(|used| *used >= share)
+        {
             return Some(share);
         }
         (self.total >= capacity).then_some(capacity)

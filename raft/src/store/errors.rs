@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::command::reply::Rejection;
-use crate::disk::data_dir::DataDirError;
-use crate::membership::initial::BootstrapError;
-use crate::peer::hello::HandshakeRejection;
+use crate::membership::bootstrap::policy::BootstrapError;
 use crate::state::event::EventId;
-use crate::state::quarantine::Divergence;
+use crate::storage::disk::data_dir::DataDirError;
+use crate::storage::quarantine::Divergence;
+use crate::transport::handshake::message::HandshakeRejection;
 
 /// An error from opening a store. Each message is a single line that names the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,9 @@ pub enum OpenError {
     Bootstrap(#[from] BootstrapError),
     /// The data belongs to a different cluster than the nodes at the configured addresses.
     #[error(
-        "data_dir {path} belongs to cluster {cluster_id:032x}, but these peers belong to a different cluster: {others}. Check that data_dir is the right directory and that initial_cluster and join list the right addresses"
+        "data_dir {path} belongs to cluster {cluster_id:032x}, but these peers belong to a \
+         different cluster: {others}. Check that data_dir is the right directory and that \
+         initial_cluster and join list the right addresses"
     )]
     OtherCluster {
         /// The data directory.
@@ -32,7 +34,11 @@ pub enum OpenError {
     },
     /// This node bootstrapped a cluster although it was a member of an existing one.
     #[error(
-        "this node bootstrapped a cluster of its own, but {caller} belongs to another cluster that has a member at this address. If this node lost its disk, start it once with --rejoin --join HOST:PORT, the peer address of a running member; its current data is moved to aside-TIME in data_dir. If the other cluster was discarded, stop its nodes and delete {marker}"
+        "this node bootstrapped a cluster of its own, but {caller} belongs to another cluster \
+         that has a member at this address. If this node lost its disk, start it once with \
+         --rejoin --join HOST:PORT, the peer address of a running member; its current data is \
+         moved to aside-TIME in data_dir. If the other cluster was discarded, stop its nodes and \
+         delete {marker}"
     )]
     Superseded {
         /// The file that blocks startup.
@@ -40,7 +46,8 @@ pub enum OpenError {
         /// The name and IP address of the node that connected.
         caller: String,
     },
-    /// Another instance of this node is already running, from the original data directory or a copy of it.
+    /// Another instance of this node is already running, from the original data directory or a copy
+    /// of it.
     #[error("data_dir {path}: rejected by {by}: {rejection}")]
     DuplicateNode {
         /// The data directory.
@@ -55,7 +62,9 @@ pub enum OpenError {
     Storage(std::io::Error),
     /// Data on disk is corrupt. The message names the file and the offset.
     #[error(
-        "{0}. The data on disk failed verification, so the node does not start. To recover, start it once with --rejoin, which moves its data aside and fetches a new copy from the other nodes"
+        "{0}. The data on disk failed verification, so the node does not start. To recover, start \
+         it once with --rejoin, which moves its data aside and fetches a new copy from the other \
+         nodes"
     )]
     Damaged(std::io::Error),
     /// Raft rejected the configured timeouts.
@@ -78,7 +87,8 @@ pub enum WriteError {
         /// The time spent waiting for a leader.
         waited: Duration,
     },
-    /// This node was removed from the cluster and therefore has no leader. The write was not applied.
+    /// This node was removed from the cluster and therefore has no leader. The write was not
+    /// applied.
     #[error("this node is no longer a cluster member ({0}). Send the request to another node")]
     Removed(String),
     /// The leader has reached its limit of in-flight writes. The write was not applied.
@@ -89,7 +99,8 @@ pub enum WriteError {
     Rejected(Rejection),
     /// The leader's disk is nearly full. The write was not applied.
     #[error(
-        "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min ({disk_free_min} bytes). Free up disk space on the leader"
+        "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min \
+         ({disk_free_min} bytes). Free up disk space on the leader"
     )]
     DiskLow {
         /// Free space in bytes.
@@ -97,9 +108,12 @@ pub enum WriteError {
         /// Minimum required free space in bytes.
         disk_free_min: u64,
     },
-    /// The write has an idempotency key, but the idempotency table is full. The write was not applied.
+    /// The write has an idempotency key, but the idempotency table is full. The write was not
+    /// applied.
     #[error(
-        "the idempotency table ({cached_responses} responses) or this principal's share of it is full. Retry in {retry_after:.0?}, omit the key, or raise idempotency.bytes_max or .keys_max"
+        "the idempotency table ({cached_responses} responses) or this principal's share of it is \
+         full. Retry in {retry_after:.0?}, omit the key, or raise idempotency.bytes_max or \
+         .keys_max"
     )]
     IdempotencyTableFull {
         /// Number of cached responses.
@@ -113,7 +127,8 @@ pub enum WriteError {
         /// The last failure that this node observed.
         reason: String,
     },
-    /// The command exceeds a limit, or some member does not support its operation. The message starts with the field name. The write was not applied.
+    /// The command exceeds a limit, or some member does not support its operation. The message
+    /// starts with the field name. The write was not applied.
     #[error("{0}")]
     Invalid(String),
 }
@@ -145,7 +160,10 @@ pub enum ReadError {
 
 /// Closing the store timed out. No acknowledged write is lost, because all of them are in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the store did not close within {timeout:?}: still waiting for {waiting_for}. Check whether the disk is stalled")]
+#[error(
+    "the store did not close within {timeout:?}: still waiting for {waiting_for}. Check whether \
+     the disk is stalled"
+)]
 pub struct CloseError {
     pub(crate) waiting_for: &'static str,
     pub(crate) timeout: Duration,
@@ -155,7 +173,9 @@ pub struct CloseError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The requested position is older than this node's history.
-    #[error("{after} is older than this node's history; the oldest revision to resume after is {oldest}")]
+    #[error(
+        "{after} is older than this node's history; the oldest revision to resume after is {oldest}"
+    )]
     Compacted {
         /// The requested position.
         after: EventId,

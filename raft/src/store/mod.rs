@@ -1,34 +1,23 @@
 //! The store's interface to the rest of the node: open, write, read, status and close.
 //!
-//! A write reaches the leader at most once. It is proposed locally if this node is the leader, and forwarded over the peer connection otherwise. A write that was definitely not proposed is retried against the current leader until the caller's deadline. A write that may have been proposed is never retried unless it has an idempotency key.
+//! A write reaches the leader at most once. It is proposed locally if this node is the leader, and
+//! forwarded over the peer connection otherwise. A write that was definitely not proposed is
+//! retried against the current leader until the caller's deadline. A write that may have been
+//! proposed is never retried unless it has an idempotency key.
 
-pub(crate) mod at_rest;
+pub(crate) mod api;
+pub(crate) mod background;
 pub(crate) mod errors;
-mod expiry;
-mod gauges;
-pub(crate) mod handover;
-#[cfg(test)]
-pub(crate) mod inside;
-mod leader;
-mod leader_death;
-mod opening;
+mod leader_client;
+pub(crate) mod leadership_transfer;
+mod metrics;
 pub(crate) mod options;
-mod questions;
-mod reads;
-mod renewing;
-mod same_cluster;
-mod sessions;
-pub(crate) mod shortened;
-mod staleness;
-mod stall;
+mod read_barrier;
+pub(crate) mod rpc_server;
+pub(crate) mod sessions;
+pub(crate) mod startup;
 pub(crate) mod status;
-pub(crate) mod superseded;
-mod tasks;
-mod timekeeping;
-mod verify;
-pub(crate) mod verifying;
-mod watching;
-mod write_once;
+pub(crate) mod verification;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,36 +28,36 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::checkpoint::Checkpoints;
 use crate::codec::CodecError;
 use crate::command::Command;
 use crate::command::context::WriteContext;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::Op;
 use crate::command::reply::{Rejection, Reply};
-use crate::consensus::member::Member;
-use crate::consensus::outcome::{ProposeError, CommittedWrite};
-use crate::disk::data_dir::{DataDir, Identity};
-use crate::log::LogStore;
-use crate::membership::change::{ChangeRequest, ChangeOutcome, cluster_feature_level};
-use crate::membership::initial::assign_ids;
-use crate::membership::leading::MembershipManager;
-use crate::membership::refusal::ChangeError;
-use crate::peer::questions::AdminDispatcher;
-use crate::snapshot::backup::Backup;
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::membership::bootstrap::policy::assign_ids;
+use crate::membership::reconfiguration::MembershipManager;
 use crate::state::contents::View;
-use crate::state::machine::{StateHandle, Raft};
-use crate::state::watch::Watches;
+use crate::storage::backup::Backup;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::disk::data_dir::{DataDir, Identity};
+use crate::storage::log::LogStore;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
-use crate::store::gauges::RaftGauges;
-use crate::store::handover::LeadershipTransfer;
-use crate::store::leader::{Leadership, LeaderRouter};
+use crate::store::leader_client::{LeaderRouter, Leadership};
+use crate::store::leadership_transfer::LeadershipTransfer;
+use crate::store::metrics::RaftGauges;
 use crate::store::options::StoreOptions;
-use crate::store::reads::{PROOF_REFRESH_AGE, ReadCoordinator};
+use crate::store::read_barrier::{PROOF_REFRESH_AGE, ReadCoordinator};
 use crate::store::sessions::RenewalBatcher;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus};
-use crate::store::verifying::Verifier;
+use crate::store::verification::Verifier;
 use crate::threads::blocking::blocking;
+use crate::transport::rpc::admin::AdminDispatcher;
+use crate::types::member::Member;
+use crate::types::member_change::{ChangeOutcome, ChangeRequest, cluster_feature_level};
+use crate::types::member_change_error::ChangeError;
+use crate::types::write_outcome::{CommittedWrite, ProposeError};
+use crate::watch::Watches;
 
 /// Maximum time that a closing store waits for forwarded writes to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,13 +103,15 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Performs the checks that [`Store::open`] starts with, without changing anything. A data directory that is in use passes.
+    /// Performs the checks that [`Store::open`] starts with, without changing anything. A data
+    /// directory that is in use passes.
     ///
     /// # Errors
     /// See [`Store::open`].
     pub fn check(options: &StoreOptions) -> Result<(), OpenError> {
         options::raft_config(options)?;
-        if DataDir::inspect(&options.data_dir, &options.name)?.is_none() && options.join.is_empty() {
+        if DataDir::inspect(&options.data_dir, &options.name)?.is_none() && options.join.is_empty()
+        {
             assign_ids(&options.name, &options.initial_cluster)?;
         }
         Ok(())
@@ -131,9 +122,12 @@ impl Store {
         &self.identity
     }
 
-    /// Returns this node's latest view without waiting, together with an upper bound on its staleness. The view may lag the cluster. The bound is `None` while this node cannot prove one.
+    /// Returns this node's latest view without waiting, together with an upper bound on its
+    /// staleness. The view may lag the cluster. The bound is `None` while this node cannot prove
+    /// one.
     ///
-    /// If the last proof of freshness is old, a new one is requested in the background for future calls.
+    /// If the last proof of freshness is old, a new one is requested in the background for future
+    /// calls.
     ///
     /// # Errors
     /// [`ReadError::Quarantined`].
@@ -146,17 +140,22 @@ impl Store {
         Ok((self.state.view(), age_max))
     }
 
-    /// Returns this node's latest view even if the node is quarantined. Use it to authorize requests, not to serve data.
+    /// Returns this node's latest view even if the node is quarantined. Use it to authorize
+    /// requests, not to serve data.
     pub fn unchecked_view(&self) -> View {
         self.state.view()
     }
 
     /// Rejects reads if the node is quarantined.
     fn check_not_quarantined(&self) -> Result<(), ReadError> {
-        self.state.quarantine().get().map_or(Ok(()), |divergence| Err(ReadError::Quarantined(divergence)))
+        self.state
+            .quarantine()
+            .get()
+            .map_or(Ok(()), |divergence| Err(ReadError::Quarantined(divergence)))
     }
 
-    /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably that fresh, and falls back to [`Store::linearizable_view`] otherwise.
+    /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably
+    /// that fresh, and falls back to [`Store::linearizable_view`] otherwise.
     ///
     /// # Errors
     /// See [`Store::linearizable_view`].
@@ -171,7 +170,8 @@ impl Store {
     /// Returns a view that includes every write acknowledged by any node before this call began.
     ///
     /// # Errors
-    /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`]; [`ReadError::Quarantined`].
+    /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`];
+    /// [`ReadError::Quarantined`].
     pub async fn linearizable_view(&self) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
         let tracer = self.options.tracer.as_ref();
@@ -180,24 +180,32 @@ impl Store {
         let deadline = started + self.options.request_timeout;
         let no_leader = || match self.coordinator.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
-            None => ReadError::NoLeader { waited: started.elapsed() },
+            None => ReadError::NoLeader {
+                waited: started.elapsed(),
+            },
         };
         loop {
-            match tokio::time::timeout_at(deadline, self.reads.view()).await.map_err(|_| no_leader())? {
+            match tokio::time::timeout_at(deadline, self.reads.view())
+                .await
+                .map_err(|_| no_leader())?
+            {
                 Some(view) => return Ok(view),
                 None if self.coordinator.removal_reason().is_some() => return Err(no_leader()),
                 None => {
-                    let paused = tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
+                    let paused =
+                        tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
                     paused.map_err(|_| no_leader())?;
                 }
             }
         }
     }
 
-    /// Returns a view at or after log index `revision` that is no older than `view`, waiting if necessary.
+    /// Returns a view at or after log index `revision` that is no older than `view`, waiting if
+    /// necessary.
     ///
     /// # Errors
-    /// Returns [`ReadError::RevisionNotReached`] if this node has not applied `revision` within the request timeout.
+    /// Returns [`ReadError::RevisionNotReached`] if this node has not applied `revision` within the
+    /// request timeout.
     pub async fn view_at_least(&self, view: View, revision: u64) -> Result<View, ReadError> {
         if view.revision() >= revision {
             return Ok(view);
@@ -207,13 +215,17 @@ impl Store {
         let reached = self.state.view_at(revision);
         tokio::time::timeout(self.options.request_timeout, reached)
             .await
-            .map_err(|_| ReadError::RevisionNotReached { requested: revision, applied: self.revision() })
+            .map_err(|_| ReadError::RevisionNotReached {
+                requested: revision,
+                applied: self.revision(),
+            })
     }
 
     /// Performs a write through the current leader.
     ///
     /// # Errors
-    /// Every [`WriteError`] except [`WriteError::OutcomeUnknown`] means that the write was not applied.
+    /// Every [`WriteError`] except [`WriteError::OutcomeUnknown`] means that the write was not
+    /// applied.
     pub async fn write(&self, op: &Op) -> Result<CommittedWrite, WriteError> {
         self.write_with(&WriteContext::default(), op).await
     }
@@ -222,9 +234,17 @@ impl Store {
     ///
     /// # Errors
     /// The errors of [`Store::write`].
-    pub async fn write_with(&self, context: &WriteContext, op: &Op) -> Result<CommittedWrite, WriteError> {
-        self.submit(|| Command::encode_with(context, op), Delivery::AtMostOnce, self.options.request_timeout)
-            .await
+    pub async fn write_with(
+        &self,
+        context: &WriteContext,
+        op: &Op,
+    ) -> Result<CommittedWrite, WriteError> {
+        self.submit(
+            || Command::encode_with(context, op),
+            Delivery::AtMostOnce,
+            self.options.request_timeout,
+        )
+        .await
     }
 
     /// Returns the number of commands applied since startup that were not [`WriteContext::bulk`].
@@ -232,7 +252,8 @@ impl Store {
         self.state.ordinary_writes()
     }
 
-    /// Sends a command to the leader, with retries. The command is encoded again for each attempt, because the leader stamps it in place and a shared buffer would have to be copied.
+    /// Sends a command to the leader, with retries. The command is encoded again for each attempt,
+    /// because the leader stamps it in place and a shared buffer would have to be copied.
     async fn submit(
         &self,
         encode: impl Fn() -> Result<Command, CodecError>,
@@ -241,46 +262,66 @@ impl Store {
     ) -> Result<CommittedWrite, WriteError> {
         let started = Instant::now();
         let deadline = started + timeout;
-        // Set once an attempt may have been applied. A later rejection does not make the outcome known again.
+        // Set once an attempt may have been applied. A later rejection does not make the outcome
+        // known again.
         let mut unknown = None;
         loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
             let error = match self.router.try_write(command, deadline).await {
-                Ok(CommittedWrite { reply: Reply::Rejected(rejection), .. }) => {
-                    Some(WriteError::Rejected(rejection))
-                }
+                Ok(CommittedWrite {
+                    reply: Reply::Rejected(rejection),
+                    ..
+                }) => Some(WriteError::Rejected(rejection)),
                 Ok(written) => return Ok(written),
                 Err(ProposeError::NotLeader(_)) => None,
                 Err(ProposeError::OutcomeUnknown(reason)) if delivery == Delivery::Idempotent => {
                     unknown = Some(reason);
                     None
                 }
-                Err(ProposeError::OutcomeUnknown(reason)) => Some(WriteError::OutcomeUnknown { reason }),
+                Err(ProposeError::OutcomeUnknown(reason)) => {
+                    Some(WriteError::OutcomeUnknown { reason })
+                }
                 Err(ProposeError::Invalid { field, reason }) => {
                     Some(WriteError::Invalid(format!("{field}: {reason}")))
                 }
                 Err(ProposeError::Overloaded) => Some(WriteError::Overloaded),
-                Err(ProposeError::StorageFull { data_bytes_max }) => {
-                    Some(WriteError::Rejected(Rejection::QuotaExceeded(data_bytes_max)))
-                }
-                Err(ProposeError::DiskLow { free_bytes, free_min }) => {
-                    Some(WriteError::DiskLow { free_bytes, disk_free_min: free_min })
-                }
-                Err(ProposeError::IdempotencyFull { entries: answers, expires_in_ms: ends_in_ms }) => {
+                Err(ProposeError::StorageFull { data_bytes_max }) => Some(WriteError::Rejected(
+                    Rejection::QuotaExceeded(data_bytes_max),
+                )),
+                Err(ProposeError::DiskLow {
+                    free_bytes,
+                    free_min,
+                }) => Some(WriteError::DiskLow {
+                    free_bytes,
+                    disk_free_min: free_min,
+                }),
+                Err(ProposeError::IdempotencyFull {
+                    entries: answers,
+                    expires_in_ms: ends_in_ms,
+                }) => {
                     let ends_in = Duration::from_millis(ends_in_ms);
-                    Some(WriteError::IdempotencyTableFull { cached_responses: answers, retry_after: ends_in })
+                    Some(WriteError::IdempotencyTableFull {
+                        cached_responses: answers,
+                        retry_after: ends_in,
+                    })
                 }
             };
-            let out_of_time =
-                error.is_none() && tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await.is_err();
+            let out_of_time = error.is_none()
+                && tokio::time::timeout_at(deadline, self.router.wait_before_retry())
+                    .await
+                    .is_err();
             match (error, unknown.take()) {
-                (None, reason) if !out_of_time && self.coordinator.removal_reason().is_none() => unknown = reason,
+                (None, reason) if !out_of_time && self.coordinator.removal_reason().is_none() => {
+                    unknown = reason
+                }
                 (_, Some(reason)) => return Err(WriteError::OutcomeUnknown { reason }),
                 (Some(error), None) => return Err(error),
                 (None, None) => {
                     return Err(match self.coordinator.removal_reason() {
                         Some(reason) => WriteError::Removed(reason),
-                        None => WriteError::NoLeader { waited: started.elapsed() },
+                        None => WriteError::NoLeader {
+                            waited: started.elapsed(),
+                        },
                     });
                 }
             }
@@ -290,16 +331,26 @@ impl Store {
     /// Prepares a backup of `view`, without writing it yet.
     pub fn backup(&self, view: View) -> Backup {
         let clock_ms = self.clock_ms(&view);
-        Backup::new(view, self.identity.cluster_id, &self.identity.name, clock_ms)
+        Backup::new(
+            view,
+            self.identity.cluster_id,
+            &self.identity.name,
+            clock_ms,
+        )
     }
 
-    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since the Unix epoch. It is never earlier than the clock of `view`.
+    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since
+    /// the Unix epoch. It is never earlier than the clock of `view`.
     pub fn clock_ms(&self, view: &View) -> u64 {
         self.clock_ms_at_least(view.clock_ms)
     }
 
     fn clock_ms_at_least(&self, stamp_ms: u64) -> u64 {
-        self.router.local.clock.now_ms().map_or(stamp_ms, |now_ms| now_ms.max(stamp_ms))
+        self.router
+            .local
+            .clock
+            .now_ms()
+            .map_or(stamp_ms, |now_ms| now_ms.max(stamp_ms))
     }
 
     /// Returns the log index of the last entry that this node applied.
@@ -307,16 +358,26 @@ impl Store {
         self.state.applied_index()
     }
 
-    /// Performs or plans a membership change through the leader. Takes up to the request timeout, or twice that if leadership has to move first.
+    /// Performs or plans a membership change through the leader. Takes up to the request timeout,
+    /// or twice that if leadership has to move first.
     ///
     /// # Errors
     /// Every [`ChangeError`] except [`ChangeError::OutcomeUnknown`] means that nothing was changed.
-    pub async fn change_membership(&self, request: &ChangeRequest) -> Result<ChangeOutcome, ChangeError> {
+    pub async fn change_membership(
+        &self,
+        request: &ChangeRequest,
+    ) -> Result<ChangeOutcome, ChangeError> {
         let deadline = Instant::now() + 2 * self.options.request_timeout;
         loop {
-            match self.router.try_change_membership(&self.coordinator, request, deadline).await {
+            match self
+                .router
+                .try_change_membership(&self.coordinator, request, deadline)
+                .await
+            {
                 Err(ChangeError::NotLeader(_))
-                    if tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await.is_ok() => {}
+                    if tokio::time::timeout_at(deadline, self.router.wait_before_retry())
+                        .await
+                        .is_ok() => {}
                 result => return result,
             }
         }
@@ -330,10 +391,15 @@ impl Store {
             leadership = Leadership::default();
         }
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let committed = metrics.cluster_committed.max(metrics.local_committed).map_or(0, |id| id.index);
+        let committed = metrics
+            .cluster_committed
+            .max(metrics.local_committed)
+            .map_or(0, |id| id.index);
         NodeStatus {
             term: metrics.current_term,
-            leader: leadership.leader.map(|(id, member)| (id, member.name.clone())),
+            leader: leadership
+                .leader
+                .map(|(id, member)| (id, member.name.clone())),
             is_leader: leadership.is_leader,
             is_running: metrics.running_state.is_ok(),
             is_caught_up: *self.caught_up.borrow(),
@@ -346,7 +412,10 @@ impl Store {
         }
     }
 
-    /// Returns the cluster status as seen by this node. All members are queried concurrently, and a member that does not respond within half a second is reported with the error. Everything else is captured before the queries, so that the member list and the change-in-progress flag refer to the same moment.
+    /// Returns the cluster status as seen by this node. All members are queried concurrently, and a
+    /// member that does not respond within half a second is reported with the error. Everything
+    /// else is captured before the queries, so that the member list and the change-in-progress flag
+    /// refer to the same moment.
     pub async fn cluster(&self) -> ClusterStatus {
         let node = self.status();
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -369,7 +438,14 @@ impl Store {
                 false => self.router.peers.registry.level_max(*id),
             };
             let voter = voters.contains(id);
-            MemberStatus { id: *id, member: member.clone(), voter, level_max, report, last_contact }
+            MemberStatus {
+                id: *id,
+                member: member.clone(),
+                voter,
+                level_max,
+                report,
+                last_contact,
+            }
         });
         ClusterStatus {
             node,
@@ -384,7 +460,8 @@ impl Store {
         self.cluster().await.members
     }
 
-    /// Waits until the local Raft instance fails, for example because of a disk failure, and returns the reason. The node must then stop. Never resolves after [`Store::close`].
+    /// Waits until the local Raft instance fails, for example because of a disk failure, and
+    /// returns the reason. The node must then stop. Never resolves after [`Store::close`].
     pub async fn failed(&self) -> String {
         match self.failure.clone().wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
@@ -401,7 +478,9 @@ impl Store {
     /// Updates the gauges. Call this before reading them.
     pub fn refresh_metrics(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (applied_index, state_hash) = self.state.with_state(|state| (state.revision(), state.hash));
+        let (applied_index, state_hash) = self
+            .state
+            .with_state(|state| (state.revision(), state.hash));
         self.gauges.observe(&metrics, applied_index, state_hash);
         self.gauges.history.observe(self.watches.history_stats());
         self.gauges.log.observe(self.log.disk_bytes());
@@ -411,23 +490,41 @@ impl Store {
 
     /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Arc<Member>> {
-        self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))
+        self.router
+            .leadership
+            .borrow()
+            .leader
+            .as_ref()
+            .map(|(_, member)| Arc::clone(member))
     }
 
-    /// Shuts the store down within `timeout`. Writes a final checkpoint, so that the next startup is fast, and closes everything. Call this after [`Store::transfer_leadership`] and after the last request has completed.
+    /// Shuts the store down within `timeout`. Writes a final checkpoint, so that the next startup
+    /// is fast, and closes everything. Call this after [`Store::transfer_leadership`] and after the
+    /// last request has completed.
     ///
     /// # Errors
-    /// Returns [`CloseError`] if the disk is stalled or too slow. The process should then exit without dropping the store, because dropping it also waits for the disk.
+    /// Returns [`CloseError`] if the disk is stalled or too slow. The process should then exit
+    /// without dropping the store, because dropping it also waits for the disk.
     pub async fn close(&self, timeout: Duration) -> Result<(), CloseError> {
         let deadline = Instant::now() + timeout;
-        let timed_out = |waiting_for| move |_| CloseError { waiting_for, timeout };
-        // Drain the writes that peers forwarded before they learned of the new leader. Otherwise, their clients would never learn the outcome.
+        let timed_out = |waiting_for| {
+            move |_| CloseError {
+                waiting_for,
+                timeout,
+            }
+        };
+        // Drain the writes that peers forwarded before they learned of the new leader. Otherwise,
+        // their clients would never learn the outcome.
         self.stopping.send_replace(true);
         let drained = self.stopping.closed();
-        if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained)
+            .await
+            .is_err()
+        {
             tracing::warn!("forwarded writes are still in flight at shutdown; aborting them");
         }
-        // Stop serving peers, so that they notice immediately. openraft also reports an error for any request after its shutdown.
+        // Stop serving peers, so that they notice immediately. openraft also reports an error for
+        // any request after its shutdown.
         self.tasks.iter().for_each(JoinHandle::abort);
         // Stop throttling checkpoints, including the one in progress, which Raft waits for.
         self.checkpoints.unthrottle_permanently();
@@ -453,9 +550,15 @@ impl Store {
         Ok(())
     }
 
-    /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for completion, with a timeout.
+    /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
+    /// completion, with a timeout.
     pub async fn transfer_leadership(&self) {
-        let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
-        LeadershipTransfer::new(self.raft.clone(), peers, leadership).transfer_and_wait(&self.router).await;
+        let (peers, leadership) = (
+            Arc::clone(&self.router.peers),
+            self.router.leadership.clone(),
+        );
+        LeadershipTransfer::new(self.raft.clone(), peers, leadership)
+            .transfer_and_wait(&self.router)
+            .await;
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use hearth_monitoring::traces::Tracer;
 
-use crate::consensus::member::Member;
-use crate::membership::initial::BootstrapPolicy;
-use crate::membership::leading::MemberOptions;
-use crate::peer::secure::PeerSecurity;
+use crate::membership::bootstrap::policy::BootstrapPolicy;
+use crate::membership::reconfiguration::MemberOptions;
+use crate::transport::socket::tls::PeerSecurity;
+use crate::types::member::Member;
 
 /// The store's configuration. Durations and sizes are validated by [`crate::store::Store::open`].
 #[derive(Debug, Clone)]
@@ -18,7 +18,9 @@ pub struct StoreOptions {
     pub name: String,
     /// Directory for all of this node's persistent data.
     pub data_dir: PathBuf,
-    /// The members, including this node, with which an empty node bootstraps a cluster. After bootstrap, the list only provides address hints. If it is empty, the node does not bootstrap a cluster.
+    /// The members, including this node, with which an empty node bootstraps a cluster. After
+    /// bootstrap, the list only provides address hints. If it is empty, the node does not bootstrap
+    /// a cluster.
     pub initial_cluster: Vec<Member>,
     /// Additional conditions for bootstrapping a cluster.
     pub bootstrap: BootstrapPolicy,
@@ -26,7 +28,8 @@ pub struct StoreOptions {
     pub peer_advertise: String,
     /// Peer authentication settings. Without them, anyone who can reach the peer port may join.
     pub peer_security: Option<Arc<PeerSecurity>>,
-    /// The `host:port` addresses of members through which an empty node joins an existing cluster instead of bootstrapping one.
+    /// The `host:port` addresses of members through which an empty node joins an existing cluster
+    /// instead of bootstrapping one.
     pub join: Vec<String>,
     /// The name or ID of the member that this node replaces when it joins.
     pub replace: Option<String>,
@@ -38,7 +41,8 @@ pub struct StoreOptions {
     pub heartbeat_interval: Duration,
     /// Lower bound of the random part of the election timeout.
     pub election_timeout_min: Duration,
-    /// Upper bound of the random part of the election timeout. Also the duration of leader stickiness.
+    /// Upper bound of the random part of the election timeout. Also the duration of leader
+    /// stickiness.
     pub election_timeout_max: Duration,
     /// Timeout for a read or write.
     pub request_timeout: Duration,
@@ -46,7 +50,8 @@ pub struct StoreOptions {
     pub data_bytes_max: u64,
     /// Minimum free disk space in bytes. Below it, the data may not grow.
     pub disk_free_min: u64,
-    /// Duration after which an fdatasync of the log counts as a stall, which makes a leader transfer leadership.
+    /// Duration after which an fdatasync of the log counts as a stall, which makes a leader
+    /// transfer leadership.
     pub stall_timeout: Duration,
     /// Maximum number of in-flight writes on the leader.
     pub proposals_max: usize,
@@ -56,15 +61,18 @@ pub struct StoreOptions {
     pub checkpoint_bytes: u64,
     /// Interval after which a checkpoint is written if any entry has been applied.
     pub checkpoint_interval: Duration,
-    /// Number of checkpointed entries retained in the log for followers that were briefly unavailable.
+    /// Number of checkpointed entries retained in the log for followers that were briefly
+    /// unavailable.
     pub log_keep_entries: u64,
     /// Maximum number of log bytes retained for a follower that is catching up.
     pub log_catch_up_bytes: u64,
     /// Retention period of the cached response to a write with an idempotency key.
     pub idempotency_window: Duration,
-    /// Maximum memory for cached responses in bytes. At the limit, writes with new idempotency keys are rejected.
+    /// Maximum memory for cached responses in bytes. At the limit, writes with new idempotency keys
+    /// are rejected.
     pub idempotency_bytes_max: u64,
-    /// Maximum number of cached responses, regardless of their size. At the limit, writes with new idempotency keys are rejected.
+    /// Maximum number of cached responses, regardless of their size. At the limit, writes with new
+    /// idempotency keys are rejected.
     pub idempotency_keys_max: u64,
     /// Interval at which the leader compares the state of all members. Zero disables the check.
     pub verify_interval: Duration,
@@ -80,8 +88,12 @@ pub struct StoreOptions {
 
 /// Builds and validates the openraft configuration.
 ///
-/// openraft uses the maximum election timeout as the leader stickiness period and adds a random timeout between the two bounds. With 300..600 ms, a leader is therefore replaced 0.9 to 1.2 s after it goes silent.
-pub(crate) fn raft_config(options: &StoreOptions) -> Result<openraft::Config, openraft::ConfigError> {
+/// openraft uses the maximum election timeout as the leader stickiness period and adds a random
+/// timeout between the two bounds. With 300..600 ms, a leader is therefore replaced 0.9 to 1.2 s
+/// after it goes silent.
+pub(crate) fn raft_config(
+    options: &StoreOptions,
+) -> Result<openraft::Config, openraft::ConfigError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: "hearth".to_owned(),
@@ -89,11 +101,15 @@ pub(crate) fn raft_config(options: &StoreOptions) -> Result<openraft::Config, op
         election_timeout_min: ms(options.election_timeout_min),
         election_timeout_max: ms(options.election_timeout_max),
         enable_pre_vote: Some(true),
-        // This is on by default, but unsafe with a log that replicates before the local fsync returns. A leader that is killed and restarts immediately would resume its term without the lost tail, and write different entries under log IDs that followers have already acknowledged.
+        // This is on by default, but unsafe with a log that replicates before the local fsync
+        // returns. A leader that is killed and restarts immediately would resume its term without
+        // the lost tail, and write different entries under log IDs that followers have already
+        // acknowledged.
         enable_leader_restore: Some(false),
         // The byte limit on a message is reached first. See `LogOptions::read_bytes_max`.
         max_payload_entries: 4096,
-        // Send a snapshot only if the required entries were purged, never just because a follower lags.
+        // Send a snapshot only if the required entries were purged, never just because a follower
+        // lags.
         replication_lag_threshold: u64::MAX / 2,
         // `trigger_checkpoints` schedules checkpoints instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,

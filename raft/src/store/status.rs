@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use crate::consensus::member::Member;
-use crate::peer::message::StatusV1;
-use crate::state::quarantine::Divergence;
+use crate::storage::quarantine::Divergence;
+use crate::transport::rpc::message::StatusV1;
+use crate::types::member::Member;
 
 /// The cluster status as seen by one node.
 #[derive(Debug, Clone)]
 pub struct ClusterStatus {
     /// The reporting node's own status.
     pub node: NodeStatus,
-    /// The feature level that every member supports. See [`Change::Upgrade`](crate::membership::change::Change::Upgrade).
+    /// The feature level that every member supports. See
+    /// [`Change::Upgrade`](crate::types::member_change::Change::Upgrade).
     pub level: u16,
-    /// Whether a change of voters is in progress. If so, `members` includes both the incoming and the outgoing voters. Any leader completes the change, even one that did not start it.
+    /// Whether a change of voters is in progress. If so, `members` includes both the incoming and
+    /// the outgoing voters. Any leader completes the change, even one that did not start it.
     pub is_changing: bool,
     /// The cluster's members.
     pub members: Vec<MemberStatus>,
@@ -28,7 +30,8 @@ pub struct MemberStatus {
     pub member: Member,
     /// Whether the member is a voter.
     pub voter: bool,
-    /// The highest feature level that the member's build supports, or `None` if it has not reported one yet.
+    /// The highest feature level that the member's build supports, or `None` if it has not reported
+    /// one yet.
     pub level_max: Option<u16>,
     /// The member's own report, or the error from requesting it.
     pub report: Result<MemberReport, String>,

@@ -9,7 +9,8 @@ use futures_util::future::Either;
 
 use crate::sys;
 
-/// Runs `work` on a dedicated low-priority thread. The returned future resolves when the work is done. Dropping it does not stop the work.
+/// Runs `work` on a dedicated low-priority thread. The returned future resolves when the work is
+/// done. Dropping it does not stop the work.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned, and propagates errors from `work`.
@@ -28,7 +29,8 @@ pub(crate) fn run<T: Send + 'static>(
     done
 }
 
-/// Like [`run`], but for work that consumes input while it runs. All input must have been supplied by the time the future is awaited.
+/// Like [`run`], but for work that consumes input while it runs. All input must have been supplied
+/// by the time the future is awaited.
 ///
 /// # Errors
 /// See [`run`].
@@ -51,45 +53,59 @@ fn spawn_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
     let (sender, result) = tokio::sync::oneshot::channel();
-    let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        lower_priority();
-        // If the receiver was dropped, the result is not needed.
-        drop(sender.send(work()));
-    });
+    let started = std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || {
+            lower_priority();
+            // If the receiver was dropped, the result is not needed.
+            drop(sender.send(work()));
+        });
     async move {
         started?;
         result.await.map_err(io::Error::other)?
     }
 }
 
-/// Runs `work` on a low-priority thread and waits for it. Threads spawned by `work` inherit the priority.
+/// Runs `work` on a low-priority thread and waits for it. Threads spawned by `work` inherit the
+/// priority.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned, and propagates errors from `work`.
 ///
 /// # Panics
 /// Panics if `work` panics.
-pub(crate) fn with_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn with_low_priority<T: Send>(
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("background".to_owned()).spawn_scoped(scope, || {
-            lower_priority();
-            work()
-        })?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let thread = std::thread::Builder::new()
+            .name("background".to_owned())
+            .spawn_scoped(scope, || {
+                lower_priority();
+                work()
+            })?;
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
-/// Drops `value` on a low-priority thread, because freeing a large state or deleting files is slow. Returns the thread, or `None` if none could be spawned and the value was dropped immediately.
+/// Drops `value` on a low-priority thread, because freeing a large state or deleting files is slow.
+/// Returns the thread, or `None` if none could be spawned and the value was dropped immediately.
 pub(crate) fn dispose<T: Send + 'static>(value: T) -> Option<JoinHandle<()>> {
     #[cfg(test)]
     if turmoil::in_simulation() {
         return None;
     }
-    let spawned = std::thread::Builder::new().name("dispose".to_owned()).spawn(move || {
-        lower_priority();
-        drop(value);
-    });
-    spawned.inspect_err(|error| tracing::debug!(%error, "failed to spawn a thread to free old state")).ok()
+    let spawned = std::thread::Builder::new()
+        .name("dispose".to_owned())
+        .spawn(move || {
+            lower_priority();
+            drop(value);
+        });
+    spawned
+        .inspect_err(|error| tracing::debug!(%error, "failed to spawn a thread to free old state"))
+        .ok()
 }
 
 fn lower_priority() {

@@ -3,7 +3,9 @@
 use tokio::task::JoinHandle;
 
 /// Runs `work` on the blocking thread pool, so that it does not stall async tasks.
-pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub(crate) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     #[cfg(test)]
     if turmoil::in_simulation() {
         return tokio::spawn(async { work() });

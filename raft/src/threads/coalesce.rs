@@ -9,7 +9,8 @@ const QUEUE_CAPACITY: usize = 64 * 1024;
 
 /// Serves many concurrent callers with a single request.
 ///
-/// At most one request is in flight. Callers that arrive in the meantime share the next request, never the current one, whose result could be stale for a read index.
+/// At most one request is in flight. Callers that arrive in the meantime share the next request,
+/// never the current one, whose result could be stale for a read index.
 pub(crate) struct Coalescer<T> {
     sender: mpsc::Sender<oneshot::Sender<T>>,
 }
@@ -35,7 +36,8 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
         Self { sender }
     }
 
-    /// Returns the result of a request that starts after this call began. Returns `None` only if the runtime is shutting down.
+    /// Returns the result of a request that starts after this call began. Returns `None` only if
+    /// the runtime is shutting down.
     pub(crate) async fn request(&self) -> Option<T> {
         let (waiter, response) = oneshot::channel();
         self.sender.send(waiter).await.ok()?;

@@ -3,5 +3,5 @@
 pub(crate) mod background;
 pub(crate) mod blocking;
 pub(crate) mod coalesce;
-pub(crate) mod pace;
+pub(crate) mod throttle;
 pub(crate) mod yielding;

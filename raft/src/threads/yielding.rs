@@ -1,8 +1,18 @@
 //! Adaptive yielding before sleep, used by the runtime's worker threads and the log writer thread.
 //!
-//! **Design.** An idle thread sleeps in the kernel until new work wakes it. Under load, this happens every few requests and costs more than the requests themselves. Before sleeping, a thread therefore yields once (`sched_yield(2)`) to whatever else is runnable on its CPU: clients, the disk thread or other nodes. By the time it runs again, a whole batch of work has often accumulated. If nothing else is runnable, yielding takes less than a microsecond. With 64 connections to three nodes on two CPUs, it saves a sixth of the servers' CPU time per get and 3 to 9% per put. Yielding in the log thread saves another 3% per put.
+//! **Design.** An idle thread sleeps in the kernel until new work wakes it. Under load, this
+//! happens every few requests and costs more than the requests themselves. Before sleeping, a
+//! thread therefore yields once (`sched_yield(2)`) to whatever else is runnable on its CPU:
+//! clients, the disk thread or other nodes. By the time it runs again, a whole batch of work has
+//! often accumulated. If nothing else is runnable, yielding takes less than a microsecond. With 64
+//! connections to three nodes on two CPUs, it saves a sixth of the servers' CPU time per get and 3
+//! to 9% per put. Yielding in the log thread saves another 3% per put.
 //!
-//! **When yielding hurts.** Next to a process that never sleeps, each yield costs a full scheduler time slice of about 3 ms, and each request wakes several threads. Such yields are recognizable by their duration, because Hearth's threads and its clients sleep before their slice ends: under full load, 1% of yields take longer than `TIME_SLICE`, compared with 25% next to busy loops. A thread that sees too many slow yields stops yielding for a while (`YieldPolicy`).
+//! **When yielding hurts.** Next to a process that never sleeps, each yield costs a full scheduler
+//! time slice of about 3 ms, and each request wakes several threads. Such yields are recognizable
+//! by their duration, because Hearth's threads and its clients sleep before their slice ends: under
+//! full load, 1% of yields take longer than `TIME_SLICE`, compared with 25% next to busy loops. A
+//! thread that sees too many slow yields stops yielding for a while (`YieldPolicy`).
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -18,7 +28,9 @@ const SCORE_AFTER_PAUSE: u32 = SCORE_MAX - SLOW_YIELD_PENALTY;
 /// Initial and maximum pause. Each pause is twice as long as the previous one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
-/// Yields the CPU before the calling thread sleeps, unless recent yields were too slow. Next to a busy process, this can take a full time slice of about 3 ms. Call it once where the thread would sleep, then check for work again.
+/// Yields the CPU before the calling thread sleeps, unless recent yields were too slow. Next to a
+/// busy process, this can take a full time slice of about 3 ms. Call it once where the thread would
+/// sleep, then check for work again.
 pub fn yield_to_others() {
     thread_local! {
         static YIELDING: Cell<YieldPolicy> = const { Cell::new(YieldPolicy::NEW) };
@@ -42,7 +54,11 @@ struct YieldPolicy {
 }
 
 impl YieldPolicy {
-    const NEW: Self = Self { score: 0, pause: PAUSES.0, paused_until: None };
+    const NEW: Self = Self {
+        score: 0,
+        pause: PAUSES.0,
+        paused_until: None,
+    };
 
     fn may_yield(&self, now: Instant) -> bool {
         self.paused_until.is_none_or(|at| at <= now)
@@ -74,7 +90,8 @@ mod tests {
     const SLOW_YIELD: Duration = Duration::from_millis(3);
     const FAST_YIELD: Duration = Duration::from_micros(300);
 
-    /// Simulates `span` and returns the number of yields and of slow yields. `duration_of` maps a yield's number to its duration, and 100 µs pass between yields.
+    /// Simulates `span` and returns the number of yields and of slow yields. `duration_of` maps a
+    /// yield's number to its duration, and 100 µs pass between yields.
     fn simulate(span: Duration, duration_of: impl Fn(u32) -> Duration) -> (u32, u32) {
         let (started, mut policy) = (Instant::now(), YieldPolicy::NEW);
         let (mut now, mut yields, mut slow) = (started, 0, 0);
@@ -95,9 +112,17 @@ mod tests {
     fn keeps_yielding_next_to_cooperative_processes() {
         let second = Duration::from_secs(1);
         assert_eq!(simulate(second, |_| FAST_YIELD).0, 2500);
-        let (yields, slow) =
-            simulate(second, |number| if number.is_multiple_of(50) { SLOW_YIELD } else { FAST_YIELD });
-        assert!(yields > 2000 && slow > 40, "with one slow yield in 50: {yields} yields, {slow} of them slow");
+        let (yields, slow) = simulate(second, |number| {
+            if number.is_multiple_of(50) {
+                SLOW_YIELD
+            } else {
+                FAST_YIELD
+            }
+        });
+        assert!(
+            yields > 2000 && slow > 40,
+            "with one slow yield in 50: {yields} yields, {slow} of them slow"
+        );
     }
 
     #[test]
@@ -105,9 +130,18 @@ mod tests {
         let (yields, _) = simulate(Duration::from_secs(60), |_| SLOW_YIELD);
         // Five yields, then one after each pause of 0.1, 0.2 … 6.4 s, then one every 10 s.
         assert!((10..=20).contains(&yields), "{yields}");
-        let quarter = |number: u32| if number.is_multiple_of(4) { SLOW_YIELD } else { FAST_YIELD };
+        let quarter = |number: u32| {
+            if number.is_multiple_of(4) {
+                SLOW_YIELD
+            } else {
+                FAST_YIELD
+            }
+        };
         let (_, slow) = simulate(Duration::from_secs(60), quarter);
-        assert!((10..=40).contains(&slow), "with one slow yield in 4: {slow} slow yields");
+        assert!(
+            (10..=40).contains(&slow),
+            "with one slow yield in 4: {slow} slow yields"
+        );
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hearth_raft::{
-    ChangeError, ChangeRequest, ChangeOutcome, Member, MemberChange, Op, Risk, Role, ChangeMode, Store, StoreOptions,
+    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, Member, MemberChange, Op, Risk, Role,
+    Store, StoreOptions,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -27,7 +28,10 @@ struct Disk {
 
 impl Disk {
     fn new(name: &'static str) -> Self {
-        Self { name, dir: TempDir::new().unwrap() }
+        Self {
+            name,
+            dir: TempDir::new().unwrap(),
+        }
     }
 
     fn path(&self) -> PathBuf {
@@ -48,7 +52,12 @@ impl Disk {
         let address = listener.local_addr().unwrap().to_string();
         let mut options = self.options(&address);
         configure(&mut options);
-        (Store::open(options, listener, &Registry::new()).await.unwrap(), address)
+        (
+            Store::open(options, listener, &Registry::new())
+                .await
+                .unwrap(),
+            address,
+        )
     }
 
     fn options(&self, address: &str) -> StoreOptions {
@@ -57,7 +66,8 @@ impl Disk {
             initial_cluster: Vec::new(),
             http_advertise: format!("{}:8080", self.name),
             peer_advertise: address.to_owned(),
-            // Generous timeouts for slow machines. When the leader is removed, each candidate successor has the minimum election timeout to take over.
+            // Generous timeouts for slow machines. When the leader is removed, each candidate
+            // successor has the minimum election timeout to take over.
             election_timeout_min: Duration::from_secs(1),
             election_timeout_max: Duration::from_secs(2),
             data_bytes_max: 1 << 30,
@@ -71,7 +81,9 @@ impl Disk {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let options = self.options(&listener.local_addr().unwrap().to_string());
         hearth_raft::rejoin(&options).await.unwrap();
-        Store::open(options, listener, &Registry::new()).await.unwrap()
+        Store::open(options, listener, &Registry::new())
+            .await
+            .unwrap()
     }
 
     /// Bootstraps a new single-member cluster.
@@ -85,7 +97,8 @@ impl Disk {
     }
 
     async fn join(&self, address: &str) -> (Store, String) {
-        self.open(|options| options.join = vec![address.to_owned()]).await
+        self.open(|options| options.join = vec![address.to_owned()])
+            .await
     }
 }
 
@@ -94,26 +107,47 @@ async fn change(
     change: MemberChange,
     accepted_risk: Option<Risk>,
 ) -> Result<ChangeOutcome, ChangeError> {
-    store.change_membership(&ChangeRequest { change, accepted: accepted_risk, step: ChangeMode::Apply }).await
+    store
+        .change_membership(&ChangeRequest {
+            change,
+            accepted: accepted_risk,
+            step: ChangeMode::Apply,
+        })
+        .await
 }
 
 fn remove(member: &str) -> MemberChange {
-    MemberChange::Remove { member: member.to_owned() }
+    MemberChange::Remove {
+        member: member.to_owned(),
+    }
 }
 
 async fn put(store: &Store, key: &str) {
-    let op = Op::Put { key: key.into(), value: b"value".as_slice().into(), content_type: String::new() };
+    let op = Op::Put {
+        key: key.into(),
+        value: b"value".as_slice().into(),
+        content_type: String::new(),
+    };
     store.write(&op).await.unwrap();
 }
 
 async fn has_key(store: &Store, key: &str) -> bool {
-    store.linearizable_view().await.unwrap().keys.contains_key(key)
+    store
+        .linearizable_view()
+        .await
+        .unwrap()
+        .keys
+        .contains_key(key)
 }
 
 /// Returns the names of the voters according to `store`.
 async fn voters(store: &Store) -> Vec<String> {
     let members = store.members().await;
-    members.into_iter().filter(|member| member.voter).map(|member| member.member.name).collect()
+    members
+        .into_iter()
+        .filter(|member| member.voter)
+        .map(|member| member.member.name)
+        .collect()
 }
 
 /// Waits until `store` reports exactly the expected voters.
@@ -124,7 +158,10 @@ async fn wait_for_voters(store: &Store, expected: &[&str]) {
         if voters == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "expected voters {expected:?}, found {voters:?}");
+        assert!(
+            Instant::now() < deadline,
+            "expected voters {expected:?}, found {voters:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -137,7 +174,11 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     assert_eq!(n1.cluster().await.level, 5);
     let (n2, second) = disks[1].join(&first).await;
     assert!(has_key(&n2, "before").await);
-    assert_eq!(voters(&n1).await, ["n1"], "two voters are less available than one");
+    assert_eq!(
+        voters(&n1).await,
+        ["n1"],
+        "two voters are less available than one"
+    );
     // A node can join through any member.
     let (n3, _) = disks[2].join(&second).await;
     wait_for_voters(&n3, &["n1", "n2", "n3"]).await;
@@ -145,14 +186,29 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
 
     // Remove the leader through a follower.
     let removed = change(&n2, remove("n1"), None).await.unwrap_err();
-    assert!(matches!(removed, ChangeError::Risky { risk: Risk::EvenVoters, .. }), "{removed}");
-    let removed = change(&n2, remove("n1"), Some(Risk::EvenVoters)).await.unwrap();
+    assert!(
+        matches!(
+            removed,
+            ChangeError::Risky {
+                risk: Risk::EvenVoters,
+                ..
+            }
+        ),
+        "{removed}"
+    );
+    let removed = change(&n2, remove("n1"), Some(Risk::EvenVoters))
+        .await
+        .unwrap();
     assert_ne!(removed.leader_after, "n1");
     wait_for_voters(&n2, &["n2", "n3"]).await;
     put(&n2, "without n1").await;
     let deadline = Instant::now() + TIMEOUT;
     while n1.status().removed.is_none() {
-        assert!(Instant::now() < deadline, "n1 does not know that it was removed: {:?}", n1.status());
+        assert!(
+            Instant::now() < deadline,
+            "n1 does not know that it was removed: {:?}",
+            n1.status()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(n1.status().leader.is_none() && !n1.status().is_leader);
@@ -161,7 +217,10 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     change(&n3, remove("n3"), None).await.unwrap();
     wait_for_voters(&n2, &["n2"]).await;
     assert!(has_key(&n2, "with three").await && has_key(&n2, "without n1").await);
-    assert!(n2.status().term <= term + 1, "removed members must not trigger elections");
+    assert!(
+        n2.status().term <= term + 1,
+        "removed members must not trigger elections"
+    );
     let last = change(&n2, remove("n2"), None).await.unwrap_err();
     assert!(matches!(last, ChangeError::Impossible(_)), "{last}");
     for store in [n1, n2, n3] {
@@ -185,7 +244,10 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
         stores[0].linearizable_view().await.unwrap();
         let leader = stores[0].status().leader.unwrap();
         let stopped = disks.iter().position(|disk| disk.name == leader.1).unwrap();
-        let (should_stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (should_stop, written) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
             let store = Arc::clone(&stores[(stopped + 1 + writer % 2) % 3]);
@@ -200,12 +262,16 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
         let wait_for_progress = async |writers: &mut JoinSet<()>| {
             let target = written.load(Ordering::Relaxed) + 10 * WRITERS;
             while written.load(Ordering::Relaxed) < target {
-                assert!(writers.try_join_next().is_none(), "round {round}: a writer has failed");
+                assert!(
+                    writers.try_join_next().is_none(),
+                    "round {round}: a writer has failed"
+                );
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
         wait_for_progress(&mut writers).await;
-        // Close without a leadership transfer, so that the others keep forwarding writes to this node until it stops.
+        // Close without a leadership transfer, so that the others keep forwarding writes to this
+        // node until it stops.
         stores[stopped].close(TIMEOUT).await.unwrap();
         wait_for_progress(&mut writers).await;
         should_stop.store(true, Ordering::Relaxed);
@@ -235,7 +301,8 @@ async fn node_with_lost_disk_replaces_itself_under_new_id() {
     let old_id = n3.identity().node_id;
     close(n3).await;
 
-    // With such long election timeouts, the leader has no time to wait for a response from the old member.
+    // With such long election timeouts, the leader has no time to wait for a response from the old
+    // member.
     let new = Disk::new("n3");
     let (n3, _) = new
         .open(|options| {
@@ -279,19 +346,28 @@ async fn removed_node_rejoins_as_new_member() {
     }
 }
 
-/// The leader starts replicating to a reserved member immediately, before it knows the node's address.
+/// The leader starts replicating to a reserved member immediately, before it knows the node's
+/// address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_joins_as_reserved_member_without_address() {
     let disks = ["n1", "n2"].map(Disk::new);
     let (n1, first) = disks[0].bootstrap().await;
     put(&n1, "before").await;
-    let reservation =
-        MemberChange::Add { name: "n2".to_owned(), peer: String::new(), role: Role::Learner, replaces: None };
+    let reservation = MemberChange::Add {
+        name: "n2".to_owned(),
+        peer: String::new(),
+        role: Role::Learner,
+        replaces: None,
+    };
     change(&n1, reservation, None).await.unwrap();
     let (n2, _) = disks[1].join(&first).await;
     assert!(has_key(&n2, "before").await);
     let member = n1.members().await.pop().unwrap().member;
-    assert_eq!((member.name.as_str(), member.role), ("n2", Role::Learner), "the member must keep the name and role of its reservation");
+    assert_eq!(
+        (member.name.as_str(), member.role),
+        ("n2", Role::Learner),
+        "the member must keep the name and role of its reservation"
+    );
     for store in [n1, n2] {
         close(store).await;
     }
@@ -309,14 +385,27 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
         peer: Some(peer.to_owned()),
         http: None,
     };
-    let rejection = change(&n1, address("n3", "127.0.0.1:1"), None).await.unwrap_err().to_string();
-    assert!(rejection.starts_with("n3 is reachable and advertises its own addresses"), "{rejection}");
+    let rejection = change(&n1, address("n3", "127.0.0.1:1"), None)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        rejection.starts_with("n3 is reachable and advertises its own addresses"),
+        "{rejection}"
+    );
     close(n3).await;
-    change(&n1, address("n3", "127.0.0.1:1"), None).await.unwrap();
+    change(&n1, address("n3", "127.0.0.1:1"), None)
+        .await
+        .unwrap();
     // The leader checks for address changes four times per second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let members = n1.members().await;
-    assert!(members.iter().any(|member| member.member.peer == "127.0.0.1:1"), "{members:?}");
+    assert!(
+        members
+            .iter()
+            .any(|member| member.member.peer == "127.0.0.1:1"),
+        "{members:?}"
+    );
     for store in [n1, n2] {
         close(store).await;
     }
@@ -343,10 +432,9 @@ async fn all_members_change_address_at_once() {
         .zip(&listeners)
         .map(|(disk, listener)| Member::new(disk.name, listener.local_addr().unwrap().to_string()))
         .collect();
-    let opening = disks
-        .iter()
-        .zip(listeners)
-        .map(|(disk, listener)| disk.open_at(listener, |options| options.initial_cluster = list.clone()));
+    let opening = disks.iter().zip(listeners).map(|(disk, listener)| {
+        disk.open_at(listener, |options| options.initial_cluster = list.clone())
+    });
     let opened = futures_util::future::join_all(opening).await;
     for (store, _) in &opened {
         assert!(has_key(store, "kept").await);
@@ -355,8 +443,12 @@ async fn all_members_change_address_at_once() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let members = opened[0].0.members().await;
-        let addresses = members.iter().map(|member| (member.member.peer.clone(), member.member.http.clone()));
-        let expected = list.iter().map(|member| (member.peer.clone(), format!("{}:8080", member.name)));
+        let addresses = members
+            .iter()
+            .map(|member| (member.member.peer.clone(), member.member.http.clone()));
+        let expected = list
+            .iter()
+            .map(|member| (member.peer.clone(), format!("{}:8080", member.name)));
         if addresses.collect::<Vec<_>>() == expected.collect::<Vec<_>>() {
             break;
         }

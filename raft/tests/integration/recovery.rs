@@ -1,4 +1,5 @@
-//! Data directories with missing or outdated files. The node must either refuse to start and name the problem, or start with its data intact.
+//! Data directories with missing or outdated files. The node must either refuse to start and name
+//! the problem, or start with its data intact.
 
 #![allow(
     clippy::cast_possible_truncation,
@@ -11,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, Inventory, Member, Op, OpenError, Store, StoreOptions, Survivor, TokenPolicy, rejoin,
-    restore,
+    BackupReader, Inventory, Member, Op, OpenError, Store, StoreOptions, Survivor, TokenPolicy,
+    rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -42,21 +43,31 @@ fn options(data_dir: &Path, peer: &str) -> StoreOptions {
 async fn write(store: &Store, keys: std::ops::Range<usize>) {
     for number in keys {
         let key = format!("k{number}");
-        let op = Op::Put { key: key.into(), value: vec![b'x'; 500].into(), content_type: String::new() };
+        let op = Op::Put {
+            key: key.into(),
+            value: vec![b'x'; 500].into(),
+            content_type: String::new(),
+        };
         store.write(&op).await.unwrap();
     }
 }
 
 fn purged_index(registry: &Registry) -> u64 {
     let families = registry.gather();
-    let family = families.iter().find(|family| family.name() == "hearth_raft_purged_index").unwrap();
+    let family = families
+        .iter()
+        .find(|family| family.name() == "hearth_raft_purged_index")
+        .unwrap();
     family.get_metric()[0].get_gauge().get_value() as u64
 }
 
 /// Lists `dir` recursively, with each directory before its contents.
 fn walk(dir: &Path) -> Vec<PathBuf> {
     let mut paths = Vec::new();
-    let mut entries: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut entries: Vec<PathBuf> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     entries.sort();
     for path in entries {
         paths.push(path.clone());
@@ -69,7 +80,10 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 
 fn copy_dir(from: &Path) -> TempDir {
     let copy = TempDir::new().unwrap();
-    for path in walk(from).into_iter().filter(|path| !path.ends_with("ballast")) {
+    for path in walk(from)
+        .into_iter()
+        .filter(|path| !path.ends_with("ballast"))
+    {
         let target = copy.path().join(path.strip_prefix(from).unwrap());
         if path.is_dir() {
             fs::create_dir(target).unwrap();
@@ -81,7 +95,12 @@ fn copy_dir(from: &Path) -> TempDir {
 }
 
 fn remove(path: &Path) {
-    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
+    if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    }
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +137,11 @@ async fn missing_file_is_reported_or_harmless() {
             Err(error) => {
                 let error = error.to_string();
                 println!("without {}: {error}", name.display());
-                assert!(error.contains(&copy.path().display().to_string()), "{}: {error}", name.display());
+                assert!(
+                    error.contains(&copy.path().display().to_string()),
+                    "{}: {error}",
+                    name.display()
+                );
                 assert!(error.contains("start it once with --rejoin"), "{error}");
                 refused.push(name.display().to_string());
             }
@@ -131,16 +154,32 @@ async fn missing_file_is_reported_or_harmless() {
                     "{}",
                     name.display()
                 );
-                assert!(view.keys.iter().eq(expected.keys.iter()), "{}", name.display());
+                assert!(
+                    view.keys.iter().eq(expected.keys.iter()),
+                    "{}",
+                    name.display()
+                );
                 close(store).await;
             }
         }
     }
-    for needed in ["identity.json", "log", "log-newest", "state", "state/manifest"] {
-        assert!(refused.iter().any(|name| name == needed), "started without {needed}");
+    for needed in [
+        "identity.json",
+        "log",
+        "log-newest",
+        "state",
+        "state/manifest",
+    ] {
+        assert!(
+            refused.iter().any(|name| name == needed),
+            "started without {needed}"
+        );
     }
     for suffix in [".wal", "state/journal-00000001"] {
-        assert!(refused.iter().any(|name| name.ends_with(suffix)), "started without {suffix}");
+        assert!(
+            refused.iter().any(|name| name.ends_with(suffix)),
+            "started without {suffix}"
+        );
     }
 
     // Remove several files at once.
@@ -153,9 +192,14 @@ async fn missing_file_is_reported_or_harmless() {
     ];
     for missing in combinations {
         let copy = copy_dir(dir.path());
-        missing.iter().for_each(|name| remove(&copy.path().join(name)));
-        let error =
-            open(copy.path()).await.err().unwrap_or_else(|| panic!("started without {missing:?}")).to_string();
+        missing
+            .iter()
+            .for_each(|name| remove(&copy.path().join(name)));
+        let error = open(copy.path())
+            .await
+            .err()
+            .unwrap_or_else(|| panic!("started without {missing:?}"))
+            .to_string();
         println!("without {missing:?}: {error}");
         assert!(error.contains("start it once with --rejoin"), "{error}");
     }
@@ -166,15 +210,23 @@ async fn missing_file_is_reported_or_harmless() {
     fs::rename(early.path().join("state"), copy.path().join("state")).unwrap();
     let error = open(copy.path()).await.err().unwrap().to_string();
     println!("an older state: {error}");
-    assert!(error.contains("is older than the log") && error.contains("--rejoin"), "{error}");
+    assert!(
+        error.contains("is older than the log") && error.contains("--rejoin"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn rejects_outdated_data_directory_without_modifying_it() {
-    // Commit 5c7bca9 wrote all three formats, depending on how the node joined. The last two cases are interrupted restores.
-    for (format, node_dir, extra_dir) in
-        [(1, "", "log"), (2, "", "log"), (3, "", "log"), (3, "", "new.part"), (3, "new-T", "new-T")]
-    {
+    // Commit 5c7bca9 wrote all three formats, depending on how the node joined. The last two cases
+    // are interrupted restores.
+    for (format, node_dir, extra_dir) in [
+        (1, "", "log"),
+        (2, "", "log"),
+        (3, "", "log"),
+        (3, "", "new.part"),
+        (3, "new-T", "new-T"),
+    ] {
         let dir = TempDir::new().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join(extra_dir)).unwrap();
@@ -190,7 +242,11 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
             rejoin(&options(dir, "h:1")).await.unwrap_err().to_string(),
             Survivor::examine(dir).await.err().unwrap().to_string(),
         ] {
-            for part in [&format!("has format {format}"), "hearth backup save", "hearth backup restore"] {
+            for part in [
+                &format!("has format {format}"),
+                "hearth backup save",
+                "hearth backup restore",
+            ] {
                 assert!(error.contains(part), "{error}");
             }
         }
@@ -199,18 +255,33 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
     }
 }
 
-/// The fixture was saved from a running `hearthd` of that commit and must never be regenerated. Besides the data checked
-/// here, it holds a token and a session with a key and a lock, which a restore drops. Its TTL and idempotency window
-/// end in 2076.
+/// The fixture was saved from a running `hearthd` of that commit and must never be regenerated.
+/// Besides the data checked here, it holds a token and a session with a key and a lock, which a
+/// restore drops. Its TTL and idempotency window end in 2076.
 #[tokio::test]
 async fn restores_backup_written_by_commit_5c7bca9() {
     let dir = TempDir::new().unwrap();
     let (backup, data_dir) = (dir.path().join("backup"), dir.path().join("data"));
     fs::write(&backup, include_bytes!("../fixtures/5c7bca9.backup")).unwrap();
-    // Fails unless the state hash of all items, the dropped ones included, equals the one in the backup.
+    // Fails unless the state hash of all items, the dropped ones included, equals the one in the
+    // backup.
     let backup = BackupReader::open(&backup).unwrap();
-    assert_eq!((backup.header.keys, backup.header.names, backup.header.answers), (8, 2, 1));
-    let restored = restore(backup, &data_dir, Member::new("n1", "h:1"), TokenPolicy::Keep).await.unwrap();
+    assert_eq!(
+        (
+            backup.header.keys,
+            backup.header.names,
+            backup.header.answers
+        ),
+        (8, 2, 1)
+    );
+    let restored = restore(
+        backup,
+        &data_dir,
+        Member::new("n1", "h:1"),
+        TokenPolicy::Keep,
+    )
+    .await
+    .unwrap();
     let expected = Inventory {
         keys: 3,
         age_lists: 2,
@@ -224,9 +295,17 @@ async fn restores_backup_written_by_commit_5c7bca9() {
     assert_eq!(restored.inventory, expected);
 
     let store = open(&data_dir).await.unwrap();
-    let append = Op::AgeAppend { name: "Ada".into(), age: 1 };
+    let append = Op::AgeAppend {
+        name: "Ada".into(),
+        age: 1,
+    };
     let retried = store
-        .write_idempotent(&Default::default(), &append, &"order-1".parse().unwrap(), Duration::ZERO)
+        .write_idempotent(
+            &Default::default(),
+            &append,
+            &"order-1".parse().unwrap(),
+            Duration::ZERO,
+        )
         .await
         .unwrap();
     assert_eq!((retried.replayed, retried.revision), (true, 9));
@@ -249,13 +328,30 @@ async fn restores_backup_written_by_commit_5c7bca9() {
     assert_eq!(
         keys,
         [
-            ("binary", &b"\0\xff"[..], "application/octet-stream", 4, 4, None),
-            ("expiring", b"later", "text/plain", 6, 6, Some(3_353_388_567_076)),
+            (
+                "binary",
+                &b"\0\xff"[..],
+                "application/octet-stream",
+                4,
+                4,
+                None
+            ),
+            (
+                "expiring",
+                b"later",
+                "text/plain",
+                6,
+                6,
+                Some(3_353_388_567_076)
+            ),
             ("greeting", b"hello", "text/plain", 2, 3, None),
         ]
     );
-    let ages: Vec<(_, Vec<u8>)> =
-        view.ages.iter().map(|(name, ages)| (name.as_str(), ages.iter().collect())).collect();
+    let ages: Vec<(_, Vec<u8>)> = view
+        .ages
+        .iter()
+        .map(|(name, ages)| (name.as_str(), ages.iter().collect()))
+        .collect();
     assert_eq!(ages, [("Ada", vec![1]), ("Zoë", vec![36, 37])]);
     close(store).await;
 }

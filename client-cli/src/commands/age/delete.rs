@@ -9,7 +9,9 @@ use crate::commands::output::{Format, Output};
 
 /// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Succeeds even if the name has no ages. With -o json: {\"name\",\"deleted\":true}.")]
+#[command(
+    after_help = "Succeeds even if the name has no ages. With -o json: {\"name\",\"deleted\":true}."
+)]
 pub struct Delete {
     /// Name of the age list
     pub name: String,
@@ -31,9 +33,14 @@ impl Delete {
     /// Deletes the age list and prints a confirmation.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
-        client.age_delete(&self.name, Some(&self.idempotency.key())).await?;
+        client
+            .age_delete(&self.name, Some(&self.idempotency.key()))
+            .await?;
         match output.format {
-            Format::Json => output.json(&DeleteOutput { name: &self.name, deleted: true }),
+            Format::Json => output.json(&DeleteOutput {
+                name: &self.name,
+                deleted: true,
+            }),
             Format::Table => output.line("deleted"),
         }
     }

@@ -19,12 +19,19 @@ pub struct Get {
 impl Get {
     /// Fetches and prints the age list.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let ages = client.age_get(&self.name, self.freshness.consistency()).await?;
+        let ages = client
+            .age_get(&self.name, self.freshness.consistency())
+            .await?;
         match output.format {
             Format::Json => output.json(&ages),
-            Format::Table if ages.is_empty() => output.line(&format!("no ages for {:?}", self.name)),
+            Format::Table if ages.is_empty() => {
+                output.line(&format!("no ages for {:?}", self.name))
+            }
             Format::Table => {
-                let rows = ages.into_iter().map(|(name, age)| [name, age.to_string()]).collect();
+                let rows = ages
+                    .into_iter()
+                    .map(|(name, age)| [name, age.to_string()])
+                    .collect();
                 output.table(["NAME", "AGE"], rows)
             }
         }

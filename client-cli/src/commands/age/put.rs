@@ -31,7 +31,9 @@ impl Put {
     /// Appends the age and prints the revision of the write.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
-        let written = client.age_put(&self.name, self.age, Some(&self.idempotency.key())).await?;
+        let written = client
+            .age_put(&self.name, self.age, Some(&self.idempotency.key()))
+            .await?;
         match output.format {
             Format::Json => output.json(&written),
             Format::Table => output.line(&format!("added, revision {}", written.revision)),

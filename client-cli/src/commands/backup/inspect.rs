@@ -7,17 +7,23 @@ use std::path::{Path, PathBuf};
 use hearth_s3::Location;
 use hearth_s3::listing::resolve_path;
 
-use super::facts::print_header;
 use super::s3_object;
+use super::summary::print_header;
 use crate::backup::{BackupVerifier, Header};
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not a backup.\nWith -o json: {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\"answers\",\"data_bytes\",\"state_hash\"}.")]
+#[command(
+    after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
+        a backup.\n\
+        With -o json: \
+        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\"answers\",\"data_bytes\",\"state_hash\"}."
+)]
 pub struct Inspect {
-    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled backup
+    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
+    /// backup
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
 }
@@ -31,7 +37,10 @@ impl Inspect {
             read(io::stdin(), Path::new("stdin"))
         } else {
             let path = resolve_path(&self.file).map_err(|error| read_error(&self.file, &error))?;
-            read(File::open(&path).map_err(|error| read_error(&path, &error))?, &path)
+            read(
+                File::open(&path).map_err(|error| read_error(&path, &error))?,
+                &path,
+            )
         };
         print_header(&header?, output)
     }
@@ -42,7 +51,9 @@ async fn download(object: &Location) -> Result<Header, Failure> {
     while let Some(chunk) = download.next().await? {
         check.update(&chunk);
     }
-    check.finish().map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
+    check
+        .finish()
+        .map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
 }
 
 fn read(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
@@ -55,7 +66,9 @@ fn read(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
             Err(error) => return Err(read_error(name, &error)),
         }
     }
-    check.finish().map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
+    check
+        .finish()
+        .map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
 }
 
 fn read_error(path: &Path, error: &io::Error) -> Failure {

@@ -8,10 +8,10 @@ use super::connection::ConnectionArgs;
 use super::failure::Failure;
 use super::output::Output;
 
-mod facts;
 pub mod inspect;
 pub mod restore;
 pub mod save;
+mod summary;
 
 /// Subcommands of `hearth backup`.
 #[derive(Debug, clap::Subcommand)]
@@ -26,7 +26,11 @@ pub enum Backup {
 
 impl Backup {
     /// Runs the command.
-    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         match self {
             Self::Save(command) => command.run(&connection.client(output)?, output).await,
             Self::Inspect(command) => command.run(output).await,
@@ -37,9 +41,12 @@ impl Backup {
 
 /// Returns the S3 object that `argument` names, or `None` if it is a file path.
 fn s3_object(argument: &Path) -> Result<Option<Location>, Failure> {
-    let Some(url) = argument.to_str().filter(|text| is_url(text)) else { return Ok(None) };
-    let url =
-        url.parse().map_err(|reason| Failure::Usage(format!("invalid backup URL {url:?}: {reason}")))?;
+    let Some(url) = argument.to_str().filter(|text| is_url(text)) else {
+        return Ok(None);
+    };
+    let url = url
+        .parse()
+        .map_err(|reason| Failure::Usage(format!("invalid backup URL {url:?}: {reason}")))?;
     Ok(Some(Location::new(&url)?))
 }
 

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use crate::commands::failure::Failure;
 use crate::commands::hearthd::exec_hearthd;
 
-/// Creates a local data directory for the only member of a new cluster. Other nodes can join once it is running.
+/// Creates a local data directory for the only member of a new cluster. Other nodes can join once
+/// it is running.
 ///
 /// Runs `hearthd restore`. Looks for `hearthd` next to this executable, then in PATH.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled backup
+    /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
+    /// backup
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
     /// Data directory of the new node. Must be empty or not exist yet
@@ -27,8 +29,19 @@ pub struct Restore {
 impl Restore {
     /// Replaces this process with `hearthd`. Returns only on failure.
     pub fn run(self) -> Failure {
-        let Self { file, data_dir, name, keep_tokens } = self;
-        let flags = ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
+        let Self {
+            file,
+            data_dir,
+            name,
+            keep_tokens,
+        } = self;
+        let flags = [
+            "restore".into(),
+            "--data-dir".into(),
+            data_dir.into(),
+            "--name".into(),
+            name.into(),
+        ];
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
         exec_hearthd(
             flags

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use hearth_s3::Location;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::facts::print_header;
 use super::s3_object;
+use super::summary::print_header;
 use crate::backup::{BackupVerifier, Header};
 use crate::client::Client;
 use crate::commands::arguments::ConsistencyArgs;
@@ -21,7 +21,12 @@ use crate::commands::text::format_size;
 ///
 /// The backup contains every value, so the file is readable only by its owner.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.\nWith --consistency local, the node backs up its local state, even if there is no leader.\nWith -o json: the same output as `hearth backup inspect`.")]
+#[command(
+    after_help = "S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
+        AWS_ENDPOINT_URL.\n\
+        With --consistency local, the node backs up its local state, even if there is no leader.\n\
+        With -o json: the same output as `hearth backup inspect`."
+)]
 pub struct Save {
     /// A file, an s3:// URL, or - for stdout
     #[arg(value_name = "BACKUP")]
@@ -38,8 +43,12 @@ impl Save {
     /// Saves the backup and prints its summary.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.file.as_os_str() == "-" {
-            // The consumer can detect an incomplete backup by its missing trailer and by the exit code.
-            self.stream_backup(client, async |chunk| require_stdout_write(output.bytes(chunk))).await?;
+            // The consumer can detect an incomplete backup by its missing trailer and by the exit
+            // code.
+            self.stream_backup(client, async |chunk| {
+                require_stdout_write(output.bytes(chunk))
+            })
+            .await?;
             return require_stdout_write(output.finish());
         }
         let (header, bytes) = match s3_object(&self.file)? {
@@ -47,15 +56,22 @@ impl Save {
             None => self.write_file(client).await?,
         };
         if output.format == Format::Table {
-            output.line(&format!("wrote {}, {}", self.file.display(), format_size(bytes)))?;
+            output.line(&format!(
+                "wrote {}, {}",
+                self.file.display(),
+                format_size(bytes)
+            ))?;
         }
         print_header(&header, output)
     }
 
-    /// Returns the header and size of the backup. The object appears only if the backup is complete.
+    /// Returns the header and size of the backup. The object appears only if the backup is
+    /// complete.
     async fn upload(&self, client: &Client, object: &Location) -> Result<(Header, u64), Failure> {
         if !self.force && object.download().await?.is_some() {
-            return Err(Failure::Failed(format!("{object} exists: pass --force to replace it")));
+            return Err(Failure::Failed(format!(
+                "{object} exists: pass --force to replace it"
+            )));
         }
         let (mut upload, mut bytes) = (object.upload().await?, 0);
         let write = async |chunk: &[u8]| {
@@ -63,7 +79,11 @@ impl Save {
             Ok(upload.write(chunk).await?)
         };
         let uploaded = match self.stream_backup(client, write).await {
-            Ok(header) => upload.finish().await.map(|()| (header, bytes)).map_err(Failure::from),
+            Ok(header) => upload
+                .finish()
+                .await
+                .map(|()| (header, bytes))
+                .map_err(Failure::from),
             Err(failure) => Err(failure),
         };
         match uploaded {
@@ -77,13 +97,19 @@ impl Save {
     async fn write_file(&self, client: &Client) -> Result<(Header, u64), Failure> {
         if !self.force && self.file.exists() {
             let file = self.file.display();
-            return Err(Failure::Failed(format!("{file} exists: pass --force to replace it")));
+            return Err(Failure::Failed(format!(
+                "{file} exists: pass --force to replace it"
+            )));
         }
         let mut name = self.file.clone().into_os_string();
         name.push(".part");
         let temporary = PartialFile(name.into());
         let mut file = temporary.create()?;
-        let header = self.stream_backup(client, async |chunk| temporary.with_context(file.write_all(chunk))).await?;
+        let header = self
+            .stream_backup(client, async |chunk| {
+                temporary.with_context(file.write_all(chunk))
+            })
+            .await?;
         temporary.with_context(file.sync_all())?;
         let bytes = temporary.with_context(file.metadata())?.len();
         temporary.persist(&self.file)?;
@@ -97,10 +123,15 @@ impl Save {
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<Header, Failure> {
         let mut download = client.backup(self.freshness.consistency()).await?;
-        let (mut check, progress) = (BackupVerifier::default(), ProgressBar::new(0).with_style(style()));
+        let (mut check, progress) = (
+            BackupVerifier::default(),
+            ProgressBar::new(0).with_style(style()),
+        );
         loop {
             let chunk = download.next().await;
-            let chunk = chunk.map_err(|reason| Failure::Failed(format!("the backup download was interrupted: {reason}")))?;
+            let chunk = chunk.map_err(|reason| {
+                Failure::Failed(format!("the backup download was interrupted: {reason}"))
+            })?;
             let Some(chunk) = chunk else { break };
             check.update(&chunk);
             write(&chunk).await?;
@@ -113,14 +144,19 @@ impl Save {
             progress.set_position(check.bytes().min(progress.length().unwrap_or_default()));
         }
         progress.finish_and_clear();
-        check.finish().map_err(|error| Failure::Failed(format!("the received data {error}")))
+        check
+            .finish()
+            .map_err(|error| Failure::Failed(format!("the received data {error}")))
     }
 }
 
-/// Treats a closed stdout as a failure. Other output may be truncated harmlessly, but a truncated backup is useless.
+/// Treats a closed stdout as a failure. Other output may be truncated harmlessly, but a truncated
+/// backup is useless.
 fn require_stdout_write(written: Result<(), Failure>) -> Result<(), Failure> {
     written.map_err(|failure| match failure {
-        Failure::Output(error) => Failure::Failed(format!("cannot write the complete backup to stdout: {error}")),
+        Failure::Output(error) => Failure::Failed(format!(
+            "cannot write the complete backup to stdout: {error}"
+        )),
         other => other,
     })
 }
@@ -136,16 +172,26 @@ struct PartialFile(PathBuf);
 impl PartialFile {
     /// Creates the file, accessible only to the current user.
     fn create(&self) -> Result<File, Failure> {
-        self.with_context(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&self.0))
+        self.with_context(
+            OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&self.0),
+        )
     }
 
     fn with_context<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {
-        result.map_err(|error| Failure::Failed(format!("cannot write {}: {error}", self.0.display())))
+        result
+            .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", self.0.display())))
     }
 
     /// Durably renames the file to its final name.
     fn persist(self, file: &Path) -> Result<(), Failure> {
-        let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let directory = file
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         let renamed = fs::rename(&self.0, file)
             .and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all());
         self.with_context(renamed)
@@ -154,7 +200,8 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        // The file has either been renamed or is incomplete. If removal fails, the next backup overwrites it.
+        // The file has either been renamed or is incomplete. If removal fails, the next backup
+        // overwrites it.
         drop(fs::remove_file(&self.0));
     }
 }

@@ -11,7 +11,7 @@ use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::tests::hearth;
 use crate::commands::{Cli, run};
-use crate::responder::{Reply, MockServer};
+use crate::mock_server::{MockServer, Reply};
 
 const SUMMARY: &str = "\
 cluster: ab
@@ -35,26 +35,41 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
     fs::write(file, sample(1)).unwrap();
     assert_eq!(hearth("a:1", &inspect).await.0, SUMMARY);
     let (json, _) = hearth("a:1", &[&inspect[..], &["-o", "json"]].concat()).await;
-    assert!(json.starts_with(r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"#), "{json}");
+    assert!(
+        json.starts_with(r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"#),
+        "{json}"
+    );
 
     let good = sample(1);
     let mut flipped = good.clone();
     flipped[100] ^= 1;
     for (bytes, expected) in [
         (&flipped, " is damaged: its checksum does not match"),
-        (&good[..90].to_vec(), " is truncated: it ends after 90 bytes without a final checksum"),
-        (&sample(3), " has backup format 3, but this version supports up to 1: use a newer version of Hearth"),
+        (
+            &good[..90].to_vec(),
+            " is truncated: it ends after 90 bytes without a final checksum",
+        ),
+        (
+            &sample(3),
+            " has backup format 3, but this version supports up to 1: use a newer version of \
+             Hearth",
+        ),
         (&b"text\n".to_vec(), " is not a Hearth backup"),
     ] {
         fs::write(file, bytes).unwrap();
         let (text, result) = hearth("a:1", &inspect).await;
-        assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", format!("{file}{expected}")));
+        assert_eq!(
+            (text.as_str(), result.unwrap_err().to_string()),
+            ("", format!("{file}{expected}"))
+        );
     }
 }
 
-/// Runs `hearth backup save` against a server that responds with `body`. Returns the output and the result.
+/// Runs `hearth backup save` against a server that responds with `body`. Returns the output and the
+/// result.
 async fn save(body: &[u8], file: &Path, flags: &[&str]) -> (String, Result<(), Failure>) {
-    let server = MockServer::start(vec![Reply::Response("200 OK", Vec::new(), body.to_vec())]).await;
+    let server =
+        MockServer::start(vec![Reply::Response("200 OK", Vec::new(), body.to_vec())]).await;
     let args = [&["backup", "save", file.to_str().unwrap()], flags].concat();
     hearth(&server.endpoint.to_string(), &args).await
 }
@@ -64,22 +79,40 @@ async fn save_overwrites_only_with_force_and_complete_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (file, good) = (dir.path().join("b"), sample(1));
     let (_, result) = save(&good[..90], &file, &[]).await;
-    assert!(result.unwrap_err().to_string().starts_with("the received data is truncated"));
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a partial file was left behind");
+    assert!(
+        result
+            .unwrap_err()
+            .to_string()
+            .starts_with("the received data is truncated")
+    );
+    assert_eq!(
+        fs::read_dir(dir.path()).unwrap().count(),
+        0,
+        "a partial file was left behind"
+    );
 
     let (text, result) = save(&good, &file, &[]).await;
     result.unwrap();
     let expected = format!("wrote {}, {} B\n{SUMMARY}", file.display(), good.len());
     assert_eq!((text, fs::read(&file).unwrap()), (expected, good.clone()));
     let (_, result) = save(&good, &file, &[]).await;
-    assert!(result.unwrap_err().to_string().ends_with("b exists: pass --force to replace it"));
+    assert!(
+        result
+            .unwrap_err()
+            .to_string()
+            .ends_with("b exists: pass --force to replace it")
+    );
     let (_, result) = save(&good[..90], &file, &["--force"]).await;
-    assert!(result.is_err() && fs::read(&file).unwrap() == good, "the file was replaced by an incomplete backup");
+    assert!(
+        result.is_err() && fs::read(&file).unwrap() == good,
+        "the file was replaced by an incomplete backup"
+    );
     save(&good, &file, &["--force"]).await.1.unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
-/// A pipe whose reader exits after `bytes_max` bytes. Like stdout, it buffers writes and fails only on flush.
+/// A pipe whose reader exits after `bytes_max` bytes. Like stdout, it buffers writes and fails only
+/// on flush.
 struct Pipe {
     bytes_written: usize,
     bytes_max: usize,
@@ -92,7 +125,11 @@ impl Write for Pipe {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.bytes_written > self.bytes_max { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
+        if self.bytes_written > self.bytes_max {
+            Err(io::ErrorKind::BrokenPipe.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -101,13 +138,25 @@ impl Write for Pipe {
 async fn save_to_closed_pipe_fails() {
     let good = sample(1);
     for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
-        let server = MockServer::start(vec![Reply::Response("200 OK", Vec::new(), good.clone())]).await;
+        let server =
+            MockServer::start(vec![Reply::Response("200 OK", Vec::new(), good.clone())]).await;
         let endpoint = server.endpoint.to_string();
-        let cli = Cli::try_parse_from(["hearth", "--endpoints", &endpoint, "backup", "save", "-"]).unwrap();
-        let mut output = Output::to_writers(Format::Table, Pipe { bytes_written: 0, bytes_max }, io::sink());
+        let cli = Cli::try_parse_from(["hearth", "--endpoints", &endpoint, "backup", "save", "-"])
+            .unwrap();
+        let mut output = Output::to_writers(
+            Format::Table,
+            Pipe {
+                bytes_written: 0,
+                bytes_max,
+            },
+            io::sink(),
+        );
         match run(cli, &mut output).await {
             Ok(()) => assert!(is_complete),
-            Err(Failure::Failed(reason)) => assert!(!is_complete && reason.contains("cannot write the complete backup"), "{reason}"),
+            Err(Failure::Failed(reason)) => assert!(
+                !is_complete && reason.contains("cannot write the complete backup"),
+                "{reason}"
+            ),
             Err(other) => panic!("{other:?}"),
         }
     }

@@ -8,7 +8,10 @@ use crate::commands::output::{Format, Output};
 
 /// Compares two runs saved with -o json. Shows each metric before and after, and their ratio.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hearth bench put -o json >before.json\n  hearth bench put -o json >after.json\n  hearth bench compare before.json after.json")]
+#[command(
+    after_help = "Example:\n  hearth bench put -o json >before.json\n  hearth bench put -o json \
+        >after.json\n  hearth bench compare before.json after.json"
+)]
 pub struct Compare {
     /// JSON report of the baseline run
     pub before: PathBuf,
@@ -22,22 +25,39 @@ impl Compare {
         let (before, after) = (read(&self.before)?, read(&self.after)?);
         if before.workload != after.workload {
             let (before, after) = (before.workload, after.workload);
-            return Err(Failure::Failed(format!("cannot compare different workloads: {before} and {after}")));
+            return Err(Failure::Failed(format!(
+                "cannot compare different workloads: {before} and {after}"
+            )));
         }
         let mut measures = Vec::new();
         for request in &before.requests {
-            let Some(other) = after.requests.iter().find(|other| other.name == request.name) else {
+            let Some(other) = after
+                .requests
+                .iter()
+                .find(|other| other.name == request.name)
+            else {
                 continue;
             };
             let pairs = metrics(request).into_iter().zip(metrics(other));
             measures
-                .extend(pairs.map(|((measure, before), (_, after))| (&request.name, measure, before, after)));
+                .extend(pairs.map(|((measure, before), (_, after))| {
+                    (&request.name, measure, before, after)
+                }));
         }
         match output.format {
             Format::Table => {
-                let row = |(request, measure, before, after): (&String, &str, Option<f64>, Option<f64>)| {
+                let row = |(request, measure, before, after): (
+                    &String,
+                    &str,
+                    Option<f64>,
+                    Option<f64>,
+                )| {
                     let format_cell = |value: Option<f64>| value.map(|value| format!("{value:.2}"));
-                    let cells = [format_cell(before), format_cell(after), format_cell(ratio(before, after))];
+                    let cells = [
+                        format_cell(before),
+                        format_cell(after),
+                        format_cell(ratio(before, after)),
+                    ];
                     let [before, after, ratio] = cells.map(Option::unwrap_or_default);
                     [request.clone(), measure.to_owned(), before, after, ratio]
                 };
@@ -45,7 +65,12 @@ impl Compare {
                 output.table(["REQUEST", "MEASURE", "BEFORE", "AFTER", "RATIO"], rows)?;
             }
             Format::Json => {
-                let json = |(request, measure, before, after): (&String, &str, Option<f64>, Option<f64>)| {
+                let json = |(request, measure, before, after): (
+                    &String,
+                    &str,
+                    Option<f64>,
+                    Option<f64>,
+                )| {
                     serde_json::json!({"request": request, "measure": measure, "before": before, "after": after,
                         "ratio": ratio(before, after)})
                 };
@@ -54,11 +79,16 @@ impl Compare {
         }
         output.finish()?;
         if before.settings != after.settings {
-            output.note(&format!("the runs used different settings: {before}; {after}"));
+            output.note(&format!(
+                "the runs used different settings: {before}; {after}"
+            ));
         }
         for (run, errors) in [("first", &before.errors), ("second", &after.errors)] {
             if !errors.is_empty() {
-                output.note(&format!("the {run} run had {} failed requests", errors.values().sum::<u64>()));
+                output.note(&format!(
+                    "the {run} run had {} failed requests",
+                    errors.values().sum::<u64>()
+                ));
             }
         }
         Ok(())
@@ -67,13 +97,24 @@ impl Compare {
 
 fn read(path: &Path) -> Result<Report, Failure> {
     let (name, failed) = (path.display(), Failure::Failed);
-    let bytes = std::fs::read(path).map_err(|error| failed(format!("cannot read {name}: {error}")))?;
-    serde_json::from_slice(&bytes)
-        .map_err(|error| failed(format!("{name} is not a benchmark report saved with -o json: {error}")))
+    let bytes =
+        std::fs::read(path).map_err(|error| failed(format!("cannot read {name}: {error}")))?;
+    serde_json::from_slice(&bytes).map_err(|error| {
+        failed(format!(
+            "{name} is not a benchmark report saved with -o json: {error}"
+        ))
+    })
 }
 
 fn metrics(request: &RequestStats) -> [(&'static str, Option<f64>); 7] {
-    let Latency { mean, p50, p90, p99, p99_9, max } = request.latency_ms;
+    let Latency {
+        mean,
+        p50,
+        p90,
+        p99,
+        p99_9,
+        max,
+    } = request.latency_ms;
     [
         ("per second", Some(request.per_second)),
         ("mean ms", mean),

@@ -10,9 +10,9 @@ use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
 use super::hdr_log::HdrLog;
-use super::report::{Measurements, Report, IntervalStats, Settings};
+use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
-use super::{LoadArgs, page};
+use super::{LoadArgs, html};
 use crate::client::{Call, Client};
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
@@ -20,7 +20,7 @@ use crate::commands::scratch::{self, reachable_endpoints};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::load::request::{KEY_PLACEHOLDER, Request};
-use crate::load::{Pace, Plan, LoadRunner, Samples, send_per_key, http1, request};
+use crate::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
 const WRITERS: u32 = 64;
@@ -44,7 +44,7 @@ pub(super) async fn run(
     report.write(output)?;
     removed?;
     if let Some(path) = &load.html {
-        page::write(&report, path)?;
+        html::write(&report, path)?;
     }
     report.ensure_success()
 }
@@ -58,7 +58,7 @@ async fn measure_workload(
     // Open the output files first, so that an invalid path does not waste a run.
     let mut log = load.hdr_log.as_deref().map(HdrLog::create).transpose()?;
     if let Some(path) = &load.html {
-        page::check(path)?;
+        html::check(path)?;
     }
     prepare(workload, client, endpoints).await?;
 
@@ -66,7 +66,11 @@ async fn measure_workload(
     let (wall_start, begin) = (SystemTime::now(), Instant::now() + load.warm_up);
     let end = begin + load.duration;
     let plan = Plan {
-        weights: workload.requests.iter().map(|request| request.weight).collect(),
+        weights: workload
+            .requests
+            .iter()
+            .map(|request| request.weight)
+            .collect(),
         keys: workload.keys,
         timeout: client.options().request_timeout,
         begin,
@@ -74,27 +78,56 @@ async fn measure_workload(
     };
     let pace = |number| match load.rate {
         None => Some(Pace::Closed),
-        Some(rate) => Pace::open(f64::from(rate), number, load.connections, begin - load.warm_up),
+        Some(rate) => Pace::open(
+            f64::from(rate),
+            number,
+            load.connections,
+            begin - load.warm_up,
+        ),
     };
     let paces = (0..load.connections).map(|number| pace(number).unwrap_or(Pace::Closed));
     let (connections, seed) = (requesters.into_iter().zip(paces).collect(), load.seed);
-    let running = LoadRunner::start(plan, connections, load.threads, seed.unwrap_or_else(rand::random));
-    let running = running.map_err(|error| Failure::Failed(format!("cannot spawn a load generator thread: {error}")))?;
-    let names: Vec<_> = workload.requests.iter().map(|request| request.name).collect();
+    let running = LoadRunner::start(
+        plan,
+        connections,
+        load.threads,
+        seed.unwrap_or_else(rand::random),
+    );
+    let running = running.map_err(|error| {
+        Failure::Failed(format!("cannot spawn a load generator thread: {error}"))
+    })?;
+    let names: Vec<_> = workload
+        .requests
+        .iter()
+        .map(|request| request.name)
+        .collect();
     let observed = observe(running, begin..end, &names, log.as_mut()).await?;
     let settings = Settings::new(load, workload.data.as_ref(), endpoints);
-    Ok(Report::new(workload.name, &names, settings, wall_start, observed))
+    Ok(Report::new(
+        workload.name,
+        &names,
+        settings,
+        wall_start,
+        observed,
+    ))
 }
 
 /// Writes the keys that the workload reads, and checks that the cluster accepts each request type.
-async fn prepare(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -> Result<(), Failure> {
+async fn prepare(
+    workload: &Workload,
+    client: &Client,
+    endpoints: &[Endpoint],
+) -> Result<(), Failure> {
     let first = KEY_PLACEHOLDER.replace('-', "0");
     if let (Some(fill), Some(data)) = (&workload.fill, &workload.data) {
         client.call(fill(&first)?).await?;
-        let (fill, done) = (setup_connections(client, endpoints, fill)?, Arc::new(AtomicU32::new(0)));
+        let (fill, done) = (
+            setup_connections(client, endpoints, fill)?,
+            Arc::new(AtomicU32::new(0)),
+        );
         let filling = send_per_key(fill, 0..data.keys, &done);
-        let bar =
-            ProgressBar::new(data.keys.into()).with_style(style("{bar:30} {pos} of {len} keys written"));
+        let bar = ProgressBar::new(data.keys.into())
+            .with_style(style("{bar:30} {pos} of {len} keys written"));
         let progress = async {
             loop {
                 bar.set_position(done.load(Ordering::Relaxed).into());
@@ -116,11 +149,24 @@ async fn prepare(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -
 }
 
 /// Removes the data that a workload wrote.
-async fn remove(workload: &Workload, client: &Client, endpoints: &[Endpoint]) -> Result<(), Failure> {
-    let Some(data) = &workload.data else { return Ok(()) };
+async fn remove(
+    workload: &Workload,
+    client: &Client,
+    endpoints: &[Endpoint],
+) -> Result<(), Failure> {
+    let Some(data) = &workload.data else {
+        return Ok(());
+    };
     if let Some(remove) = &workload.remove {
-        let removed = send_per_key(setup_connections(client, endpoints, remove)?, 0..data.keys, &Arc::default()).await;
-        return removed.map_err(|reason| Failure::Failed(format!("cannot remove the benchmark's age lists: {reason}")));
+        let removed = send_per_key(
+            setup_connections(client, endpoints, remove)?,
+            0..data.keys,
+            &Arc::default(),
+        )
+        .await;
+        return removed.map_err(|reason| {
+            Failure::Failed(format!("cannot remove the benchmark's age lists: {reason}"))
+        });
     }
     match &workload.prefix {
         Some(prefix) => scratch::remove(client, prefix).await,
@@ -137,9 +183,15 @@ fn setup_connections(
     (0..WRITERS)
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
-            let request = Request::new(client.encode_request(endpoint, &call(KEY_PLACEHOLDER)?)?, None);
+            let request = Request::new(
+                client.encode_request(endpoint, &call(KEY_PLACEHOLDER)?)?,
+                None,
+            );
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::PreparedRequester { connection, requests: vec![request] })
+            Ok(request::PreparedRequester {
+                connection,
+                requests: vec![request],
+            })
         })
         .collect()
 }
@@ -156,10 +208,16 @@ fn requesters(
         .map(|(_, endpoint)| {
             let encoded = requests.iter().map(|request| {
                 let bytes = client.encode_request(endpoint, &(request.call)(KEY_PLACEHOLDER)?)?;
-                Ok::<_, Error>(Request::new(bytes, request.body_bytes).with_forbidden_text(request.forbidden_text))
+                Ok::<_, Error>(
+                    Request::new(bytes, request.body_bytes)
+                        .with_forbidden_text(request.forbidden_text),
+                )
             });
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::PreparedRequester { connection, requests: encoded.collect::<Result<_, _>>()? })
+            Ok(request::PreparedRequester {
+                connection,
+                requests: encoded.collect::<Result<_, _>>()?,
+            })
         })
         .collect()
 }
@@ -182,17 +240,23 @@ impl Observable for LoadRunner {
     }
 }
 
-/// Collects statistics from `running` until it finishes or is interrupted. `measured` is the measurement window.
+/// Collects statistics from `running` until it finishes or is interrupted. `measured` is the
+/// measurement window.
 pub(super) async fn observe(
     mut running: impl Observable,
     measured: Range<Instant>,
     names: &[&'static str],
     mut log: Option<&mut HdrLog>,
 ) -> Result<Measurements, Failure> {
-    let bar = ProgressBar::new((measured.end - measured.start).as_secs()).with_style(style("{bar:30} {msg}"));
+    let bar = ProgressBar::new((measured.end - measured.start).as_secs())
+        .with_style(style("{bar:30} {msg}"));
     bar.set_message("warming up");
-    let mut observed =
-        Measurements { all: Samples::new(names.len()), seconds: Vec::new(), elapsed: Duration::ZERO, busy: None };
+    let mut observed = Measurements {
+        all: Samples::new(names.len()),
+        seconds: Vec::new(),
+        elapsed: Duration::ZERO,
+        busy: None,
+    };
     let mut ticks = interval_at((measured.start + SAMPLE_INTERVAL).into(), SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_over = false;
@@ -203,9 +267,16 @@ pub(super) async fn observe(
             _ = ctrl_c() => is_over = true,
         }
         let samples = running.take();
-        let until = Instant::now().min(measured.end).saturating_duration_since(measured.start);
+        let until = Instant::now()
+            .min(measured.end)
+            .saturating_duration_since(measured.start);
         if let Some(log) = &mut log {
-            log.write(&samples, names, observed.elapsed, until.saturating_sub(observed.elapsed))?;
+            log.write(
+                &samples,
+                names,
+                observed.elapsed,
+                until.saturating_sub(observed.elapsed),
+            )?;
         }
         // Late responses count toward the last second.
         if until > observed.elapsed {

@@ -1,6 +1,7 @@
 //! `hearth bench`: measures the throughput and latency of a cluster.
 //!
-//! `workload` defines the requests, `measure` sends them, and `report` presents the results. Each run writes under its own key prefix, which is removed afterwards.
+//! `workload` defines the requests, `measure` sends them, and `report` presents the results. Each
+//! run writes under its own key prefix, which is removed afterwards.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::load::request::KEYS_MAX;
 
 mod compare;
 mod hdr_log;
+mod html;
 mod measure;
-mod page;
 mod report;
 mod watch;
 mod workload;
@@ -27,7 +28,11 @@ const VALUE_BYTES_MAX: u64 = 1 << 20;
 
 /// Subcommands of `hearth bench`.
 #[derive(Debug, clap::Subcommand)]
-#[command(after_help = "Unexpected responses count as errors and are excluded from the results. Exits with code 1 if there were errors.\nExample: hearth bench mixed --reads 95 --rate 5000 --duration 1m --html run.html")]
+#[command(
+    after_help = "Unexpected responses count as errors and are excluded from the results. Exits \
+        with code 1 if there were errors.\n\
+        Example: hearth bench mixed --reads 95 --rate 5000 --duration 1m --html run.html"
+)]
 pub enum Bench {
     /// Write keys
     Put {
@@ -134,7 +139,8 @@ pub struct LoadArgs {
     /// Duration of the warm-up before the measurement starts
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration::parse)]
     pub warm_up: Duration,
-    /// Total requests per second across all connections. Latency is measured from each request's scheduled time, so a stall counts against every request it delays [default: unlimited]
+    /// Total requests per second across all connections. Latency is measured from each request's
+    /// scheduled time, so a stall counts against every request it delays [default: unlimited]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub rate: Option<u32>,
     /// Number of load generator threads. One thread can keep up with several nodes
@@ -146,7 +152,8 @@ pub struct LoadArgs {
     /// Write an HTML report with charts to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write an HdrHistogram interval log to this file, with latencies in nanoseconds per second and request type
+    /// Write an HdrHistogram interval log to this file, with latencies in nanoseconds per second
+    /// and request type
     #[arg(long, value_name = "FILE")]
     pub hdr_log: Option<PathBuf>,
 }
@@ -157,7 +164,8 @@ pub struct DataArgs {
     /// Number of keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     pub keys: u32,
-    /// Select keys from a Zipf distribution with this exponent, e.g. 0.99 [default: uniform distribution]
+    /// Select keys from a Zipf distribution with this exponent, e.g. 0.99 [default: uniform
+    /// distribution]
     #[arg(long, value_name = "EXPONENT")]
     pub zipf: Option<f64>,
     /// Size of each value, in bytes
@@ -170,20 +178,38 @@ pub struct DataArgs {
 
 impl Bench {
     /// Runs the benchmark and prints the report.
-    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         let (workload, load) = match self {
             Self::Compare(command) => return command.run(output),
             Self::Watch(command) => return command.run(&connection.client(output)?, output).await,
             Self::Put { load, data } => (workload::put(data), load),
-            Self::Batch { operations, json, load, data } => (workload::batch(data, operations, json), load),
-            Self::Get { freshness, load, data } => (workload::get(data, freshness.consistency()), load),
-            Self::Mixed { reads, freshness, load, data } => {
-                (workload::mixed(data, freshness.consistency(), reads), load)
-            }
+            Self::Batch {
+                operations,
+                json,
+                load,
+                data,
+            } => (workload::batch(data, operations, json), load),
+            Self::Get {
+                freshness,
+                load,
+                data,
+            } => (workload::get(data, freshness.consistency()), load),
+            Self::Mixed {
+                reads,
+                freshness,
+                load,
+                data,
+            } => (workload::mixed(data, freshness.consistency(), reads), load),
             Self::Txn { load, data } => (workload::txn(data), load),
             Self::Age { load, data } => (workload::age(data), load),
             Self::Cpu { load } => (workload::simple("cpu", "/cpu"), load),
-            Self::LocalProgram { load } => (workload::simple("local-program", "/local_program"), load),
+            Self::LocalProgram { load } => {
+                (workload::simple("local-program", "/local_program"), load)
+            }
             Self::Ping { load } => (workload::simple("ping", "/livez"), load),
         };
         measure::run(workload?, load, &connection.client(output)?, output).await

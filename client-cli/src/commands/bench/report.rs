@@ -1,4 +1,5 @@
-//! The results of a benchmark run, printed as a table or as JSON that `hearth bench compare` can read.
+//! The results of a benchmark run, printed as a table or as JSON that `hearth bench compare` can
+//! read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,7 +46,8 @@ pub(super) struct Report {
     pub(super) requests: Vec<RequestStats>,
     /// Number of failed requests, by reason.
     pub(super) errors: BTreeMap<String, u64>,
-    /// Fraction of the time that the load generator was busy, if known. A value near 1 means that it was the bottleneck.
+    /// Fraction of the time that the load generator was busy, if known. A value near 1 means that
+    /// it was the bottleneck.
     pub(super) load_busy: Option<f64>,
     pub(super) seconds: Vec<IntervalStats>,
     /// Latency distribution across all request types.
@@ -130,7 +132,12 @@ impl Report {
         started: SystemTime,
         observed: Measurements,
     ) -> Self {
-        let Measurements { all, seconds, elapsed, busy } = observed;
+        let Measurements {
+            all,
+            seconds,
+            elapsed,
+            busy,
+        } = observed;
         let request = |(operation, name): (usize, &&str)| RequestStats {
             name: (*name).to_owned(),
             answers: all.successes_of(operation),
@@ -158,10 +165,31 @@ impl Report {
             Format::Table => {
                 output.line(&format!("{self}\n"))?;
                 let row = |request: &RequestStats| {
-                    let Latency { mean, p50, p90, p99, p99_9, max } = &request.latency_ms;
-                    let [mean, p50, p90, p99, p99_9, max] = [mean, p50, p90, p99, p99_9, max].map(format_ms);
-                    let (responses, rate) = (request.answers.to_string(), format!("{:.0}", request.per_second));
-                    [request.name.clone(), responses, rate, mean, p50, p90, p99, p99_9, max]
+                    let Latency {
+                        mean,
+                        p50,
+                        p90,
+                        p99,
+                        p99_9,
+                        max,
+                    } = &request.latency_ms;
+                    let [mean, p50, p90, p99, p99_9, max] =
+                        [mean, p50, p90, p99, p99_9, max].map(format_ms);
+                    let (responses, rate) = (
+                        request.answers.to_string(),
+                        format!("{:.0}", request.per_second),
+                    );
+                    [
+                        request.name.clone(),
+                        responses,
+                        rate,
+                        mean,
+                        p50,
+                        p90,
+                        p99,
+                        p99_9,
+                        max,
+                    ]
                 };
                 output.table(
                     [
@@ -179,13 +207,18 @@ impl Report {
                 )?;
                 if !self.errors.is_empty() {
                     output.line("")?;
-                    let rows = self.errors.iter().map(|(reason, count)| [count.to_string(), reason.clone()]);
+                    let rows = self
+                        .errors
+                        .iter()
+                        .map(|(reason, count)| [count.to_string(), reason.clone()]);
                     output.table(["ERRORS", "REASON"], rows.collect())?;
                 }
             }
         }
         output.finish()?;
-        self.warnings().iter().for_each(|warning| output.note(warning));
+        self.warnings()
+            .iter()
+            .for_each(|warning| output.note(warning));
         Ok(())
     }
 
@@ -204,14 +237,20 @@ impl Report {
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let achieved: f64 = self.requests.iter().map(|request| request.per_second).sum();
-        if let Some(rate) = self.settings.rate.filter(|rate| achieved < f64::from(*rate) * RATE_MIN) {
+        if let Some(rate) = self
+            .settings
+            .rate
+            .filter(|rate| achieved < f64::from(*rate) * RATE_MIN)
+        {
             warnings.push(format!(
-                "achieved {achieved:.0} requests per second, below the target of {rate}: the latencies include queueing delay"
+                "achieved {achieved:.0} requests per second, below the target of {rate}: the \
+                 latencies include queueing delay"
             ));
         }
         if let Some(busy) = self.load_busy.filter(|busy| *busy > BUSY_MAX) {
             warnings.push(format!(
-                "the load generator was busy {:.0} % of the time and may be the bottleneck. Increase --threads or run it on another machine",
+                "the load generator was busy {:.0} % of the time and may be the bottleneck. \
+                 Increase --threads or run it on another machine",
                 busy * 100.0
             ));
         }
@@ -222,8 +261,21 @@ impl Report {
 impl fmt::Display for Report {
     /// Formats the run's settings on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Settings { endpoints, connections, rate, keys, zipf, value_bytes, .. } = &self.settings;
-        write!(f, "{}: {connections} connections to {}", self.workload, endpoints.join(", "))?;
+        let Settings {
+            endpoints,
+            connections,
+            rate,
+            keys,
+            zipf,
+            value_bytes,
+            ..
+        } = &self.settings;
+        write!(
+            f,
+            "{}: {connections} connections to {}",
+            self.workload,
+            endpoints.join(", ")
+        )?;
         if let (Some(keys), Some(value_bytes)) = (keys, value_bytes) {
             write!(f, "; {keys} keys")?;
             if let Some(zipf) = zipf {
@@ -255,8 +307,19 @@ impl IntervalStats {
 
 impl fmt::Display for IntervalStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { per_second, errors, p50_ms, p99_ms, .. } = self;
-        write!(f, "{per_second:.0}/s, p50 {} ms, p99 {} ms, {errors} errors", format_ms(p50_ms), format_ms(p99_ms))
+        let Self {
+            per_second,
+            errors,
+            p50_ms,
+            p99_ms,
+            ..
+        } = self;
+        write!(
+            f,
+            "{per_second:.0}/s, p50 {} ms, p99 {} ms, {errors} errors",
+            format_ms(p50_ms),
+            format_ms(p99_ms)
+        )
     }
 }
 
@@ -275,15 +338,25 @@ impl Latency {
 }
 
 fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
-    (!histogram.is_empty()).then(|| round_ms(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
+    (!histogram.is_empty())
+        .then(|| round_ms(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
 }
 
-/// Samples the latency distribution at ten points per nine, until less than one request remains in the tail.
+/// Samples the latency distribution at ten points per nine, until less than one request remains in
+/// the tail.
 fn distribution(histogram: &Histogram<u64>) -> Vec<QuantilePoint> {
     let quantiles = (0..).map(|step| 1.0 - 10_f64.powf(-0.1 * f64::from(step)));
     let quantile_max = 1.0 - 1.0 / (histogram.len().max(1) as f64);
-    let point = |quantile| Some(QuantilePoint { quantile, ms: quantile_ms(histogram, quantile)? });
-    quantiles.take_while(|quantile| *quantile <= quantile_max).filter_map(point).collect()
+    let point = |quantile| {
+        Some(QuantilePoint {
+            quantile,
+            ms: quantile_ms(histogram, quantile)?,
+        })
+    };
+    quantiles
+        .take_while(|quantile| *quantile <= quantile_max)
+        .filter_map(point)
+        .collect()
 }
 
 /// Rounds milliseconds to the nearest microsecond.
@@ -297,5 +370,9 @@ pub(super) fn format_ms(ms: &Option<f64>) -> String {
 }
 
 fn per_second(count: u64, time: Duration) -> f64 {
-    if time.is_zero() { 0.0 } else { count as f64 / time.as_secs_f64() }
+    if time.is_zero() {
+        0.0
+    } else {
+        count as f64 / time.as_secs_f64()
+    }
 }

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
-use crate::commands::scratch::{self, unique_prefix, reachable_endpoints};
+use crate::commands::scratch::{self, reachable_endpoints, unique_prefix};
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
@@ -60,7 +60,11 @@ impl Watch {
     pub(super) async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let endpoints = reachable_endpoints(client, output).await?;
         let prefix = unique_prefix(&self.prefix);
-        let shared = Arc::new(Shared { prefix, sent: Mutex::default(), recorder: Recorder::new(1) });
+        let shared = Arc::new(Shared {
+            prefix,
+            sent: Mutex::default(),
+            recorder: Recorder::new(1),
+        });
         // The total number of events, once the writer has finished.
         let (total_tx, total_rx) = watch::channel(None);
         let mut tasks = self.open(client, &endpoints, &shared, &total_rx).await?;
@@ -71,7 +75,10 @@ impl Watch {
             // Sending fails only if all streams have already ended.
             let _ = total_tx.send(Some(writer.await));
         });
-        let fan_out = FanOut { shared: Arc::clone(&shared), tasks };
+        let fan_out = FanOut {
+            shared: Arc::clone(&shared),
+            tasks,
+        };
         let observed = measure::observe(fan_out, begin..end, &["event"], None).await;
         let removed = scratch::remove(client, &shared.prefix).await;
         let settings = Settings {
@@ -99,8 +106,17 @@ impl Watch {
         let mut tasks = JoinSet::new();
         for (_, client) in (0..self.streams).zip(clients.iter().cycle()) {
             let prefix = shared.prefix.clone();
-            let stream = client.watch(WatchOptions { prefix, values: false, ..WatchOptions::default() });
-            tasks.spawn(follow(stream, Arc::clone(shared), opened_tx.clone(), total_rx.clone()));
+            let stream = client.watch(WatchOptions {
+                prefix,
+                values: false,
+                ..WatchOptions::default()
+            });
+            tasks.spawn(follow(
+                stream,
+                Arc::clone(shared),
+                opened_tx.clone(),
+                total_rx.clone(),
+            ));
         }
         for _ in 0..self.streams {
             opened.recv().await.transpose()?;
@@ -121,11 +137,17 @@ impl Watch {
             let (mut pace, mut now, mut number) = (pace.unwrap_or(Pace::Closed), time.start, 0);
             while pace.next(now, time.end).await.is_some() {
                 shared.sent().push(Instant::now());
-                // The idempotency key allows a retry after a lost response. Events must stay in write order.
-                let put = Put { idempotency_key: Some(IdempotencyKey::random()), ..Put::default() };
+                // The idempotency key allows a retry after a lost response. Events must stay in
+                // write order.
+                let put = Put {
+                    idempotency_key: Some(IdempotencyKey::random()),
+                    ..Put::default()
+                };
                 let key = format!("{}k{number:08}", shared.prefix);
                 if let Err(error) = client.kv_put(&key, value.clone(), &put).await {
-                    shared.recorder.record_failure(&format!("a write failed: {error}"));
+                    shared
+                        .recorder
+                        .record_failure(&format!("a write failed: {error}"));
                     break;
                 }
                 number += 1;
@@ -145,14 +167,20 @@ impl Shared {
     /// Records the arrival of an event and returns its sequence number.
     fn record_event(&self, key: &str, expected: u32) -> u32 {
         let now = Instant::now();
-        let number = key.rsplit('k').next().and_then(|digits| digits.parse::<u32>().ok());
+        let number = key
+            .rsplit('k')
+            .next()
+            .and_then(|digits| digits.parse::<u32>().ok());
         if number != Some(expected) {
-            self.recorder.record_failure("an event was missing, duplicated or out of order");
+            self.recorder
+                .record_failure("an event was missing, duplicated or out of order");
         }
         let number = number.unwrap_or(expected);
         match self.sent().get(number as usize) {
             Some(sent) => self.recorder.record_success(0, now - *sent, false),
-            None => self.recorder.record_failure("an event has no matching write"),
+            None => self
+                .recorder
+                .record_failure("an event has no matching write"),
         }
         number
     }
@@ -175,7 +203,8 @@ impl Observable for FanOut {
     }
 }
 
-/// Reads a stream until all events have arrived. First reports on `opened_tx` whether the stream could be opened.
+/// Reads a stream until all events have arrived. First reports on `opened_tx` whether the stream
+/// could be opened.
 async fn follow(
     mut stream: Stream,
     shared: Arc<Shared>,
@@ -195,7 +224,11 @@ async fn follow(
         if count.is_some_and(|count| next >= count) {
             return;
         }
-        let wait_limit = if count.is_some() { DRAIN_TIMEOUT } else { Duration::MAX };
+        let wait_limit = if count.is_some() {
+            DRAIN_TIMEOUT
+        } else {
+            Duration::MAX
+        };
         tokio::select! {
             event = timeout(wait_limit, stream.next_event()) => match event {
                 Ok(Ok(event)) => next = shared.record_event(&event.key, next) + 1,

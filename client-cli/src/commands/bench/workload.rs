@@ -48,8 +48,13 @@ pub(super) struct RequestSpec {
 /// Writes keys.
 pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let put =
-        RequestSpec { name: "put", weight: 1, call: put_call(&data, &run_prefix), body_bytes: None, forbidden_text: None };
+    let put = RequestSpec {
+        name: "put",
+        weight: 1,
+        call: put_call(&data, &run_prefix),
+        body_bytes: None,
+        forbidden_text: None,
+    };
     key_workload("put", vec![put], None, run_prefix, data)
 }
 
@@ -61,21 +66,35 @@ pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Wo
         let put = |number| Operation::put(format!("{start}{key}/{number}"), value.clone());
         batch::request(&(0..operations).map(put).collect::<Vec<_>>(), None, is_json)
     });
-    // The body reports each operation's result, and a failure has a `code` field. In CBOR, a four-byte string starts with 0x64 (`d`).
+    // The body reports each operation's result, and a failure has a `code` field. In CBOR, a
+    // four-byte string starts with 0x64 (`d`).
     let forbidden_text = Some(if is_json { "\"code\":" } else { "dcode" });
-    let batch = RequestSpec { name: "batch", weight: 1, call, body_bytes: None, forbidden_text };
+    let batch = RequestSpec {
+        name: "batch",
+        weight: 1,
+        call,
+        body_bytes: None,
+        forbidden_text,
+    };
     key_workload("batch", vec![batch], None, run_prefix, data)
 }
 
 /// Reads keys.
 pub(super) fn get(data: DataArgs, consistency: Consistency) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let (get, fill) = (get_request(&data, &run_prefix, consistency, 1), put_call(&data, &run_prefix));
+    let (get, fill) = (
+        get_request(&data, &run_prefix, consistency, 1),
+        put_call(&data, &run_prefix),
+    );
     key_workload("get", vec![get], Some(fill), run_prefix, data)
 }
 
 /// Reads and writes keys. `reads` is the percentage of reads.
-pub(super) fn mixed(data: DataArgs, consistency: Consistency, reads: u32) -> Result<Workload, Failure> {
+pub(super) fn mixed(
+    data: DataArgs,
+    consistency: Consistency,
+    reads: u32,
+) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let get = get_request(&data, &run_prefix, consistency, reads);
     let put = RequestSpec {
@@ -94,12 +113,20 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let (from, to) = (format!("{run_prefix}from/"), format!("{run_prefix}to/"));
     let call: MakeCall = Box::new(move |key| {
-        let txn = Txn::new().then(Op::add(format!("{from}{key}"), -1)).then(Op::add(format!("{to}{key}"), 1));
+        let txn = Txn::new()
+            .then(Op::add(format!("{from}{key}"), -1))
+            .then(Op::add(format!("{to}{key}"), 1));
         Call::write(Method::POST, "/v1/txn", None).json(&txn)
     });
     key_workload(
         "txn",
-        vec![RequestSpec { name: "txn", weight: 1, call, body_bytes: None, forbidden_text: None }],
+        vec![RequestSpec {
+            name: "txn",
+            weight: 1,
+            call,
+            body_bytes: None,
+            forbidden_text: None,
+        }],
         None,
         run_prefix,
         data,
@@ -115,9 +142,19 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
         Call::write(Method::PUT, "/age", None).json(&body)
     });
     let remove: MakeCall = Box::new(move |key| {
-        Ok(Call::write(Method::DELETE, resource_path("/age", "name", &format!("{run_prefix}{key}"))?, None))
+        Ok(Call::write(
+            Method::DELETE,
+            resource_path("/age", "name", &format!("{run_prefix}{key}"))?,
+            None,
+        ))
     });
-    let requests = vec![RequestSpec { name: "age", weight: 1, call, body_bytes: None, forbidden_text: None }];
+    let requests = vec![RequestSpec {
+        name: "age",
+        weight: 1,
+        call,
+        body_bytes: None,
+        forbidden_text: None,
+    }];
     let keys = keys(&data)?;
     Ok(Workload {
         name: "age",
@@ -133,9 +170,23 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
 /// Repeats one fixed request.
 pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload, Failure> {
     let call: MakeCall = Box::new(move |_| Ok(Call::get(RequestKind::Write, path)));
-    let requests = vec![RequestSpec { name, weight: 1, call, body_bytes: None, forbidden_text: None }];
+    let requests = vec![RequestSpec {
+        name,
+        weight: 1,
+        call,
+        body_bytes: None,
+        forbidden_text: None,
+    }];
     let keys = KeyDistribution::Uniform(1);
-    Ok(Workload { name, requests, fill: None, remove: None, prefix: None, data: None, keys })
+    Ok(Workload {
+        name,
+        requests,
+        fill: None,
+        remove: None,
+        prefix: None,
+        data: None,
+        keys,
+    })
 }
 
 fn key_workload(
@@ -146,29 +197,60 @@ fn key_workload(
     data: DataArgs,
 ) -> Result<Workload, Failure> {
     let keys = keys(&data)?;
-    Ok(Workload { name, requests, fill, remove: None, prefix: Some(prefix), data: Some(data), keys })
+    Ok(Workload {
+        name,
+        requests,
+        fill,
+        remove: None,
+        prefix: Some(prefix),
+        data: Some(data),
+        keys,
+    })
 }
 
 fn keys(data: &DataArgs) -> Result<KeyDistribution, Failure> {
-    let Some(exponent) = data.zipf else { return Ok(KeyDistribution::Uniform(data.keys)) };
-    KeyDistribution::zipf(data.keys, exponent)
-        .ok_or_else(|| Failure::Usage(format!("invalid --zipf {exponent}: must be a non-negative number")))
+    let Some(exponent) = data.zipf else {
+        return Ok(KeyDistribution::Uniform(data.keys));
+    };
+    KeyDistribution::zipf(data.keys, exponent).ok_or_else(|| {
+        Failure::Usage(format!(
+            "invalid --zipf {exponent}: must be a non-negative number"
+        ))
+    })
 }
 
 fn put_call(data: &DataArgs, prefix: &str) -> MakeCall {
     let (value, prefix) = ("v".repeat(data.value_bytes), prefix.to_owned());
     Box::new(move |key| {
-        let mut call = Call::write(Method::PUT, resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?, None);
+        let mut call = Call::write(
+            Method::PUT,
+            resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?,
+            None,
+        );
         call.body = value.clone().into();
         Ok(call)
     })
 }
 
-fn get_request(data: &DataArgs, prefix: &str, consistency: Consistency, weight: u32) -> RequestSpec {
+fn get_request(
+    data: &DataArgs,
+    prefix: &str,
+    consistency: Consistency,
+    weight: u32,
+) -> RequestSpec {
     let prefix = prefix.to_owned();
     let call: MakeCall = Box::new(move |key| {
         let path = resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?;
-        Ok(Call::get(RequestKind::Read, consistency.add_to_query(Query::new(path)).finish()))
+        Ok(Call::get(
+            RequestKind::Read,
+            consistency.add_to_query(Query::new(path)).finish(),
+        ))
     });
-    RequestSpec { name: "get", weight, call, body_bytes: Some(data.value_bytes), forbidden_text: None }
+    RequestSpec {
+        name: "get",
+        weight,
+        call,
+        body_bytes: Some(data.value_bytes),
+        forbidden_text: None,
+    }
 }

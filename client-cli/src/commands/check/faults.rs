@@ -53,8 +53,12 @@ pub(super) struct Fault {
 }
 
 impl FaultKind {
-    pub(super) const ALL: [Self; 4] =
-        [Self::KillLeader, Self::KillFollower, Self::PauseLeader, Self::PauseFollower];
+    pub(super) const ALL: [Self; 4] = [
+        Self::KillLeader,
+        Self::KillFollower,
+        Self::PauseLeader,
+        Self::PauseFollower,
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -76,34 +80,61 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts `hearthd dev`, which restarts nodes that exit, and waits until all nodes are ready.
     pub(super) async fn start() -> Result<Self, Failure> {
-        let failed = |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
+        let failed =
+            |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
         let directory = TempDir::with_prefix("hearth-check-");
-        let directory = directory.map_err(|error| failed("cannot create a data directory for the local cluster", error))?;
-        let port = free_ports().ok_or_else(|| Failure::Failed("cannot find free ports for the local cluster".to_owned()))?;
+        let directory = directory.map_err(|error| {
+            failed(
+                "cannot create a data directory for the local cluster",
+                error,
+            )
+        })?;
+        let port = free_ports().ok_or_else(|| {
+            Failure::Failed("cannot find free ports for the local cluster".to_owned())
+        })?;
         let log = File::create(directory.path().join("log"));
-        let log = log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
+        let log =
+            log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
         let supervisor = Command::new(hearthd_path())
-            .args(["dev", "--nodes", &NODES.to_string(), "--base-port", &port.to_string()])
-            .args(["--peer-base-port", &(port + NODES).to_string(), "--data-dir"])
+            .args([
+                "dev",
+                "--nodes",
+                &NODES.to_string(),
+                "--base-port",
+                &port.to_string(),
+            ])
+            .args([
+                "--peer-base-port",
+                &(port + NODES).to_string(),
+                "--data-dir",
+            ])
             .arg(directory.path().join("data"))
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
             .spawn();
-        let supervisor =
-            supervisor.map_err(|error| failed(&format!("cannot run {}", hearthd_path().display()), error))?;
+        let supervisor = supervisor
+            .map_err(|error| failed(&format!("cannot run {}", hearthd_path().display()), error))?;
         let endpoints = (port..port + NODES)
             .map(|port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port))))
             .collect();
-        let mut cluster = Self { supervisor, endpoints, directory };
+        let mut cluster = Self {
+            supervisor,
+            endpoints,
+            directory,
+        };
         cluster.wait_ready().await?;
         Ok(cluster)
     }
 
     /// Stops all nodes, so that none writes to the directory while it is being removed.
     pub(super) async fn stop(mut self) {
-        if let Some(supervisor) = self.supervisor.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        if let Some(supervisor) = self
+            .supervisor
+            .id()
+            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        {
             // The supervisor may have exited already.
             let _ = kill_process(supervisor, Signal::TERM);
         }
@@ -119,13 +150,20 @@ impl Cluster {
     async fn wait_ready(&mut self) -> Result<(), Failure> {
         let (client, started) = (self.client()?, Instant::now());
         for endpoint in &self.endpoints {
-            while !client.ready(endpoint).await.is_ok_and(|health| health.healthy) {
+            while !client
+                .ready(endpoint)
+                .await
+                .is_ok_and(|health| health.healthy)
+            {
                 let has_exited = self.supervisor.try_wait()?.is_some();
                 if has_exited || started.elapsed() > READY_TIMEOUT {
                     // The supervisor prints the cause, if it has one, to stderr.
-                    let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
+                    let log =
+                        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
                     let last = log.lines().last().unwrap_or("no log output");
-                    return Err(Failure::Failed(format!("the cluster did not become ready: {last}")));
+                    return Err(Failure::Failed(format!(
+                        "the cluster did not become ready: {last}"
+                    )));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -154,14 +192,20 @@ impl Cluster {
             if started.elapsed() + length + Duration::from_secs(1) > until {
                 break;
             }
-            let Some(leader) = self.leader(client).await else { continue };
+            let Some(leader) = self.leader(client).await else {
+                continue;
+            };
             let offset = rng.random_range(1..self.endpoints.len());
             let node = match kind {
                 FaultKind::KillLeader | FaultKind::PauseLeader => leader,
-                FaultKind::KillFollower | FaultKind::PauseFollower => (leader + offset) % self.endpoints.len(),
+                FaultKind::KillFollower | FaultKind::PauseFollower => {
+                    (leader + offset) % self.endpoints.len()
+                }
             };
             // A node that was just killed may not have restarted yet.
-            let Some(process) = self.process(node)? else { continue };
+            let Some(process) = self.process(node)? else {
+                continue;
+            };
             let begin = started.elapsed();
             let signal = |signal| kill_process(process, signal).map_err(std::io::Error::from);
             if length.is_zero() {
@@ -171,14 +215,20 @@ impl Cluster {
                 sleep(length).await;
                 signal(Signal::CONT)?;
             }
-            faults.push(Fault { kind, begin, end: started.elapsed() });
+            faults.push(Fault {
+                kind,
+                begin,
+                end: started.elapsed(),
+            });
         }
         Ok(faults)
     }
 
     async fn leader(&self, client: &Client) -> Option<usize> {
         for (node, endpoint) in self.endpoints.iter().enumerate() {
-            let response = client.send_to(endpoint, &Call::get(RequestKind::Read, "/leader")).await;
+            let response = client
+                .send_to(endpoint, &Call::get(RequestKind::Read, "/leader"))
+                .await;
             if response.is_ok_and(|response| response.status.is_success()) {
                 return Some(node);
             }
@@ -188,7 +238,9 @@ impl Cluster {
 
     /// Finds a node's process: the supervisor's child that was started with the node's name.
     fn process(&self, node: usize) -> std::io::Result<Option<Pid>> {
-        let Some(supervisor) = self.supervisor.id() else { return Ok(None) };
+        let Some(supervisor) = self.supervisor.id() else {
+            return Ok(None);
+        };
         sys::process::find_child(supervisor, &["--name", &format!("n{}", node + 1)])
     }
 }
@@ -197,5 +249,7 @@ impl Cluster {
 fn free_ports() -> Option<u16> {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let candidates = std::iter::repeat_with(|| rand::rng().random_range(PORTS));
-    candidates.take(PORT_TRIES).find(|first| (*first..first + 2 * NODES).all(is_free))
+    candidates
+        .take(PORT_TRIES)
+        .find(|first| (*first..first + 2 * NODES).all(is_free))
 }

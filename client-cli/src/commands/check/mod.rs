@@ -1,6 +1,7 @@
 //! `hearth check`: verifies a cluster's consistency guarantees under load.
 //!
-//! [`crate::check`] provides the workload and the checkers. This module adds the command itself, an optional local cluster with fault injection (`faults`), and the report (`verdict`).
+//! [`crate::check`] provides the workload and the checkers. This module adds the command itself, an
+//! optional local cluster with fault injection (`faults`), and the report (`verdict`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use super::connection::ConnectionArgs;
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
-use super::scratch::{self, unique_prefix, reachable_endpoints};
+use super::scratch::{self, reachable_endpoints, unique_prefix};
 use crate::check::record::Record;
 use crate::check::{clients, lists};
 use crate::client::Client;
@@ -30,9 +31,20 @@ use verdict::{CheckRun, Verdict};
 
 const DURATION_MAX: Duration = Duration::from_secs(3600);
 
-/// Runs concurrent clients against all nodes. They write, read, delete and compare-and-swap keys, update counters in transactions, append ages, let keys expire, and retry writes with idempotency keys. A watch stream from each node records the actual changes. Every response must match that history: reads return the latest value, each write is applied once, and no event is missing.
+/// Runs concurrent clients against all nodes. They write, read, delete and compare-and-swap keys,
+/// update counters in transactions, append ages, let keys expire, and retry writes with idempotency
+/// keys. A watch stream from each node records the actual changes. Every response must match that
+/// history: reads return the latest value, each write is applied once, and no event is missing.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 0 only if the check is conclusive. It is inconclusive if there are too few responses, a member does not respond at the end, or the injected faults have no effect.\nThe check writes under its own prefix and removes its data afterwards. It needs a token that covers this prefix.\nWith -o json: {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}.")]
+#[command(
+    after_help = "Exits with code 0 only if the check is conclusive. It is inconclusive if there \
+        are too few responses, a member does not respond at the end, or the injected faults have \
+        no effect.\n\
+        The check writes under its own prefix and removes its data afterwards. It needs a token \
+        that covers this prefix.\n\
+        With -o json: \
+        {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
+)]
 pub struct Check {
     /// Number of concurrent clients. Each sends one request at a time
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(2..=4096))]
@@ -62,20 +74,31 @@ pub struct Check {
 
 impl Check {
     /// Runs the check and prints the verdict.
-    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         if self.duration > DURATION_MAX {
-            let message = "--duration must be at most 1h, because the entire history is kept in memory until it is checked";
+            let message = "--duration must be at most 1h, because the entire history is kept in memory \
+                until it is checked";
             return Err(Failure::Usage(message.to_owned()));
         }
         if let Some(path) = &self.html {
             verdict::write_page(path, "")?;
         }
-        let cluster = if self.faults { Some(Cluster::start().await?) } else { None };
+        let cluster = if self.faults {
+            Some(Cluster::start().await?)
+        } else {
+            None
+        };
         let client = match &cluster {
             Some(cluster) => cluster.client()?,
             None => connection.client(output)?,
         };
-        let result = self.check_and_clean_up(&client, cluster.as_ref(), output).await;
+        let result = self
+            .check_and_clean_up(&client, cluster.as_ref(), output)
+            .await;
         if let Some(cluster) = cluster {
             cluster.stop().await;
         }
@@ -97,7 +120,9 @@ impl Check {
         let endpoints = reachable_endpoints(client, output).await?;
         let seed = self.seed.unwrap_or_else(rand::random);
         let prefix = unique_prefix(&self.prefix);
-        let checked = self.record_history(client, &endpoints, cluster, seed, &prefix).await;
+        let checked = self
+            .record_history(client, &endpoints, cluster, seed, &prefix)
+            .await;
         let removed = scratch::remove(client, &prefix).await;
         let lists_removed = lists::remove(client, &prefix).await;
         // An error from the check is more useful than an error from the cleanup.
@@ -127,17 +152,30 @@ impl Check {
         let done = Arc::new(AtomicU32::new(0));
         let injecting = async {
             match cluster {
-                Some(cluster) => cluster.inject(client, started, options.duration, seed).await.map(Some),
+                Some(cluster) => cluster
+                    .inject(client, started, options.duration, seed)
+                    .await
+                    .map(Some),
                 None => Ok(None),
             }
         };
-        let recorded = Record::collect(client, endpoints, &options, started, Arc::clone(&done), injecting);
+        let recorded = Record::collect(
+            client,
+            endpoints,
+            &options,
+            started,
+            Arc::clone(&done),
+            injecting,
+        );
         let (record, faults) = tokio::select! {
             recorded = recorded => recorded?,
             () = show_progress(&done, started, options.duration) => return Err(interrupted()),
             () = shutdown_signal() => return Err(interrupted()),
         };
-        Ok(CheckRun { record, faults: faults? })
+        Ok(CheckRun {
+            record,
+            faults: faults?,
+        })
     }
 }
 
@@ -164,8 +202,8 @@ fn interrupted() -> Failure {
 /// Displays a progress bar. Never completes.
 async fn show_progress(done: &AtomicU32, started: Instant, until: Duration) {
     let style = ProgressStyle::with_template("{bar:30} {msg}");
-    let bar =
-        ProgressBar::new(until.as_secs()).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let bar = ProgressBar::new(until.as_secs())
+        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     loop {
         bar.set_position(started.elapsed().as_secs());
         bar.set_message(format!("{} operations", done.load(Ordering::Relaxed)));

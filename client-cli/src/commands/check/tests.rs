@@ -1,4 +1,5 @@
-//! Tests of `hearth check` that need no cluster. The others are in `cluster/testing/tests/integration/check.rs`.
+//! Tests of `hearth check` that need no cluster. The others are in
+//! `cluster/testing/tests/integration/check.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,25 +8,49 @@ use super::faults::{Fault, FaultKind};
 use super::verdict::{CheckRun, Verdict};
 use crate::check::record::Record;
 use crate::commands::tests::hearth;
-use crate::responder::closed_endpoint;
+use crate::mock_server::closed_endpoint;
 
 #[tokio::test]
 async fn fails_without_cluster() {
     let endpoint = closed_endpoint().await.to_string();
     let (text, result) = hearth(&endpoint, &["check"]).await;
-    assert!(text.is_empty() && result.unwrap_err().to_string().contains("connection refused"));
+    assert!(
+        text.is_empty()
+            && result
+                .unwrap_err()
+                .to_string()
+                .contains("connection refused")
+    );
     let (_, result) = hearth(&endpoint, &["check", "--html", "/nowhere/page"]).await;
-    assert!(result.unwrap_err().to_string().starts_with("cannot write /nowhere/page"));
+    assert!(
+        result
+            .unwrap_err()
+            .to_string()
+            .starts_with("cannot write /nowhere/page")
+    );
 }
 
 #[test]
 fn missing_member_is_reported_unless_faults_were_injected() {
     let error_text = |faults| {
-        let (operations, streams, lists, missing) = (vec![], vec![], BTreeMap::new(), vec!["n2".to_owned()]);
-        let record = Record { operations, streams, lists, missing };
-        Verdict::new(CheckRun { record, faults }, 0).ensure_success().unwrap_err().to_string()
+        let (operations, streams, lists, missing) =
+            (vec![], vec![], BTreeMap::new(), vec!["n2".to_owned()]);
+        let record = Record {
+            operations,
+            streams,
+            lists,
+            missing,
+        };
+        Verdict::new(CheckRun { record, faults }, 0)
+            .ensure_success()
+            .unwrap_err()
+            .to_string()
     };
     assert!(error_text(None).contains("n2 did not respond"));
-    let killed = Fault { kind: FaultKind::KillLeader, begin: Duration::ZERO, end: Duration::ZERO };
+    let killed = Fault {
+        kind: FaultKind::KillLeader,
+        begin: Duration::ZERO,
+        end: Duration::ZERO,
+    };
     assert!(!error_text(Some(vec![killed])).contains("n2"));
 }

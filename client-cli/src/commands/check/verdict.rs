@@ -1,4 +1,5 @@
-//! The result of a check: a pass, an inconclusive run, or violations with the operations that demonstrate them.
+//! The result of a check: a pass, an inconclusive run, or violations with the operations that
+//! demonstrate them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,7 +12,7 @@ use serde_json::json;
 
 use super::faults::{Fault, FaultKind};
 use crate::check::record::Record;
-use crate::check::{Response, Change, Key, Operation, Request, Violation, search, timeline};
+use crate::check::{Change, Key, Operation, Request, Response, Violation, search, timeline};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::load::recorder::histogram;
@@ -22,7 +23,8 @@ const COMPUTE_CATEGORIES: usize = 2;
 const PRINTED_VIOLATIONS_MAX: usize = 5;
 /// A fault counts as effective if a concurrent operation fails or takes at least this long.
 const FAULT_LATENCY_THRESHOLD: Duration = Duration::from_millis(80);
-/// Operation categories, each with the minimum number of responses for a conclusive check. A local program may be arbitrarily slow, so one response is enough.
+/// Operation categories, each with the minimum number of responses for a conclusive check. A local
+/// program may be arbitrarily slow, so one response is enough.
 const CATEGORIES: [(&str, u64); 6] = [
     ("keys", 100),
     ("times to live", 100),
@@ -44,7 +46,8 @@ pub(super) struct Verdict {
     run: CheckRun,
     seed: u64,
     categories: Vec<CategoryStats>,
-    /// Number of single-key histories that the search-based checker found linearizable, and number that were too large for it.
+    /// Number of single-key histories that the search-based checker found linearizable, and number
+    /// that were too large for it.
     searched: (usize, usize),
     violations: Vec<Violation>,
     /// Reasons why the check is inconclusive even without violations.
@@ -70,8 +73,17 @@ impl Verdict {
         let mut violations = run.record.violations();
         let searched = search_keys(&run.record.operations, &mut violations);
         let categories = category_stats(&run.record.operations);
-        let inconclusive_reasons = find_inconclusive_reasons(&categories, run.record.changes(), &run);
-        Self { run, seed, categories, searched, violations, inconclusive_reasons, elapsed: started.elapsed() }
+        let inconclusive_reasons =
+            find_inconclusive_reasons(&categories, run.record.changes(), &run);
+        Self {
+            run,
+            seed,
+            categories,
+            searched,
+            violations,
+            inconclusive_reasons,
+            elapsed: started.elapsed(),
+        }
     }
 
     pub(super) fn write(&self, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -83,7 +95,14 @@ impl Verdict {
             format!("{:.1}", latency.value_at_quantile(quantile) as f64 / 1e6)
         };
         let row = |category: &CategoryStats| {
-            let CategoryStats { name, completed, rejected, unknown, latency, .. } = category;
+            let CategoryStats {
+                name,
+                completed,
+                rejected,
+                unknown,
+                latency,
+                ..
+            } = category;
             let counts = [completed, rejected, unknown].map(u64::to_string);
             let [completed, rejected, unknown] = counts;
             [
@@ -96,15 +115,30 @@ impl Verdict {
                 ms(latency, 1.0),
             ]
         };
-        let header = ["CATEGORY", "COMPLETED", "REJECTED", "UNKNOWN", "P50 MS", "P99 MS", "MAX MS"];
+        let header = [
+            "CATEGORY",
+            "COMPLETED",
+            "REJECTED",
+            "UNKNOWN",
+            "P50 MS",
+            "P99 MS",
+            "MAX MS",
+        ];
         output.table(header, self.categories.iter().map(row).collect())?;
         if self.run.faults.is_some() {
             output.line("")?;
             let row = |kind: FaultKind| {
                 let (injected, effective) = self.run.fault_counts(kind);
-                [kind.name().to_owned(), injected.to_string(), effective.to_string()]
+                [
+                    kind.name().to_owned(),
+                    injected.to_string(),
+                    effective.to_string(),
+                ]
             };
-            output.table(["FAULT", "INJECTED", "EFFECTIVE"], FaultKind::ALL.into_iter().map(row).collect())?;
+            output.table(
+                ["FAULT", "INJECTED", "EFFECTIVE"],
+                FaultKind::ALL.into_iter().map(row).collect(),
+            )?;
         }
         output.line(&format!("\n{}", self.summary()))?;
         for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
@@ -118,24 +152,35 @@ impl Verdict {
 
     /// Renders the verdict as a self-contained HTML page.
     pub(super) fn to_html(&self) -> String {
-        const STYLE: &str = "body{font:16px sans-serif;margin:2em;color:#222;background:#fff}table{border-collapse:collapse}\
-            td{padding:.2em .6em;border-bottom:1px solid #ccc}td.time{width:30em}i{display:block;height:1em;background:#36c}";
+        const STYLE: &str = "body{font:16px sans-serif;margin:2em;color:#222;background:#fff}table{border-collapse:collapse}td{padding:.2em .6em;border-bottom:1px solid #ccc}td.time{width:30em}i{display:block;height:1em;background:#36c}";
         let mut page = format!(
-            "<!doctype html><html lang=en><meta charset=utf-8><title>hearth check</title><style>{STYLE}</style>\
-             <h1>hearth check</h1><p>{}<table>",
+            "<!doctype html><html lang=en><meta charset=utf-8><title>hearth \
+             check</title><style>{STYLE}</style><h1>hearth check</h1><p>{}<table>",
             escape_html(&self.summary())
         );
         // Writing to a `String` cannot fail.
-        for CategoryStats { name, completed, rejected, unknown, .. } in &self.categories {
+        for CategoryStats {
+            name,
+            completed,
+            rejected,
+            unknown,
+            ..
+        } in &self.categories
+        {
             let _ = write!(
                 page,
-                "<tr><td>{name}<td>{completed} completed<td>{rejected} rejected<td>{unknown} unknown"
+                "<tr><td>{name}<td>{completed} completed<td>{rejected} rejected<td>{unknown} \
+                 unknown"
             );
         }
         page.push_str("</table>");
         for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
             let timeline_html = timeline::html(&self.operations_of(violation));
-            let _ = write!(page, "<h2>{}</h2>{timeline_html}", escape_html(&violation.description));
+            let _ = write!(
+                page,
+                "<h2>{}</h2>{timeline_html}",
+                escape_html(&violation.description)
+            );
         }
         page + "</html>"
     }
@@ -144,30 +189,60 @@ impl Verdict {
     pub(super) fn ensure_success(&self) -> Result<(), Failure> {
         match (self.violations.len(), self.inconclusive_reasons.is_empty()) {
             (0, true) => Ok(()),
-            (0, false) => Err(Failure::Failed(format!("the check is inconclusive: {}", self.inconclusive_reasons.join("; ")))),
-            (count, _) => Err(Failure::Failed(format!("the check found {count} consistency violations"))),
+            (0, false) => Err(Failure::Failed(format!(
+                "the check is inconclusive: {}",
+                self.inconclusive_reasons.join("; ")
+            ))),
+            (count, _) => Err(Failure::Failed(format!(
+                "the check found {count} consistency violations"
+            ))),
         }
     }
 
     fn summary(&self) -> String {
-        let responses: u64 = self.categories.iter().map(|category| category.completed).sum();
+        let responses: u64 = self
+            .categories
+            .iter()
+            .map(|category| category.completed)
+            .sum();
         let changes = self.run.record.changes().len();
         let (linearizable, undecided) = self.searched;
         let nodes = self.run.record.streams.len();
-        let verdict = match (self.violations.is_empty(), self.inconclusive_reasons.is_empty()) {
+        let verdict = match (
+            self.violations.is_empty(),
+            self.inconclusive_reasons.is_empty(),
+        ) {
             (true, true) => format!(
-                "Linearizable: all {responses} responses are consistent with the {changes} changes reported by {nodes} nodes. Each write was applied once, no key expired early, and no event was missing. {} have identical age lists.",
-                self.run.record.lists.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
+                "Linearizable: all {responses} responses are consistent with the {changes} \
+                 changes reported by {nodes} nodes. Each write was applied once, no key expired \
+                 early, and no event was missing. {} have identical age lists.",
+                self.run
+                    .record
+                    .lists
+                    .keys()
+                    .map(String::as_str)
+                    .collect::<Vec<_>>()
+                    .join(", ")
             ),
-            (true, false) => format!("Inconclusive: no violations were found in {responses} responses."),
+            (true, false) => {
+                format!("Inconclusive: no violations were found in {responses} responses.")
+            }
             (false, _) => {
-                format!("FAILED: found {} consistency violations in {responses} responses.", self.violations.len())
+                format!(
+                    "FAILED: found {} consistency violations in {responses} responses.",
+                    self.violations.len()
+                )
             }
         };
-        let undecided =
-            if undecided > 0 { format!(" ({undecided} were too large to search)") } else { String::new() };
+        let undecided = if undecided > 0 {
+            format!(" ({undecided} were too large to search)")
+        } else {
+            String::new()
+        };
         format!(
-            "{verdict}\nThe histories of {linearizable} keys were also verified without using revisions{undecided}. Checked in {:.1} s; seed {}.",
+            "{verdict}\n\
+             The histories of {linearizable} keys were also verified without using \
+             revisions{undecided}. Checked in {:.1} s; seed {}.",
             self.elapsed.as_secs_f64(),
             self.seed
         )
@@ -176,11 +251,18 @@ impl Verdict {
     fn to_json(&self) -> serde_json::Value {
         let violation = |violation: &Violation| {
             let operations = self.operations_of(violation);
-            let lines =
-                operations.iter().map(|operation| format!("client {}: {operation}", operation.client));
+            let lines = operations
+                .iter()
+                .map(|operation| format!("client {}: {operation}", operation.client));
             json!({"what": violation.description, "operations": lines.collect::<Vec<_>>()})
         };
-        let subject = |CategoryStats { name, completed, rejected, unknown, .. }: &CategoryStats| json!({"about": name, "answered": completed, "refused": rejected, "unknown": unknown});
+        let subject = |CategoryStats {
+                           name,
+                           completed,
+                           rejected,
+                           unknown,
+                           ..
+                       }: &CategoryStats| json!({"about": name, "answered": completed, "refused": rejected, "unknown": unknown});
         let fault = |kind: FaultKind| {
             let (injected, effective) = self.run.fault_counts(kind);
             json!({"fault": kind.name(), "times": injected, "noticed": effective})
@@ -198,19 +280,31 @@ impl Verdict {
     }
 
     fn operations_of(&self, violation: &Violation) -> Vec<&Operation> {
-        violation.operations.iter().map(|i| &self.run.record.operations[*i]).collect()
+        violation
+            .operations
+            .iter()
+            .map(|i| &self.run.record.operations[*i])
+            .collect()
     }
 }
 
 impl CheckRun {
     /// Returns how many faults of this kind were injected and how many of them took effect.
     fn fault_counts(&self, kind: FaultKind) -> (usize, usize) {
-        let matching = || self.faults.iter().flatten().filter(|fault| fault.kind == kind);
+        let matching = || {
+            self.faults
+                .iter()
+                .flatten()
+                .filter(|fault| fault.kind == kind)
+        };
         let is_effective = |fault: &&Fault| {
             self.record.operations.iter().any(|operation| {
-                let is_concurrent = operation.end >= fault.begin && operation.begin <= fault.end + FAULT_LATENCY_THRESHOLD;
-                let has_failed = matches!(operation.response, Response::Rejected | Response::Unknown);
-                is_concurrent && (has_failed || operation.end - operation.begin >= FAULT_LATENCY_THRESHOLD)
+                let is_concurrent = operation.end >= fault.begin
+                    && operation.begin <= fault.end + FAULT_LATENCY_THRESHOLD;
+                let has_failed =
+                    matches!(operation.response, Response::Rejected | Response::Unknown);
+                is_concurrent
+                    && (has_failed || operation.end - operation.begin >= FAULT_LATENCY_THRESHOLD)
             })
         };
         (matching().count(), matching().filter(is_effective).count())
@@ -227,7 +321,9 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
         latency: histogram(),
     });
     for operation in operations {
-        let Some(category) = categories.iter_mut().find(|category| category.name == operation.request.category())
+        let Some(category) = categories
+            .iter_mut()
+            .find(|category| category.name == operation.request.category())
         else {
             continue;
         };
@@ -237,21 +333,40 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
             _ => {
                 category.completed += 1;
                 let elapsed = (operation.end - operation.begin).as_nanos();
-                category.latency.saturating_record(u64::try_from(elapsed).unwrap_or(u64::MAX));
+                category
+                    .latency
+                    .saturating_record(u64::try_from(elapsed).unwrap_or(u64::MAX));
             }
         }
     }
-    let has_computed =
-        operations.iter().any(|operation| matches!(operation.request, Request::Sum | Request::Program));
-    let count = if has_computed { CATEGORIES.len() } else { CATEGORIES.len() - COMPUTE_CATEGORIES };
+    let has_computed = operations
+        .iter()
+        .any(|operation| matches!(operation.request, Request::Sum | Request::Program));
+    let count = if has_computed {
+        CATEGORIES.len()
+    } else {
+        CATEGORIES.len() - COMPUTE_CATEGORIES
+    };
     categories.into_iter().take(count).collect()
 }
 
 /// Returns the reasons, if any, why the run is inconclusive.
-fn find_inconclusive_reasons(categories: &[CategoryStats], changes: &[Change], run: &CheckRun) -> Vec<String> {
-    let too_few = categories.iter().filter(|category| category.completed < category.responses_min);
-    let mut reasons: Vec<String> =
-        too_few.map(|category| format!("only {} responses for {}", category.completed, category.name)).collect();
+fn find_inconclusive_reasons(
+    categories: &[CategoryStats],
+    changes: &[Change],
+    run: &CheckRun,
+) -> Vec<String> {
+    let too_few = categories
+        .iter()
+        .filter(|category| category.completed < category.responses_min);
+    let mut reasons: Vec<String> = too_few
+        .map(|category| {
+            format!(
+                "only {} responses for {}",
+                category.completed, category.name
+            )
+        })
+        .collect();
     if !changes.iter().any(|change| change.is_expiry) {
         reasons.push("no key expired".to_owned());
     }
@@ -266,13 +381,17 @@ fn find_inconclusive_reasons(categories: &[CategoryStats], changes: &[Change], r
     // A node that was killed deliberately may not have restarted yet.
     if run.faults.is_none() {
         for member in &run.record.missing {
-            reasons.push(format!("{member} did not respond at the end: check that it is running and listed in --endpoints"));
+            reasons.push(format!(
+                "{member} did not respond at the end: check that it is running and listed in \
+                 --endpoints"
+            ));
         }
     }
     reasons
 }
 
-/// Runs the search-based checker on the history of each register. Returns the numbers of linearizable and undecided histories.
+/// Runs the search-based checker on the history of each register. Returns the numbers of
+/// linearizable and undecided histories.
 fn search_keys(operations: &[Operation], violations: &mut Vec<Violation>) -> (usize, usize) {
     let mut by_key = BTreeMap::<Key, Vec<usize>>::new();
     for (i, operation) in operations.iter().enumerate() {
@@ -304,5 +423,7 @@ pub(super) fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
 }
 
 fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }

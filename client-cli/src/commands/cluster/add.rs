@@ -3,27 +3,35 @@
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_change};
-use super::start::{NewNode, issue_command, start_command, cannot_reach_members};
+use super::start::{NewNode, cannot_reach_members, issue_command, start_command};
 use crate::client::Client;
 use crate::cluster::Role;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::endpoint::Endpoint;
-use crate::membership::{MembershipChange, ChangeResult, NewMember};
+use crate::membership::{ChangeResult, MembershipChange, NewMember};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The new member first catches up with the cluster. It is then promoted automatically if that gives an odd number of voters. Otherwise it remains a standby learner and is promoted together with the next new member.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\" if the join addresses could be retrieved.")]
+#[command(
+    after_help = "The new member first catches up with the cluster. It is then promoted \
+        automatically if that gives an odd number of voters. Otherwise it remains a standby \
+        learner and is promoted together with the next new member.\n\
+        With -o json: the response of POST /v1/cluster/members, plus the command for the new \
+        machine in \"start\" if the join addresses could be retrieved."
+)]
 pub struct Add {
     /// Name of the new member. Must be unique in the cluster
     pub name: String,
     /// Peer address of the new member
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Endpoint,
-    /// Client address of the new member [default: the peer host, on port 8080 or the next port not used by a member on that host]
+    /// Client address of the new member [default: the peer host, on port 8080 or the next port not
+    /// used by a member on that host]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// Add a permanent learner. It serves reads and compute requests but never votes, and writes do not wait for it
+    /// Add a permanent learner. It serves reads and compute requests but never votes, and writes do
+    /// not wait for it
     #[arg(long)]
     pub learner: bool,
     /// Confirmation options.
@@ -67,38 +75,62 @@ pub(super) async fn add(
         name: node.name.to_owned(),
         peer: node.peer.authority(),
         http: node.http.map(Endpoint::authority),
-        role: if node.is_learner { Role::Learner } else { Role::Voter },
+        role: if node.is_learner {
+            Role::Learner
+        } else {
+            Role::Voter
+        },
         replaces: node.replaces.map(str::to_owned),
     });
-    let Some(changed) = apply_change(&change, consent, client, output).await? else { return Ok(()) };
+    let Some(changed) = apply_change(&change, consent, client, output).await? else {
+        return Ok(());
+    };
     if output.format == Format::Table {
         let pending = match node.replaces {
-            Some(old) => format!("{old} remains a member until {} has started and caught up", node.name),
+            Some(old) => format!(
+                "{old} remains a member until {} has started and caught up",
+                node.name
+            ),
             None => format!("{} becomes a member when it starts", node.name),
         };
-        output.line(&format!("\nreserved a member ID for {}; {pending}", node.name))?;
+        output.line(&format!(
+            "\nreserved a member ID for {}; {pending}",
+            node.name
+        ))?;
         output.finish()?;
     }
-    // The member ID is already reserved, so a failure of this request must not be reported as a failure of the change.
+    // The member ID is already reserved, so a failure of this request must not be reported as a
+    // failure of the change.
     let cluster = client.cluster().await;
     match &cluster {
         Err(error) => {
-            output.note(&format!("the member ID is reserved, but the join addresses could not be retrieved: {error}"));
+            output.note(&format!(
+                "the member ID is reserved, but the join addresses could not be retrieved: {error}"
+            ));
         }
         Ok(cluster) if cannot_reach_members(node, cluster) => output.note(&format!(
-            "{} cannot reach the members because they have only loopback addresses. Restart them with --peer-advertise",
+            "{} cannot reach the members because they have only loopback addresses. Restart them \
+             with --peer-advertise",
             node.peer.host()
         )),
         Ok(_) => {}
     }
     let start = cluster.map(|cluster| start_command(node, &cluster));
     match (output.format, start) {
-        (Format::Json, start) => output.json(&AddOutput { changed: &changed, start: start.ok().as_deref() }),
+        (Format::Json, start) => output.json(&AddOutput {
+            changed: &changed,
+            start: start.ok().as_deref(),
+        }),
         (Format::Table, Ok(start)) if node.is_secured => output.line(&format!(
-            "if the node has no credentials yet, issue them on the machine that holds the CAs:\n\n  {}\n\ncopy the node's directory to its machine, then run this from the parent directory:\n\n  {start}",
+            "if the node has no credentials yet, issue them on the machine that holds the \
+             CAs:\n\n  {}\n\n\
+             copy the node's directory to its machine, then run this from the parent \
+             directory:\n\n  {start}",
             issue_command(node)
         )),
-        (Format::Table, Ok(start)) => output.line(&format!("run this on the new machine:\n\n  {start}")),
+        (Format::Table, Ok(start)) => {
+            output.line(&format!("run this on the new machine:\n\n  {start}"))
+        }
         (Format::Table, Err(_)) => Ok(()),
     }
 }
@@ -106,7 +138,7 @@ pub(super) async fn add(
 #[cfg(test)]
 mod tests {
     use crate::commands::tests::hearth_with_stderr;
-    use crate::responder::{MockServer, json, problem};
+    use crate::mock_server::{MockServer, json, problem};
 
     const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"revision":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},
@@ -114,17 +146,39 @@ mod tests {
 
     #[tokio::test]
     async fn succeeds_even_if_join_addresses_are_unavailable() {
-        for (format, expected) in
-            [("table", "\nreserved a member ID for n4; n4 becomes"), ("json", "\"revision\":7")]
-        {
-            let rejection = problem("500 Internal Server Error", "internal", false, "not_applied");
+        for (format, expected) in [
+            ("table", "\nreserved a member ID for n4; n4 becomes"),
+            ("json", "\"revision\":7"),
+        ] {
+            let rejection = problem(
+                "500 Internal Server Error",
+                "internal",
+                false,
+                "not_applied",
+            );
             let server = MockServer::start(vec![json(CHANGED), rejection]).await;
-            let args = ["cluster", "add", "n4", "--peer", "host4:7080", "--yes", "-o", format];
-            let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
+            let args = [
+                "cluster",
+                "add",
+                "n4",
+                "--peer",
+                "host4:7080",
+                "--yes",
+                "-o",
+                format,
+            ];
+            let (text, notes, result) =
+                hearth_with_stderr(&server.endpoint.to_string(), &args).await;
             result.unwrap();
-            assert!(text.contains(expected) && !text.contains("hearthd"), "{text}");
+            assert!(
+                text.contains(expected) && !text.contains("hearthd"),
+                "{text}"
+            );
             assert!(notes.contains("the member ID is reserved"), "{notes}");
-            assert_eq!(server.lines(), ["POST /v1/cluster/members", "GET /v1/cluster"]);
+            assert_eq!(
+                server.lines(),
+                ["POST /v1/cluster/members", "GET /v1/cluster"]
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::cluster::Role;
 use crate::commands::confirm::{confirm, require_terminal};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::membership::{MembershipChange, ChangeResult, Member, Membership, ChangeMode};
+use crate::membership::{ChangeMode, ChangeResult, Member, Membership, MembershipChange};
 
 /// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]
@@ -25,9 +25,11 @@ pub struct ConfirmArgs {
     pub force: Option<String>,
 }
 
-/// Applies the change after confirmation and prints the membership before and after. Returns `None` for a dry run.
+/// Applies the change after confirmation and prints the membership before and after. Returns `None`
+/// for a dry run.
 ///
-/// Returns [`Failure::Usage`], without sending any request, if confirmation is required and stdin is not a terminal.
+/// Returns [`Failure::Usage`], without sending any request, if confirmation is required and stdin
+/// is not a terminal.
 pub(super) async fn apply_change(
     change: &MembershipChange,
     confirm_args: &ConfirmArgs,
@@ -36,7 +38,9 @@ pub(super) async fn apply_change(
 ) -> Result<Option<ChangeResult>, Failure> {
     let accepted = confirm_args.force.as_deref();
     if confirm_args.yes {
-        let changed = client.change_members(change, ChangeMode::Apply, accepted).await?;
+        let changed = client
+            .change_members(change, ChangeMode::Apply, accepted)
+            .await?;
         if output.format == Format::Table {
             print_change(&changed, output)?;
         }
@@ -45,7 +49,9 @@ pub(super) async fn apply_change(
     if !confirm_args.dry_run {
         require_terminal("a membership change requires confirmation")?;
     }
-    let planned = client.change_members(change, ChangeMode::DryRun, accepted).await?;
+    let planned = client
+        .change_members(change, ChangeMode::DryRun, accepted)
+        .await?;
     if confirm_args.dry_run {
         match output.format {
             Format::Json => output.json(&planned)?,
@@ -55,7 +61,11 @@ pub(super) async fn apply_change(
     }
     print_preview(&planned, output, io::stderr())?;
     confirm(&prompt_for(&planned.change))?;
-    Ok(Some(client.change_members(change, ChangeMode::Apply, accepted).await?))
+    Ok(Some(
+        client
+            .change_members(change, ChangeMode::Apply, accepted)
+            .await?,
+    ))
 }
 
 /// Applies the change after confirmation and prints the result.
@@ -65,7 +75,9 @@ pub(super) async fn apply_and_report(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let Some(changed) = apply_change(change, confirm_args, client, output).await? else { return Ok(()) };
+    let Some(changed) = apply_change(change, confirm_args, client, output).await? else {
+        return Ok(());
+    };
     match output.format {
         Format::Json => output.json(&changed),
         Format::Table => print_done(&changed, output),
@@ -74,25 +86,35 @@ pub(super) async fn apply_and_report(
 
 /// Prints a line such as `done: remove n2, revision 7`.
 fn print_done(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), Failure> {
-    let revision = changed.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
+    let revision = changed
+        .revision
+        .map(|revision| format!(", revision {revision}"))
+        .unwrap_or_default();
     output.line(&format!("\ndone: {}{revision}", changed.change))
 }
 
 /// Turns a change description into a prompt such as `Remove n2?`.
 fn prompt_for(change: &str) -> String {
     let mut letters = change.chars();
-    let first = letters.next().map(|letter| letter.to_uppercase().to_string()).unwrap_or_default();
+    let first = letters
+        .next()
+        .map(|letter| letter.to_uppercase().to_string())
+        .unwrap_or_default();
     format!("{first}{}?", letters.as_str())
 }
 
-/// Prints the planned change before the prompt. With JSON output it goes to `stderr`, like the prompt, so that stdout stays machine-readable.
+/// Prints the planned change before the prompt. With JSON output it goes to `stderr`, like the
+/// prompt, so that stdout stays machine-readable.
 pub(super) fn print_preview(
     planned: &ChangeResult,
     output: &mut Output<'_>,
     stderr: impl Write,
 ) -> Result<(), Failure> {
     match output.format {
-        Format::Json => print_change(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?,
+        Format::Json => print_change(
+            planned,
+            &mut Output::to_writers(Format::Table, stderr, io::sink()),
+        )?,
         Format::Table => print_change(planned, output)?,
     }
     output.finish()
@@ -106,27 +128,47 @@ fn print_change(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), F
     members.dedup_by_key(|member| member.id);
     let mut rows: Vec<[String; 3]> = members
         .iter()
-        .map(|member| [member.name.clone(), cell(before, member.id), cell(after, member.id)])
+        .map(|member| {
+            [
+                member.name.clone(),
+                cell(before, member.id),
+                cell(after, member.id),
+            ]
+        })
         .collect();
-    let both = |name: &str, value_of: fn(&Membership) -> String| [name.to_owned(), value_of(before), value_of(after)];
+    let both = |name: &str, value_of: fn(&Membership) -> String| {
+        [name.to_owned(), value_of(before), value_of(after)]
+    };
     rows.push(Default::default());
-    rows.push(both("quorum", |membership| format!("{} of {}", membership.quorum, membership.voters())));
-    rows.push(both("failure tolerance", |membership| membership.failures_left.to_string()));
+    rows.push(both("quorum", |membership| {
+        format!("{} of {}", membership.quorum, membership.voters())
+    }));
+    rows.push(both("failure tolerance", |membership| {
+        membership.failures_left.to_string()
+    }));
     output.table(["NODE", "BEFORE", "AFTER"], rows)?;
     if after.voters() != before.voters() && after.voters().is_multiple_of(2) {
-        output.line("\nan even number of voters tolerates no more failures than one voter fewer")?;
+        output
+            .line("\nan even number of voters tolerates no more failures than one voter fewer")?;
     }
     Ok(())
 }
 
-/// Formats a member's role, such as `leader`, `voter` or `learner, unreachable`. Returns `-` for a non-member.
+/// Formats a member's role, such as `leader`, `voter` or `learner, unreachable`. Returns `-` for a
+/// non-member.
 fn cell(members: &Membership, id: u64) -> String {
-    let Some(member) = members.members.iter().find(|member| member.id == id) else { return "-".to_owned() };
+    let Some(member) = members.members.iter().find(|member| member.id == id) else {
+        return "-".to_owned();
+    };
     let role = match member.role {
         Role::Voter if members.leader.as_ref() == Some(&member.name) => "leader",
         Role::Voter => "voter",
         Role::Learner => "learner",
         Role::Unknown => "unknown",
     };
-    if member.reachable { role.to_owned() } else { format!("{role}, unreachable") }
+    if member.reachable {
+        role.to_owned()
+    } else {
+        format!("{role}, unreachable")
+    }
 }

@@ -1,6 +1,8 @@
 //! `hearth cluster`: inspects and changes cluster membership.
 //!
-//! Every change prints the members and the quorum before and after, and asks for confirmation. A change that the cluster rejects as risky is applied only with `--force` and the name of that specific risk.
+//! Every change prints the members and the quorum before and after, and asks for confirmation. A
+//! change that the cluster rejects as risky is applied only with `--force` and the name of that
+//! specific risk.
 
 use super::connection::ConnectionArgs;
 use super::failure::Failure;
@@ -52,7 +54,11 @@ pub enum Cluster {
 
 impl Cluster {
     /// Runs the command.
-    pub async fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         match self {
             Self::Status(command) => command.run(&connection.client(output)?, output).await,
             Self::Bootstrap(command) => Err(command.run()),
@@ -65,12 +71,14 @@ impl Cluster {
             Self::UpdateAddress(command) => command.run(&connection.client(output)?, output).await,
             Self::Upgrade(command) => command.run(&connection.client(output)?, output).await,
             Self::Verify(command) => command.run(&connection.client(output)?, output).await,
-            // Recovery needs only a stopped node's data. There may be no running node to connect to.
+            // Recovery needs only a stopped node's data. There may be no running node to connect
+            // to.
             Self::Recover(command) => Err(command.run()),
         }
     }
 
-    /// Returns whether the command may modify the cluster, in which case a lost response leaves the outcome unknown.
+    /// Returns whether the command may modify the cluster, in which case a lost response leaves the
+    /// outcome unknown.
     pub(super) fn is_write(&self) -> bool {
         !matches!(self, Self::Status(_) | Self::Verify(_))
     }

@@ -8,7 +8,11 @@ use crate::membership::MembershipChange;
 
 /// Promotes a learner to a voter.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Members added as voters are promoted automatically once they have caught up, unless cluster.auto_promote is off.\nWith -o json: the response of POST /v1/cluster/members/{member}/promote.")]
+#[command(
+    after_help = "Members added as voters are promoted automatically once they have caught up, \
+        unless cluster.auto_promote is off.\n\
+        With -o json: the response of POST /v1/cluster/members/{member}/promote."
+)]
 pub struct Promote {
     /// Name or ID of the member
     pub member: String,
@@ -20,6 +24,12 @@ pub struct Promote {
 impl Promote {
     /// Promotes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        apply_and_report(&MembershipChange::Promote(self.member), &self.consent, client, output).await
+        apply_and_report(
+            &MembershipChange::Promote(self.member),
+            &self.consent,
+            client,
+            output,
+        )
+        .await
     }
 }

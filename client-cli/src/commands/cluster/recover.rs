@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use crate::commands::failure::Failure;
 use crate::commands::hearthd::exec_hearthd;
 
-/// Turns a surviving node into the only member of a new cluster, after the permanent loss of a majority.
+/// Turns a surviving node into the only member of a new cluster, after the permanent loss of a
+/// majority.
 ///
-/// Shows the node's state and the possible data loss, and asks for confirmation. The original data is kept next to the new data. Runs `hearthd recover`. Looks for `hearthd` next to this executable, then in PATH.
+/// Shows the node's state and the possible data loss, and asks for confirmation. The original data
+/// is kept next to the new data. Runs `hearthd recover`. Looks for `hearthd` next to this
+/// executable, then in PATH.
 #[derive(Debug, clap::Args)]
 pub struct Recover {
     /// Data directory of the surviving node, which must be local and stopped
@@ -25,7 +28,10 @@ impl Recover {
     /// Replaces this process with `hearthd`. Returns only on failure.
     pub fn run(self) -> Failure {
         let flags = ["recover".into(), "--data-dir".into(), self.data_dir.into()];
-        let switches = [self.yes.then(|| "--yes".into()), self.keep_tokens.then(|| "--keep-tokens".into())];
+        let switches = [
+            self.yes.then(|| "--yes".into()),
+            self.keep_tokens.then(|| "--keep-tokens".into()),
+        ];
         exec_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
     }
 }

@@ -8,7 +8,11 @@ use crate::membership::MembershipChange;
 
 /// Permanently removes a member.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "If the member is the leader, it transfers leadership first. The removed node can then be stopped. Its data directory cannot be reused in this cluster.\nWith -o json: the response of DELETE /v1/cluster/members/{member}.")]
+#[command(
+    after_help = "If the member is the leader, it transfers leadership first. The removed node \
+        can then be stopped. Its data directory cannot be reused in this cluster.\n\
+        With -o json: the response of DELETE /v1/cluster/members/{member}."
+)]
 pub struct Remove {
     /// Name or ID of the member
     pub member: String,
@@ -20,6 +24,12 @@ pub struct Remove {
 impl Remove {
     /// Removes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        apply_and_report(&MembershipChange::Remove(self.member), &self.consent, client, output).await
+        apply_and_report(
+            &MembershipChange::Remove(self.member),
+            &self.consent,
+            client,
+            output,
+        )
+        .await
     }
 }

@@ -8,9 +8,15 @@ use crate::commands::failure::Failure;
 use crate::commands::output::Output;
 use crate::endpoint::Endpoint;
 
-/// Reserves a member ID for a node that replaces an existing member, and prints the command that starts it.
+/// Reserves a member ID for a node that replaces an existing member, and prints the command that
+/// starts it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The old member stays until the new one has caught up. They are then swapped atomically, so the number of voters never changes.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\".")]
+#[command(
+    after_help = "The old member stays until the new one has caught up. They are then swapped \
+        atomically, so the number of voters never changes.\n\
+        With -o json: the response of POST /v1/cluster/members, plus the command for the new \
+        machine in \"start\"."
+)]
 pub struct Replace {
     /// Name or ID of the member to replace
     pub old: String,
@@ -19,7 +25,8 @@ pub struct Replace {
     /// Peer address of the new member
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Endpoint,
-    /// Client address of the new member [default: the peer host, on port 8080 or the next port not used by a member on that host]
+    /// Client address of the new member [default: the peer host, on port 8080 or the next port not
+    /// used by a member on that host]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
     /// Confirmation options.

@@ -14,18 +14,23 @@ pub(super) struct NewNode<'a> {
     pub(super) http: Option<&'a Endpoint>,
     pub(super) is_learner: bool,
     pub(super) replaces: Option<&'a str>,
-    /// Whether the cluster uses TLS, in which case the node also needs certificates and the cluster secret.
+    /// Whether the cluster uses TLS, in which case the node also needs certificates and the cluster
+    /// secret.
     pub(super) is_secured: bool,
 }
 
-/// Returns the command that issues the node's TLS credentials. It must be run on the machine that holds the CAs.
+/// Returns the command that issues the node's TLS credentials. It must be run on the machine that
+/// holds the CAs.
 pub(super) fn issue_command(node: &NewNode<'_>) -> String {
     format!("hearth security issue {}={}", node.name, node.peer.host())
 }
 
-/// Returns the command to run on the new machine. It lists every joinable member of `cluster` in `--join`.
+/// Returns the command to run on the new machine. It lists every joinable member of `cluster` in
+/// `--join`.
 pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> String {
-    let join: Vec<&str> = joinable_members(cluster).map(|member| member.peer.as_str()).collect();
+    let join: Vec<&str> = joinable_members(cluster)
+        .map(|member| member.peer.as_str())
+        .collect();
     let mut words = vec!["hearthd".to_owned()];
     let mut flag = |name: &str, value: &str| words.extend([format!("--{name}"), value.to_owned()]);
     if node.is_secured {
@@ -43,10 +48,15 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     let port = node.peer.port();
     let peer = node.peer.authority();
     let host = peer.strip_suffix(&format!(":{port}")).unwrap_or(&peer);
-    let http_port = node.http.map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
-    let http = node.http.map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);
+    let http_port = node
+        .http
+        .map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
+    let http = node
+        .http
+        .map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);
     if is_loopback(node.peer.host()) {
-        // The node shares the machine with other members, so it needs its own data directory outside theirs.
+        // The node shares the machine with other members, so it needs its own data directory
+        // outside theirs.
         flag("data-dir", &format!("hearth-data-{}", node.name));
         flag("peer-listen", &peer);
         flag("http-listen", &http);
@@ -64,22 +74,35 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
 
 /// Returns the members that a new node can join through.
 fn joinable_members(cluster: &ClusterStatus) -> impl Iterator<Item = &Member> {
-    cluster.members.iter().filter(|member| !member.awaited && !member.peer.is_empty())
+    cluster
+        .members
+        .iter()
+        .filter(|member| !member.awaited && !member.peer.is_empty())
 }
 
 /// Returns whether the new node is remote while all members have only loopback addresses.
 pub(super) fn cannot_reach_members(node: &NewNode<'_>, cluster: &ClusterStatus) -> bool {
-    let is_local =
-        |member: &Member| member.peer.parse::<Endpoint>().is_ok_and(|peer| is_loopback(peer.host()));
+    let is_local = |member: &Member| {
+        member
+            .peer
+            .parse::<Endpoint>()
+            .is_ok_and(|peer| is_loopback(peer.host()))
+    };
     !is_loopback(node.peer.host()) && joinable_members(cluster).all(is_local)
 }
 
 /// Returns the first port, starting at [`HTTP_PORT`], that no member on `host` uses for clients.
 fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
-    let http = cluster.members.iter().filter_map(|member| member.http.as_ref()?.parse::<Endpoint>().ok());
-    let same_host = http.filter(|http| http.host() == host || is_loopback(http.host()) && is_loopback(host));
+    let http = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.http.as_ref()?.parse::<Endpoint>().ok());
+    let same_host =
+        http.filter(|http| http.host() == host || is_loopback(http.host()) && is_loopback(host));
     let taken: Vec<u16> = same_host.map(|http| http.port()).collect();
-    (HTTP_PORT..=u16::MAX).find(|port| !taken.contains(port)).unwrap_or(HTTP_PORT)
+    (HTTP_PORT..=u16::MAX)
+        .find(|port| !taken.contains(port))
+        .unwrap_or(HTTP_PORT)
 }
 
 #[cfg(test)]
@@ -90,7 +113,10 @@ mod tests {
     fn start_command_matches_cluster_security() {
         let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
             {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"host1:7080"}]}"#;
-        let (cluster, peer) = (serde_json::from_str(cluster).unwrap(), "host4:7080".parse().unwrap());
+        let (cluster, peer) = (
+            serde_json::from_str(cluster).unwrap(),
+            "host4:7080".parse().unwrap(),
+        );
         let node = |is_secured| NewNode {
             name: "n4",
             peer: &peer,
@@ -100,11 +126,13 @@ mod tests {
             is_secured,
         };
         let addresses = "--peer-listen 0.0.0.0:7080 --peer-advertise host4:7080 --http-listen 0.0.0.0:8080 \
-                         --http-advertise host4:8080";
-        let expected = format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
+            --http-advertise host4:8080";
+        let expected =
+            format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
         assert_eq!(start_command(&node(true), &cluster), expected);
         assert_eq!(issue_command(&node(true)), "hearth security issue n4=host4");
-        let expected = format!("hearthd --name n4 --join host1:7080 {addresses} --insecure --no-auth");
+        let expected =
+            format!("hearthd --name n4 --join host1:7080 {addresses} --insecure --no-auth");
         assert_eq!(start_command(&node(false), &cluster), expected);
     }
 }

@@ -8,9 +8,10 @@ use super::change::print_preview;
 use crate::commands::output::{Format, Output};
 use crate::commands::tests::Transcript;
 use crate::membership::ChangeResult;
-use crate::responder::{Reply, text_reply, json as reply};
+use crate::mock_server::{Reply, json as reply, text_reply};
 
-/// Builds a membership from entries such as `n1 voter` or `n3 voter unreachable`. The first entry is the leader.
+/// Builds a membership from entries such as `n1 voter` or `n3 voter unreachable`. The first entry
+/// is the leader.
 fn membership_json(members: &[&str]) -> serde_json::Value {
     let member = |text: &&str| {
         let mut words = text.split(' ');
@@ -19,7 +20,10 @@ fn membership_json(members: &[&str]) -> serde_json::Value {
         json!({"id": id, "name": name, "role": role, "reachable": words.next().is_none()})
     };
     let voters = members.iter().filter(|text| text.contains("voter"));
-    let unreachable = voters.clone().filter(|text| text.contains("unreachable")).count();
+    let unreachable = voters
+        .clone()
+        .filter(|text| text.contains("unreachable"))
+        .count();
     let quorum = voters.clone().count() / 2 + 1;
     json!({
         "leader": members[0].split(' ').next(),
@@ -41,7 +45,14 @@ fn change_json(change: &str, before: &[&str], after: &[&str]) -> serde_json::Val
 fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
     let body = json!({"title": "Membership change rejected", "code": code, "detail": detail, "retryable": false,
         "outcome": "not_applied", "request_id": "r1"});
-    match (text_reply("409 Conflict", "application/problem+json", &body.to_string()), risk) {
+    match (
+        text_reply(
+            "409 Conflict",
+            "application/problem+json",
+            &body.to_string(),
+        ),
+        risk,
+    ) {
         (Reply::Response(status, mut headers, body), Some(risk)) => {
             headers.push(format!("Hearth-Risk: {risk}"));
             Reply::Response(status, headers, body)
@@ -81,24 +92,49 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
     vec![
         (
             "add n4 --peer host4:7080 --yes",
-            vec![change_reply("add n4", &three, &with_fourth), status(5, &all, "host")],
+            vec![
+                change_reply("add n4", &three, &with_fourth),
+                status(5, &all, "host"),
+            ],
         ),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
-            vec![change_reply("add n4", &three, &with_fourth), status(5, &all, "host")],
+            vec![
+                change_reply("add n4", &three, &with_fourth),
+                status(5, &all, "host"),
+            ],
         ),
-        ("add n4 --peer 127.0.0.1:7083 --yes", vec![change_reply("add n4", &three, &with_fourth), dev_status()]),
-        ("add n4 --peer host4:7080 --yes", vec![change_reply("add n4", &three, &with_fourth), dev_status()]),
+        (
+            "add n4 --peer 127.0.0.1:7083 --yes",
+            vec![change_reply("add n4", &three, &with_fourth), dev_status()],
+        ),
+        (
+            "add n4 --peer host4:7080 --yes",
+            vec![change_reply("add n4", &three, &with_fourth), dev_status()],
+        ),
         (
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
-            vec![change_reply("replace n3 by n4", &three, &with_fourth), status(5, &all, "127.0.0.")],
+            vec![
+                change_reply("replace n3 by n4", &three, &with_fourth),
+                status(5, &all, "127.0.0."),
+            ],
         ),
         (
             "remove n3 --yes",
-            vec![change_reply("remove n3", &["n1 voter", "n2 voter", "n3 voter unreachable"], &three[..2])],
+            vec![change_reply(
+                "remove n3",
+                &["n1 voter", "n2 voter", "n3 voter unreachable"],
+                &three[..2],
+            )],
         ),
-        ("remove n3 --dry-run", vec![change_reply("remove n3", &three, &three[..2])]),
-        ("remove n3 --dry-run -o json", vec![change_reply("remove n3", &three[..1], &three[..1])]),
+        (
+            "remove n3 --dry-run",
+            vec![change_reply("remove n3", &three, &three[..2])],
+        ),
+        (
+            "remove n3 --dry-run -o json",
+            vec![change_reply("remove n3", &three[..1], &three[..1])],
+        ),
         ("remove n3", vec![]),
         (
             "remove n2 --yes",
@@ -110,11 +146,25 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
         ),
         (
             "remove n2 --force quorum --yes",
-            vec![change_reply("remove n2", &three, &["n1 voter", "n3 voter unreachable"])],
+            vec![change_reply(
+                "remove n2",
+                &three,
+                &["n1 voter", "n3 voter unreachable"],
+            )],
         ),
-        ("remove n9 --yes", vec![rejection("member_not_found", "member n9 not found", None)]),
+        (
+            "remove n9 --yes",
+            vec![rejection("member_not_found", "member n9 not found", None)],
+        ),
         ("remove n2 --yes", vec![Reply::Close]),
-        ("promote n3 --yes", vec![change_reply("promote n3", &["n1 voter", "n2 voter", "n3 learner"], &three)]),
+        (
+            "promote n3 --yes",
+            vec![change_reply(
+                "promote n3",
+                &["n1 voter", "n2 voter", "n3 learner"],
+                &three,
+            )],
+        ),
         (
             "promote n4 --yes",
             vec![change_reply(
@@ -123,45 +173,102 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
                 &["n1 voter", "n2 voter", "n3 voter", "n4 voter"],
             )],
         ),
-        ("promote n3 --yes", vec![rejection("not_caught_up", "n3 lags by 5000 log entries", None)]),
         (
             "promote n3 --yes",
-            vec![rejection("change_underway", "another membership change is in progress: add n4", None)],
+            vec![rejection(
+                "not_caught_up",
+                "n3 lags by 5000 log entries",
+                None,
+            )],
         ),
-        ("demote n3 --yes", vec![change_reply("demote n3", &three, &["n1 voter", "n2 voter", "n3 learner"])]),
+        (
+            "promote n3 --yes",
+            vec![rejection(
+                "change_underway",
+                "another membership change is in progress: add n4",
+                None,
+            )],
+        ),
+        (
+            "demote n3 --yes",
+            vec![change_reply(
+                "demote n3",
+                &three,
+                &["n1 voter", "n2 voter", "n3 learner"],
+            )],
+        ),
         (
             "transfer n2 --yes",
-            vec![change_reply("transfer leadership to n2", &three, &["n2 voter", "n1 voter", "n3 voter"])],
+            vec![change_reply(
+                "transfer leadership to n2",
+                &three,
+                &["n2 voter", "n1 voter", "n3 voter"],
+            )],
         ),
         (
             "transfer --yes",
-            vec![change_reply("transfer leadership to n3", &three, &["n3 voter", "n1 voter", "n2 voter"])],
+            vec![change_reply(
+                "transfer leadership to n3",
+                &three,
+                &["n3 voter", "n1 voter", "n2 voter"],
+            )],
         ),
         (
             "transfer --dry-run",
-            vec![dev_status(), change_reply("transfer leadership to n3", &three, &["n3 voter", "n1 voter", "n2 voter"])],
+            vec![
+                dev_status(),
+                change_reply(
+                    "transfer leadership to n3",
+                    &three,
+                    &["n3 voter", "n1 voter", "n2 voter"],
+                ),
+            ],
         ),
         (
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &three, &three)],
         ),
-        ("upgrade", vec![status(4, &all, "host"), change_reply("upgrade", &three, &three)]),
+        (
+            "upgrade",
+            vec![
+                status(4, &all, "host"),
+                change_reply("upgrade", &three, &three),
+            ],
+        ),
         (
             "upgrade",
             vec![
                 status(4, &[Some(5), Some(4), None], "host"),
-                rejection("level_too_low", "n2, n3: unreachable or running an older release", None),
+                rejection(
+                    "level_too_low",
+                    "n2, n3: unreachable or running an older release",
+                    None,
+                ),
             ],
         ),
         (
             "upgrade -o json",
             vec![
                 status(5, &[Some(5)], "host"),
-                rejection("pointless_change", "the cluster is already at the latest feature level, 5", None),
+                rejection(
+                    "pointless_change",
+                    "the cluster is already at the latest feature level, 5",
+                    None,
+                ),
             ],
         ),
-        ("upgrade --commit --yes", vec![change_reply("upgrade", &three, &three)]),
-        ("upgrade --commit --yes", vec![rejection("pointless_change", "the cluster is already at feature level 5", None)]),
+        (
+            "upgrade --commit --yes",
+            vec![change_reply("upgrade", &three, &three)],
+        ),
+        (
+            "upgrade --commit --yes",
+            vec![rejection(
+                "pointless_change",
+                "the cluster is already at feature level 5",
+                None,
+            )],
+        ),
     ]
 }
 
@@ -176,14 +283,25 @@ async fn output_matches_transcript() {
 
 #[test]
 fn preview_goes_to_stderr_with_json_output() {
-    let planned = change_json("remove n3", &["n1 voter", "n2 voter", "n3 voter"], &["n1 voter", "n2 voter"]);
+    let planned = change_json(
+        "remove n3",
+        &["n1 voter", "n2 voter", "n3 voter"],
+        &["n1 voter", "n2 voter"],
+    );
     let planned: ChangeResult = serde_json::from_value(planned).unwrap();
     for (format, is_on_stdout) in [(Format::Table, true), (Format::Json, false)] {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let mut output = Output::to_writers(format, &mut stdout, io::sink());
         print_preview(&planned, &mut output, &mut stderr).unwrap();
         drop(output);
-        let (preview, other) = if is_on_stdout { (stdout, stderr) } else { (stderr, stdout) };
-        assert!(preview.starts_with(b"NODE ") && other.is_empty(), "{format:?}");
+        let (preview, other) = if is_on_stdout {
+            (stdout, stderr)
+        } else {
+            (stderr, stdout)
+        };
+        assert!(
+            preview.starts_with(b"NODE ") && other.is_empty(),
+            "{format:?}"
+        );
     }
 }

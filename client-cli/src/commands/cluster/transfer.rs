@@ -11,7 +11,11 @@ use crate::membership::MembershipChange;
 
 /// Transfers leadership to another voter.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Writes pause briefly. If the target does not take over in time, another voter is elected.\nWith -o json: the response of POST /v1/cluster/leader.")]
+#[command(
+    after_help = "Writes pause briefly. If the target does not take over in time, another voter \
+        is elected.\n\
+        With -o json: the response of POST /v1/cluster/leader."
+)]
 pub struct Transfer {
     /// Name or ID of the new leader [default: the voter with the longest log]
     pub to: Option<String>,
@@ -28,22 +32,40 @@ impl Transfer {
             None if !self.consent.yes => successor(&client.cluster().await?),
             to => to,
         };
-        let Some(changed) = apply_change(&MembershipChange::Transfer(to), &self.consent, client, output).await? else {
+        let Some(changed) = apply_change(
+            &MembershipChange::Transfer(to),
+            &self.consent,
+            client,
+            output,
+        )
+        .await?
+        else {
             return Ok(());
         };
         match output.format {
             Format::Json => output.json(&changed),
-            Format::Table => {
-                output.line(&format!("\ndone: the leader is {}", changed.after.leader.as_deref().unwrap_or("unknown")))
-            }
+            Format::Table => output.line(&format!(
+                "\ndone: the leader is {}",
+                changed.after.leader.as_deref().unwrap_or("unknown")
+            )),
         }
     }
 }
 
-/// Returns the reachable voter with the longest log, excluding the leader. If there is none, the server's rejection explains why.
+/// Returns the reachable voter with the longest log, excluding the leader. If there is none, the
+/// server's rejection explains why.
 fn successor(cluster: &ClusterStatus) -> Option<String> {
-    let voters = cluster.members.iter().filter(|member| member.role == Role::Voter);
-    let others = voters
-        .filter(|member| member.state != State::Unreachable && cluster.leader.as_ref() != Some(&member.name));
-    Some(others.min_by_key(|member| (Reverse(member.last_log_index), member.id))?.name.clone())
+    let voters = cluster
+        .members
+        .iter()
+        .filter(|member| member.role == Role::Voter);
+    let others = voters.filter(|member| {
+        member.state != State::Unreachable && cluster.leader.as_ref() != Some(&member.name)
+    });
+    Some(
+        others
+            .min_by_key(|member| (Reverse(member.last_log_index), member.id))?
+            .name
+            .clone(),
+    )
 }

@@ -9,7 +9,11 @@ use crate::membership::{MembershipChange, NewAddress};
 
 /// Updates the address of a member that cannot announce it itself.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "A node announces its addresses automatically when it starts. Use this command only if the node and the other members can no longer reach each other.\nWith -o json: the response of PUT /v1/cluster/members/{member}/address.")]
+#[command(
+    after_help = "A node announces its addresses automatically when it starts. Use this command \
+        only if the node and the other members can no longer reach each other.\n\
+        With -o json: the response of PUT /v1/cluster/members/{member}/address."
+)]
 #[command(group(clap::ArgGroup::new("address").required(true).multiple(true).args(["peer", "http"])))]
 pub struct UpdateAddress {
     /// Name or ID of the member
@@ -29,8 +33,14 @@ impl UpdateAddress {
     /// Updates the address.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let text = |endpoint: Option<Endpoint>| endpoint.map(|endpoint| endpoint.authority());
-        let address = NewAddress { peer: text(self.peer), http: text(self.http) };
-        let change = MembershipChange::UpdateAddress { member: self.member, address };
+        let address = NewAddress {
+            peer: text(self.peer),
+            http: text(self.http),
+        };
+        let change = MembershipChange::UpdateAddress {
+            member: self.member,
+            address,
+        };
         apply_and_report(&change, &self.consent, client, output).await
     }
 }

@@ -8,14 +8,20 @@ use crate::cluster::{ClusterStatus, Member};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::error::{Error, Outcome};
-use crate::membership::{MembershipChange, ChangeMode};
+use crate::membership::{ChangeMode, MembershipChange};
 
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE: &str = "no-downgrade";
 
 /// Shows whether the cluster's feature level can be raised, and raises it with --commit.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "After all nodes have been upgraded, the cluster stays at the previous release's feature level and can still be downgraded, until --commit raises the level.\nWith -o json: {\"level\",\"members\":[{\"name\",\"version\",\"level\"}],\"possible\",\"reason\"}, or with --commit the response of POST /v1/cluster/upgrade.")]
+#[command(
+    after_help = "After all nodes have been upgraded, the cluster stays at the previous release's \
+        feature level and can still be downgraded, until --commit raises the level.\n\
+        With -o json: \
+        {\"level\",\"members\":[{\"name\",\"version\",\"level\"}],\"possible\",\"reason\"}, or \
+        with --commit the response of POST /v1/cluster/upgrade."
+)]
 pub struct Upgrade {
     /// Raise the feature level. Downgrading to the previous release is then no longer possible
     #[arg(long)]
@@ -47,20 +53,38 @@ impl Upgrade {
     /// Prints the upgrade status, or commits the upgrade.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         if self.commit {
-            let confirm_args = ConfirmArgs { dry_run: false, yes: self.yes, force: Some(NO_DOWNGRADE.to_owned()) };
-            return match apply_and_report(&MembershipChange::Upgrade, &confirm_args, client, output).await {
+            let confirm_args = ConfirmArgs {
+                dry_run: false,
+                yes: self.yes,
+                force: Some(NO_DOWNGRADE.to_owned()),
+            };
+            return match apply_and_report(&MembershipChange::Upgrade, &confirm_args, client, output)
+                .await
+            {
                 // The cluster is already in the requested state.
                 Err(Failure::Client(error)) if error.has_code("pointless_change") => {
-                    output.note("the cluster is already at the highest feature level that its members support");
+                    output.note(
+                        "the cluster is already at the highest feature level that its members \
+                         support",
+                    );
                     Ok(())
                 }
                 result => result,
             };
         }
         let cluster = client.cluster().await?;
-        let reason = match client.change_members(&MembershipChange::Upgrade, ChangeMode::DryRun, Some(NO_DOWNGRADE)).await {
+        let reason = match client
+            .change_members(
+                &MembershipChange::Upgrade,
+                ChangeMode::DryRun,
+                Some(NO_DOWNGRADE),
+            )
+            .await
+        {
             Ok(_) => None,
-            Err(Error::Api(problem)) if problem.status == 409 && problem.outcome == Outcome::NotApplied => {
+            Err(Error::Api(problem))
+                if problem.status == 409 && problem.outcome == Outcome::NotApplied =>
+            {
                 Some(problem.detail)
             }
             Err(error) => return Err(error.into()),
@@ -78,25 +102,53 @@ impl Upgrade {
 }
 
 fn member_level(member: &Member) -> MemberLevel<'_> {
-    MemberLevel { name: &member.name, version: member.version.as_deref(), level: member.level_max }
+    MemberLevel {
+        name: &member.name,
+        version: member.version.as_deref(),
+        level: member.level_max,
+    }
 }
 
-fn print_status(cluster: &ClusterStatus, reason: Option<&str>, output: &mut Output<'_>) -> Result<(), Failure> {
+fn print_status(
+    cluster: &ClusterStatus,
+    reason: Option<&str>,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     let row = |member: &Member| {
-        let level = member.level_max.map_or_else(|| "-".to_owned(), |level| format!("level {level}"));
-        [member.name.clone(), member.version.clone().unwrap_or_else(|| "-".to_owned()), level]
+        let level = member
+            .level_max
+            .map_or_else(|| "-".to_owned(), |level| format!("level {level}"));
+        [
+            member.name.clone(),
+            member.version.clone().unwrap_or_else(|| "-".to_owned()),
+            level,
+        ]
     };
-    output.table(["NODE", "VERSION", "SUPPORTS"], cluster.members.iter().map(row).collect())?;
+    output.table(
+        ["NODE", "VERSION", "SUPPORTS"],
+        cluster.members.iter().map(row).collect(),
+    )?;
     output.line("")?;
-    let newest = cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level);
+    let newest = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.level_max)
+        .max()
+        .unwrap_or(cluster.level);
     if newest > cluster.level {
-        output.line(&format!("the cluster is at feature level {}", cluster.level))?;
-        output.line(&format!("feature level {newest} is available: see the release notes for details"))?;
+        output.line(&format!(
+            "the cluster is at feature level {}",
+            cluster.level
+        ))?;
+        output.line(&format!(
+            "feature level {newest} is available: see the release notes for details"
+        ))?;
     }
     match reason {
         Some(reason) => output.line(reason),
         None => output.line(
-            "enable it with `hearth cluster upgrade --commit`. Downgrading to the previous release is then no longer possible",
+            "enable it with `hearth cluster upgrade --commit`. Downgrading to the previous \
+             release is then no longer possible",
         ),
     }
 }

@@ -7,26 +7,46 @@ use crate::verification::{Finding, MemberVerification, Verification};
 
 /// Makes every member hash its data at the same revision, and compares the hashes.
 ///
-/// Prints the result for each member. A member that differs from the majority takes itself out of service.
+/// Prints the result for each member. A member that differs from the majority takes itself out of
+/// service.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 1 if a member holds, or may hold, incorrect data. An unreachable member is reported but does not count as a mismatch.\nHashing takes about one second per GiB of data. Increase --timeout for more than a few GiB.\nWith -o json: the response of POST /v1/cluster/verify.")]
+#[command(
+    after_help = "Exits with code 1 if a member holds, or may hold, incorrect data. An \
+        unreachable member is reported but does not count as a mismatch.\n\
+        Hashing takes about one second per GiB of data. Increase --timeout for more than a few \
+        GiB.\n\
+        With -o json: the response of POST /v1/cluster/verify."
+)]
 pub struct Verify {}
 
 impl Verify {
-    /// Runs the verification and prints the result. Returns [`Failure::Reported`] if a member differs.
+    /// Runs the verification and prints the result. Returns [`Failure::Reported`] if a member
+    /// differs.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let verification = client.verify().await?;
         if output.format == Format::Json {
             output.json(&verification)?;
         } else {
-            output
-                .table(["NODE", "ID", "DATA", "HASH", "DETAIL"], verification.members.iter().map(row).collect())?;
+            output.table(
+                ["NODE", "ID", "DATA", "HASH", "DETAIL"],
+                verification.members.iter().map(row).collect(),
+            )?;
             output.line("")?;
             let is_bad = verification.has_mismatch();
-            let summary = output.paint(if is_bad { Colour::Red } else { Colour::Green }, summary(&verification));
-            output.line(&format!("{summary} (at revision {})", verification.revision))?;
+            let summary = output.paint(
+                if is_bad { Colour::Red } else { Colour::Green },
+                summary(&verification),
+            );
+            output.line(&format!(
+                "{summary} (at revision {})",
+                verification.revision
+            ))?;
         }
-        if verification.has_mismatch() { Err(Failure::Reported) } else { Ok(()) }
+        if verification.has_mismatch() {
+            Err(Failure::Reported)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -61,7 +81,7 @@ fn summary(verification: &Verification) -> &'static str {
 mod tests {
     use crate::commands::failure::Failure;
     use crate::commands::tests::{hearth, stdout_of};
-    use crate::responder::{MockServer, json};
+    use crate::mock_server::{MockServer, json};
 
     const DIFFERENT: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
@@ -96,7 +116,10 @@ n2    2   not compared  -                 h:1: connection refused
 
 all members that could be compared hold the same data (at revision 7)
 ";
-        assert_eq!(stdout_of(json(partial), &["cluster", "verify"]).await, expected);
+        assert_eq!(
+            stdout_of(json(partial), &["cluster", "verify"]).await,
+            expected
+        );
         let output = stdout_of(json(partial), &["cluster", "verify", "-o", "json"]).await;
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
         assert_eq!(value(&output), value(partial));

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::file::{Context, Contexts};
 use super::contexts_path;
+use super::file::{Context, Contexts};
 use crate::commands::arguments::name;
 use crate::commands::connection::ConnectionArgs;
 use crate::commands::failure::Failure;
@@ -14,9 +14,14 @@ use crate::commands::private::absolute;
 
 /// Saves a cluster's endpoints and credentials as a named context.
 ///
-/// Saves the options listed under "Connection", whether set by flag or environment variable. The first context becomes the current one.
+/// Saves the options listed under "Connection", whether set by flag or environment variable. The
+/// first context becomes the current one.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: hearth context add prod --endpoints https://host1:8080,https://host2:8080 --ca ca.crt --token-file admin.token\nContexts are stored in ~/.config/hearth/contexts.toml, which contains the path of the token file but never the token.\nWith -o json: {\"name\",\"current\"}.")]
+#[command(after_help = "Example: hearth context add prod --endpoints \
+        https://host1:8080,https://host2:8080 --ca ca.crt --token-file admin.token\n\
+        Contexts are stored in ~/.config/hearth/contexts.toml, which contains the path of the \
+        token file but never the token.\n\
+        With -o json: {\"name\",\"current\"}.")]
 pub struct Add {
     /// Name of the context: 1 to 64 letters, digits, dots, dashes or underscores
     #[arg(value_parser = name)]
@@ -31,19 +36,27 @@ struct AddOutput<'a> {
 
 impl Add {
     /// Validates the options and adds the context to the contexts file.
-    pub fn run(self, mut connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub fn run(
+        self,
+        mut connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         let (file, name) = (contexts_path(&connection)?, self.name);
         if connection.token_from_flag {
-            let message = "a context cannot store a token: write it to a file and pass --token-file";
+            let message =
+                "a context cannot store a token: write it to a file and pass --token-file";
             return Err(Failure::Usage(message.to_owned()));
         }
         if connection.endpoints.is_empty() {
-            return Err(Failure::Usage("--endpoints is required to add a context".to_owned()));
+            return Err(Failure::Usage(
+                "--endpoints is required to add a context".to_owned(),
+            ));
         }
         let mut contexts = Contexts::read(&file)?;
         if contexts.all.contains_key(&name) {
-            let message =
-                format!("context {name:?} already exists: run `hearth context remove {name}` first");
+            let message = format!(
+                "context {name:?} already exists: run `hearth context remove {name}` first"
+            );
             return Err(Failure::Failed(message));
         }
         let to_absolute = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
@@ -54,7 +67,8 @@ impl Add {
             key: to_absolute(&connection.key)?,
             token_file: to_absolute(&connection.token_file)?,
         };
-        // Create a client to report unusable files now rather than on every later command. A token from the environment and other contexts must not affect this check.
+        // Create a client to report unusable files now rather than on every later command. A token
+        // from the environment and other contexts must not affect this check.
         (connection.token, connection.context, connection.contexts) = (None, None, None);
         connection.client(output)?;
 
@@ -62,9 +76,16 @@ impl Add {
         contexts.all.insert(name.clone(), context);
         contexts.write(&file)?;
         match output.format {
-            Format::Json => output.json(&AddOutput { name: &name, current: is_current }),
-            Format::Table if is_current => output.line(&format!("added {name} and made it the current context")),
-            Format::Table => output.line(&format!("added {name}; select it with `hearth context use {name}`")),
+            Format::Json => output.json(&AddOutput {
+                name: &name,
+                current: is_current,
+            }),
+            Format::Table if is_current => {
+                output.line(&format!("added {name} and made it the current context"))
+            }
+            Format::Table => output.line(&format!(
+                "added {name}; select it with `hearth context use {name}`"
+            )),
         }
     }
 }

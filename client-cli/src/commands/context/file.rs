@@ -3,10 +3,9 @@
 //! The file contains paths to secrets, never the secrets themselves.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use serde::{Deserialize, Serialize};
 
@@ -45,10 +44,12 @@ pub(in crate::commands) struct Context {
 pub(in crate::commands) fn default_path() -> Option<PathBuf> {
     let configuration = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     // The XDG specification requires relative paths to be ignored.
-    let configuration = configuration.filter(|path| path.is_absolute()).or_else(|| {
-        let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
-        Some(Path::new(&home).join(".config"))
-    })?;
+    let configuration = configuration
+        .filter(|path| path.is_absolute())
+        .or_else(|| {
+            let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
+            Some(Path::new(&home).join(".config"))
+        })?;
     Some(configuration.join("hearth").join("contexts.toml"))
 }
 
@@ -58,17 +59,30 @@ impl Contexts {
         let text = match fs::read_to_string(file) {
             Ok(text) => text,
             Err(error) => match error.kind() {
-                // `PermissionDenied` occurs in containers where HOME points to another user's home directory.
+                // `PermissionDenied` occurs in containers where HOME points to another user's home
+                // directory.
                 ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => {
                     return Ok(Self::default());
                 }
-                _ => return Err(Failure::Failed(format!("cannot read {}: {error}", file.display()))),
+                _ => {
+                    return Err(Failure::Failed(format!(
+                        "cannot read {}: {error}",
+                        file.display()
+                    )));
+                }
             },
         };
         toml::from_str(&text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let before = error
+                .span()
+                .and_then(|span| text.get(..span.start))
+                .unwrap_or_default();
             let line = before.matches('\n').count() + 1;
-            Failure::Failed(format!("{}, line {line}: {}", file.display(), error.message()))
+            Failure::Failed(format!(
+                "{}, line {line}: {}",
+                file.display(),
+                error.message()
+            ))
         })
     }
 
@@ -83,8 +97,13 @@ impl Contexts {
     }
 
     /// Returns the context called `name`, or the current context, if any, when `name` is `None`.
-    pub(in crate::commands) fn take(mut self, name: Option<&str>) -> Result<Option<Context>, Failure> {
-        let Some(name) = name.map(str::to_owned).or_else(|| self.current.clone()) else { return Ok(None) };
+    pub(in crate::commands) fn take(
+        mut self,
+        name: Option<&str>,
+    ) -> Result<Option<Context>, Failure> {
+        let Some(name) = name.map(str::to_owned).or_else(|| self.current.clone()) else {
+            return Ok(None);
+        };
         match self.all.remove(&name) {
             Some(context) => Ok(Some(context)),
             None => Err(self.not_found(&name)),
@@ -94,8 +113,11 @@ impl Contexts {
     /// Builds the error for an unknown context. It lists the available ones.
     pub(super) fn not_found(&self, name: &str) -> Failure {
         let names: Vec<&str> = self.all.keys().map(String::as_str).collect();
-        let available =
-            if names.is_empty() { "no contexts are defined".to_owned() } else { format!("available: {}", names.join(", ")) };
+        let available = if names.is_empty() {
+            "no contexts are defined".to_owned()
+        } else {
+            format!("available: {}", names.join(", "))
+        };
         Failure::Usage(format!("context {name:?} not found ({available})"))
     }
 }

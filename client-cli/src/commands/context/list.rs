@@ -10,7 +10,9 @@ use crate::commands::output::{Format, Output};
 
 /// Lists all contexts. An asterisk marks the current one.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With -o json: [{\"name\",\"current\",\"endpoints\":[],\"ca\",\"cert\",\"key\",\"token_file\"}]. Unset fields are omitted.")]
+#[command(after_help = "With -o json: \
+        [{\"name\",\"current\",\"endpoints\":[],\"ca\",\"cert\",\"key\",\"token_file\"}]. Unset \
+        fields are omitted.")]
 pub struct List {}
 
 #[derive(Serialize)]
@@ -28,13 +30,19 @@ impl List {
         let is_current = |name: &String| contexts.current.as_ref() == Some(name);
         let all = contexts.all.iter();
         if output.format == Format::Json {
-            let items = all.map(|(name, context)| ContextOutput { name, current: is_current(name), context });
+            let items = all.map(|(name, context)| ContextOutput {
+                name,
+                current: is_current(name),
+                context,
+            });
             return output.json(&items.collect::<Vec<_>>());
         }
         let rows = all.map(|(name, context)| {
-            let endpoints: Vec<String> = context.endpoints.iter().map(ToString::to_string).collect();
+            let endpoints: Vec<String> =
+                context.endpoints.iter().map(ToString::to_string).collect();
             let path = |path: &Option<PathBuf>| {
-                path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string())
+                path.as_ref()
+                    .map_or_else(|| "-".to_owned(), |path| path.display().to_string())
             };
             [
                 if is_current(name) { "*" } else { "" }.to_owned(),
@@ -45,6 +53,9 @@ impl List {
                 path(&context.token_file),
             ]
         });
-        output.table(["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE"], rows.collect())
+        output.table(
+            ["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE"],
+            rows.collect(),
+        )
     }
 }

@@ -7,10 +7,10 @@ use super::failure::Failure;
 use super::output::Output;
 
 pub mod add;
-pub mod choose;
 pub mod file;
 pub mod list;
 pub mod remove;
+pub mod select;
 
 /// Subcommands of `hearth context`.
 #[derive(Debug, clap::Subcommand)]
@@ -18,7 +18,7 @@ pub enum Context {
     /// Save the connection options as a named context
     Add(add::Add),
     /// Set the current context
-    Use(choose::Use),
+    Use(select::Use),
     /// List all contexts
     List(list::List),
     /// Remove a context, without deleting the files it refers to
@@ -40,7 +40,10 @@ impl Context {
 /// Returns the path of the contexts file.
 fn contexts_path(connection: &ConnectionArgs) -> Result<PathBuf, Failure> {
     let missing = || "cannot locate the contexts file: set HOME or XDG_CONFIG_HOME".to_owned();
-    connection.contexts.clone().ok_or_else(|| Failure::Failed(missing()))
+    connection
+        .contexts
+        .clone()
+        .ok_or_else(|| Failure::Failed(missing()))
 }
 
 #[cfg(test)]

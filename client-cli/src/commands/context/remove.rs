@@ -29,12 +29,19 @@ impl Remove {
         if contexts.all.remove(&name).is_none() {
             return Err(contexts.not_found(&name));
         }
-        let was_current = contexts.current.take_if(|current| *current == name).is_some();
+        let was_current = contexts
+            .current
+            .take_if(|current| *current == name)
+            .is_some();
         contexts.write(file)?;
         match output.format {
-            Format::Json => output.json(&RemoveOutput { name: &name, removed: true }),
-            Format::Table if was_current && !contexts.all.is_empty() => output
-                .line(&format!("removed {name}; select a new current context with `hearth context use NAME`")),
+            Format::Json => output.json(&RemoveOutput {
+                name: &name,
+                removed: true,
+            }),
+            Format::Table if was_current && !contexts.all.is_empty() => output.line(&format!(
+                "removed {name}; select a new current context with `hearth context use NAME`"
+            )),
             Format::Table => output.line(&format!("removed {name}")),
         }
     }

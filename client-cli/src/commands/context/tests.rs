@@ -1,4 +1,5 @@
-//! Compares the output of every `hearth context` command with `transcript.txt`, and checks the resulting file.
+//! Compares the output of every `hearth context` command with `transcript.txt`, and checks the
+//! resulting file.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +12,10 @@ use crate::commands::usage::parse;
 async fn output_matches_transcript() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("hearth/contexts.toml");
-    let mut transcript = Transcript { contexts: Some(file.clone()), ..Transcript::default() };
+    let mut transcript = Transcript {
+        contexts: Some(file.clone()),
+        ..Transcript::default()
+    };
     for line in [
         "context add -h",
         "context list",
@@ -36,9 +40,21 @@ async fn output_matches_transcript() {
     transcript.compare("context/transcript.txt", include_str!("transcript.txt"));
 
     let text = fs::read_to_string(&file).unwrap();
-    assert_eq!(text, "current = \"last\"\n\n[context.last]\nendpoints = [\"host2:8080\"]\n");
+    assert_eq!(
+        text,
+        "current = \"last\"\n\n[context.last]\nendpoints = [\"host2:8080\"]\n"
+    );
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(file.parent().unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    assert_eq!(
+        file.parent()
+            .unwrap()
+            .metadata()
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
+        0o700
+    );
 }
 
 #[tokio::test]
@@ -64,6 +80,9 @@ async fn stores_absolute_paths() {
     run_parsed(cli).await.2.unwrap();
     let context = Contexts::read(&file).unwrap().take(None).unwrap().unwrap();
     let cwd = std::env::current_dir().unwrap();
-    assert_eq!((context.ca, context.key), (Some(cwd.join("ca.crt")), Some(cwd.join("k"))));
+    assert_eq!(
+        (context.ca, context.key),
+        (Some(cwd.join("ca.crt")), Some(cwd.join("k")))
+    );
     assert_eq!(context.cert, Some("/c".into()));
 }

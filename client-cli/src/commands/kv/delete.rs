@@ -14,7 +14,12 @@ use crate::list::{List, PAGE_KEYS_MAX};
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "hearth kv delete [OPTIONS] <KEY | --prefix <PREFIX>>")]
-#[command(after_help = "Exits with code 3 if the key does not exist. A prefix that matches no keys is not an error.\nWith -o json: {\"key\",\"deleted\":true}, or with --prefix {\"prefix\",\"deleted\",\"revision\"}, where deleted is the number of keys.")]
+#[command(
+    after_help = "Exits with code 3 if the key does not exist. A prefix that matches no keys is \
+        not an error.\n\
+        With -o json: {\"key\",\"deleted\":true}, or with --prefix \
+        {\"prefix\",\"deleted\",\"revision\"}, where deleted is the number of keys."
+)]
 #[command(group(ArgGroup::new("which").required(true).args(["key", "prefix"])))]
 pub struct Delete {
     /// Key to delete
@@ -60,8 +65,16 @@ impl Delete {
         }
     }
 
-    async fn delete_key(&self, key: &str, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let options = kv::Delete { only_if: self.if_match, idempotency_key: Some(self.idempotency.key()) };
+    async fn delete_key(
+        &self,
+        key: &str,
+        client: &Client,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
+        let options = kv::Delete {
+            only_if: self.if_match,
+            idempotency_key: Some(self.idempotency.key()),
+        };
         if !client.kv_delete(key, &options).await? {
             return Err(Failure::KeyNotFound(key.to_owned()));
         }
@@ -83,11 +96,15 @@ impl Delete {
         if !self.yes {
             confirm(&delete_prompt(prefix, client).await?)?;
         }
-        let result = client.kv_delete_prefix(prefix, Some(&self.idempotency.key())).await?;
+        let result = client
+            .kv_delete_prefix(prefix, Some(&self.idempotency.key()))
+            .await?;
         match output.format {
-            Format::Json => {
-                output.json(&DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision })
-            }
+            Format::Json => output.json(&DeletePrefixOutput {
+                prefix,
+                deleted: result.deleted,
+                revision: result.revision,
+            }),
             Format::Table => output.line(&format!("deleted {}", format_key_count(result.deleted))),
         }
     }
@@ -95,12 +112,26 @@ impl Delete {
 
 /// Builds a prompt such as `Delete the 3 keys that begin with "a/"?`.
 async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure> {
-    let list = List { prefix: prefix.to_owned(), page_keys: Some(PAGE_KEYS_MAX), ..List::default() };
+    let list = List {
+        prefix: prefix.to_owned(),
+        page_keys: Some(PAGE_KEYS_MAX),
+        ..List::default()
+    };
     let page = client.kv_list(&list).await?;
-    let more = if page.next.is_some() { "more than " } else { "" };
+    let more = if page.next.is_some() {
+        "more than "
+    } else {
+        ""
+    };
     let count = format_key_count(page.items.len() as u64);
-    let begin = if page.items.len() == 1 { "begins" } else { "begin" };
-    Ok(format!("Delete the {more}{count} that {begin} with {prefix:?}?"))
+    let begin = if page.items.len() == 1 {
+        "begins"
+    } else {
+        "begin"
+    };
+    Ok(format!(
+        "Delete the {more}{count} that {begin} with {prefix:?}?"
+    ))
 }
 
 fn format_key_count(count: u64) -> String {

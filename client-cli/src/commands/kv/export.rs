@@ -8,7 +8,11 @@ use crate::commands::output::{Format, Output};
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The output is the same as that of `hearth kv list --all --values -o json`. Keys are read page by page, so concurrent writes may or may not be included. For a consistent snapshot of the entire store, use `hearth backup save`.")]
+#[command(
+    after_help = "The output is the same as that of `hearth kv list --all --values -o json`. Keys \
+        are read page by page, so concurrent writes may or may not be included. For a consistent \
+        snapshot of the entire store, use `hearth backup save`."
+)]
 pub struct Export {
     /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]

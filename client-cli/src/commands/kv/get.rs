@@ -5,23 +5,29 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::shown::{ValueOutput, to_millis};
+use super::format::{ValueOutput, to_millis};
 use crate::client::Client;
 use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::kv::Value;
 
-/// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not print binary values.
+/// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
+/// print binary values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 3 if the key does not exist.\nWith -o json: {\"key\",\"revision\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. expires_in_ms is omitted if the key has no TTL. A value that is not UTF-8 is returned as \"value_base64\" instead of \"value\". With --out-file, both are omitted.")]
+#[command(after_help = "Exits with code 3 if the key does not exist.\n\
+        With -o json: \
+        {\"key\",\"revision\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. \
+        expires_in_ms is omitted if the key has no TTL. A value that is not UTF-8 is returned as \
+        \"value_base64\" instead of \"value\". With --out-file, both are omitted.")]
 pub struct Get {
     /// Key to read
     pub key: String,
     /// Read consistency options.
     #[command(flatten)]
     pub freshness: ConsistencyArgs,
-    /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is binary
+    /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is
+    /// binary
     #[arg(long, value_name = "FILE")]
     pub out_file: Option<PathBuf>,
 }
@@ -41,15 +47,23 @@ struct GetOutput<'a> {
 impl Get {
     /// Fetches and prints the value.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let value = client.kv_get(&self.key, self.freshness.consistency()).await?;
+        let value = client
+            .kv_get(&self.key, self.freshness.consistency())
+            .await?;
         let value = value.ok_or_else(|| Failure::KeyNotFound(self.key.clone()))?;
-        let file = self.out_file.as_ref().filter(|path| path.as_os_str() != "-");
+        let file = self
+            .out_file
+            .as_ref()
+            .filter(|path| path.as_os_str() != "-");
         if let Some(path) = file {
-            std::fs::write(path, &value.bytes)
-                .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", path.display())))?;
+            std::fs::write(path, &value.bytes).map_err(|error| {
+                Failure::Failed(format!("cannot write {}: {error}", path.display()))
+            })?;
         }
         match (output.format, file) {
-            (Format::Json, _) => output.json(&self.to_output(&value, file.is_none().then_some(&value.bytes))),
+            (Format::Json, _) => {
+                output.json(&self.to_output(&value, file.is_none().then_some(&value.bytes)))
+            }
             (Format::Table, None) if self.out_file.is_some() => output.bytes(&value.bytes),
             (Format::Table, None) => output.value(&value.bytes),
             (Format::Table, Some(path)) => output.line(&format!(

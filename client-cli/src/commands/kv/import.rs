@@ -28,15 +28,27 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// JSON size of an operation, excluding its key, value and content type.
 const OPERATION_BYTES: usize = 200;
 
-/// Writes keys from JSON lines in the format of `hearth kv export`. Continues if a node fails. After any other error, prints the line from which to resume.
+/// Writes keys from JSON lines in the format of `hearth kv export`. Continues if a node fails.
+/// After any other error, prints the line from which to resume.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Each line is an object with key and either value (text) or value_base64, and optionally content_type and expires_in_ms (the TTL). The exported fields revision, created_revision and size are accepted but not restored. Any other field is an error.\n\nExisting keys are overwritten. Keys that are not in the input are left unchanged. With -o json: {\"set\",\"kept\",\"lines\"}.")]
+#[command(
+    after_help = "Each line is an object with key and either value (text) or value_base64, and \
+        optionally content_type and expires_in_ms (the TTL). The exported fields revision, \
+        created_revision and size are accepted but not restored. Any other field is an error.\n\n\
+        Existing keys are overwritten. Keys that are not in the input are left unchanged. With -o \
+        json: {\"set\",\"kept\",\"lines\"}."
+)]
 pub struct Import {
     /// Input file; `-` reads from stdin
     #[arg(default_value = "-")]
     pub file: PathBuf,
     /// Resume after this line number
-    #[arg(long, value_name = "LINE", default_value_t = 0, hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "LINE",
+        default_value_t = 0,
+        hide_default_value = true
+    )]
     pub after_line: u64,
     /// Do not overwrite existing keys
     #[arg(long)]
@@ -68,13 +80,18 @@ impl ImportLine {
         let line: Self = serde_json::from_slice(text).map_err(|error| {
             // The parser sees a single line, so its line number is meaningless.
             let reason = error.to_string().replace("at line 1 column", "at column");
-            if error.is_data() { reason } else { format!("invalid JSON: {reason}") }
+            if error.is_data() {
+                reason
+            } else {
+                format!("invalid JSON: {reason}")
+            }
         })?;
         let value = match (line.value, line.value_base64) {
             (Some(text), None) => Bytes::from(text),
-            (None, Some(base64)) => {
-                BASE64.decode(base64).map_err(|error| format!("value_base64: {error}"))?.into()
-            }
+            (None, Some(base64)) => BASE64
+                .decode(base64)
+                .map_err(|error| format!("value_base64: {error}"))?
+                .into(),
             _ => return Err("expected exactly one of value and value_base64".to_owned()),
         };
         let text_bytes = 6 * line.key.len() + 2 * line.content_type.as_ref().map_or(0, String::len);
@@ -127,7 +144,10 @@ impl Import {
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}, {eta} left");
         let bar = length.map_or_else(ProgressBar::hidden, ProgressBar::new);
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        let mut progress = Progress { line: self.after_line, ..Progress::default() };
+        let mut progress = Progress {
+            line: self.after_line,
+            ..Progress::default()
+        };
         let sent = tokio::select! {
             sent = self.send(client, BufReader::new(source), &bar, &mut progress) => sent,
             _ = tokio::signal::ctrl_c() => Err(Failure::Exit(EXIT_INTERRUPTED)),
@@ -135,12 +155,16 @@ impl Import {
         bar.finish_and_clear();
         let Progress { set, kept, line } = progress;
         if let Err(error) = sent {
-            output.note(&format!("{set} keys were set; resume with --after-line {line}"));
+            output.note(&format!(
+                "{set} keys were set; resume with --after-line {line}"
+            ));
             return Err(error);
         }
         match output.format {
             Format::Json => output.json(&json!({"set": set, "kept": kept, "lines": line})),
-            Format::Table if self.keep => output.line(&format!("{set} keys set, {kept} already existed")),
+            Format::Table if self.keep => {
+                output.line(&format!("{set} keys set, {kept} already existed"))
+            }
             Format::Table => output.line(&format!("{set} keys set")),
         }
     }
@@ -155,16 +179,21 @@ impl Import {
         let (mut batch, mut text) = (PendingBatch::default(), Vec::new());
         for number in 1u64.. {
             text.clear();
-            let read = source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut text);
-            let read =
-                read.map_err(|error| Failure::Failed(format!("cannot read line {number}: {error}")))?;
+            let read = source
+                .by_ref()
+                .take(LINE_BYTES_MAX)
+                .read_until(b'\n', &mut text);
+            let read = read
+                .map_err(|error| Failure::Failed(format!("cannot read line {number}: {error}")))?;
             if read == 0 {
                 break;
             }
             bar.inc(read as u64);
             if read as u64 == LINE_BYTES_MAX && text.last() != Some(&b'\n') {
                 batch.send(client, progress).await?;
-                return Err(Failure::Failed(format!("line {number}: longer than {LINE_BYTES_MAX} bytes")));
+                return Err(Failure::Failed(format!(
+                    "line {number}: longer than {LINE_BYTES_MAX} bytes"
+                )));
             }
             if number <= self.after_line || text.trim_ascii().is_empty() {
                 continue;
@@ -190,21 +219,33 @@ impl Import {
 impl PendingBatch {
     /// Sends the pending operations and clears the batch.
     async fn send(&mut self, client: &Client, progress: &mut Progress) -> Result<(), Failure> {
-        let Self { mut operations, lines, .. } = std::mem::take(self);
+        let Self {
+            mut operations,
+            lines,
+            ..
+        } = std::mem::take(self);
         if operations.is_empty() {
             return Ok(());
         }
-        // One invalid operation makes the node reject the entire request. Resend the operations before it.
+        // One invalid operation makes the node reject the entire request. Resend the operations
+        // before it.
         let mut invalid = None;
         let results = loop {
-            let batch_error = match client.batch(&operations, Some(&IdempotencyKey::random())).await {
+            let batch_error = match client
+                .batch(&operations, Some(&IdempotencyKey::random()))
+                .await
+            {
                 Ok(results) => break results,
                 Err(error) => error,
             };
-            let Some((index, reason)) = rejected_operation(&batch_error).filter(|_| invalid.is_none()) else {
+            let Some((index, reason)) =
+                rejected_operation(&batch_error).filter(|_| invalid.is_none())
+            else {
                 return Err(strip_idempotency_key(batch_error).into());
             };
-            invalid = lines.get(index).map(|line| format!("line {line}: {reason}"));
+            invalid = lines
+                .get(index)
+                .map(|line| format!("line {line}: {reason}"));
             operations.truncate(index);
             if operations.is_empty() {
                 break Vec::new();
@@ -213,7 +254,9 @@ impl PendingBatch {
         let mut first_failure = None;
         for (result, line) in results.into_iter().zip(lines) {
             match result {
-                BatchOpResult::Failed { code, .. } if code == "precondition_failed" => progress.kept += 1,
+                BatchOpResult::Failed { code, .. } if code == "precondition_failed" => {
+                    progress.kept += 1
+                }
                 result => match line_failure(line, result) {
                     Some(failed) => _ = first_failure.get_or_insert(failed),
                     None => progress.set += 1,
@@ -223,13 +266,25 @@ impl PendingBatch {
                 progress.line = line;
             }
         }
-        first_failure.or(invalid.map(Failure::Failed)).map_or(Ok(()), Err)
+        first_failure
+            .or(invalid.map(Failure::Failed))
+            .map_or(Ok(()), Err)
     }
 }
 
-/// Returns the failure for the key on `line` if it was not set or its outcome is unknown, and `None` if it was set.
+/// Returns the failure for the key on `line` if it was not set or its outcome is unknown, and
+/// `None` if it was set.
 fn line_failure(line: u64, result: BatchOpResult) -> Option<Failure> {
-    let BatchOpResult::Failed { status, code, detail, retryable, outcome } = result else { return None };
+    let BatchOpResult::Failed {
+        status,
+        code,
+        detail,
+        retryable,
+        outcome,
+    } = result
+    else {
+        return None;
+    };
     let problem = Problem {
         status,
         title: format!("line {line}"),
@@ -246,20 +301,31 @@ fn line_failure(line: u64, result: BatchOpResult) -> Option<Failure> {
     Some(Error::Api(Box::new(problem)).into())
 }
 
-/// Removes the idempotency key from an error. The key was generated for one request, and the user cannot reuse it.
+/// Removes the idempotency key from an error. The key was generated for one request, and the user
+/// cannot reuse it.
 fn strip_idempotency_key(error: Error) -> Error {
     match error {
-        Error::OutcomeUnknown { endpoint, reason, .. } => {
-            Error::OutcomeUnknown { endpoint, reason, idempotency_key: None }
-        }
+        Error::OutcomeUnknown {
+            endpoint, reason, ..
+        } => Error::OutcomeUnknown {
+            endpoint,
+            reason,
+            idempotency_key: None,
+        },
         error => error,
     }
 }
 
-/// Parses the index and the reason from a rejection such as `operations[17]: key: must not be empty`.
+/// Parses the index and the reason from a rejection such as
+/// `operations[17]: key: must not be empty`.
 fn rejected_operation(error: &Error) -> Option<(usize, &str)> {
-    let Error::Api(problem) = error else { return None };
-    let (index, reason) = problem.detail.strip_prefix("operations[")?.split_once(']')?;
+    let Error::Api(problem) = error else {
+        return None;
+    };
+    let (index, reason) = problem
+        .detail
+        .strip_prefix("operations[")?
+        .split_once(']')?;
     Some((index.parse().ok()?, reason.trim_start_matches([':', ' '])))
 }
 
@@ -269,12 +335,14 @@ mod tests {
 
     use super::*;
     use crate::commands::Cli;
-    use crate::commands::ending::ExitReport;
+    use crate::commands::exit_report::ExitReport;
     use crate::error::Outcome;
 
     #[test]
     fn reports_unknown_outcome_without_idempotency_key() {
-        let report = ExitReport::new(&Cli::try_parse_from(["hearth", "-o", "json", "kv", "import"]).unwrap());
+        let report = ExitReport::new(
+            &Cli::try_parse_from(["hearth", "-o", "json", "kv", "import"]).unwrap(),
+        );
         let timed_out = strip_idempotency_key(Error::OutcomeUnknown {
             endpoint: "a:1".parse().unwrap(),
             reason: "the request timed out".to_owned(),
@@ -289,7 +357,10 @@ mod tests {
         };
         for failed in [Failure::from(timed_out), line_failure(7, unknown).unwrap()] {
             let text = report.text(&failed);
-            assert!(text.contains(r#""outcome":"unknown""#) && !text.contains("idempotency"), "{text}");
+            assert!(
+                text.contains(r#""outcome":"unknown""#) && !text.contains("idempotency"),
+                "{text}"
+            );
             assert_eq!(report.code(&failed), 4);
         }
     }
@@ -297,16 +368,27 @@ mod tests {
     #[test]
     fn parses_exported_lines() {
         let full = br#"{"key":"k","revision":7,"created_revision":7,"size":1,"content_type":"a/b","expires_in_ms":0,"value":"x"}"#;
-        let expected = Operation::put("k", "x").content_type("a/b").ttl(Duration::from_millis(1));
+        let expected = Operation::put("k", "x")
+            .content_type("a/b")
+            .ttl(Duration::from_millis(1));
         assert_eq!(ImportLine::parse(full, false).unwrap().0, expected);
         let binary = br#"{"key":"k","value_base64":"AP8="}"#;
         let expected = Operation::put("k", vec![0, 255]).only_if(Condition::Absent);
         assert_eq!(ImportLine::parse(binary, true).unwrap().0, expected);
         for (line, expected) in [
-            (r#"{"key":"k"}"#, "expected exactly one of value and value_base64"),
-            (r#"{"key":"k","value":"","value_base64":""}"#, "expected exactly one of value and value_base64"),
+            (
+                r#"{"key":"k"}"#,
+                "expected exactly one of value and value_base64",
+            ),
+            (
+                r#"{"key":"k","value":"","value_base64":""}"#,
+                "expected exactly one of value and value_base64",
+            ),
             (r#"{"value":"x"}"#, "missing field `key` at column 13"),
-            (r#"{"key":"k","value":"x","ttl":"1s"}"#, "unknown field `ttl`"),
+            (
+                r#"{"key":"k","value":"x","ttl":"1s"}"#,
+                "unknown field `ttl`",
+            ),
             ("foo", "invalid JSON: expected ident at column 2"),
             (r#"{"key":"k","value_base64":"*"}"#, "value_base64: "),
         ] {

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use crate::commands::failure::Failure;
 
-/// Maximum input size. Exceeds every server limit, and only keeps a wrong file or endless stdin from exhausting memory. The server enforces the actual limits.
+/// Maximum input size. Exceeds every server limit, and only keeps a wrong file or endless stdin
+/// from exhausting memory. The server enforces the actual limits.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a file, or stdin for `-`. Blocking is fine because nothing else runs concurrently.
@@ -15,7 +16,8 @@ pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
         return read_bounded(io::stdin(), "stdin");
     }
     let name = path.display().to_string();
-    let file = File::open(path).map_err(|error| Failure::Failed(format!("cannot open {name}: {error}")))?;
+    let file = File::open(path)
+        .map_err(|error| Failure::Failed(format!("cannot open {name}: {error}")))?;
     read_bounded(file, &name)
 }
 
@@ -27,7 +29,9 @@ fn read_bounded(reader: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
         .read_to_end(&mut bytes)
         .map_err(|error| Failure::Failed(format!("cannot read {name}: {error}")))?;
     if read as u64 > INPUT_BYTES_MAX {
-        return Err(Failure::Failed(format!("{name} exceeds the maximum input size of {INPUT_BYTES_MAX} bytes")));
+        return Err(Failure::Failed(format!(
+            "{name} exceeds the maximum input size of {INPUT_BYTES_MAX} bytes"
+        )));
     }
     Ok(bytes)
 }

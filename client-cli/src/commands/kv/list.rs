@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::shown::{ValueOutput, to_millis, preview};
+use super::format::{ValueOutput, preview, to_millis};
 use crate::client::Client;
 use crate::commands::arguments::ConsistencyArgs;
 use crate::commands::failure::Failure;
@@ -12,7 +12,14 @@ use crate::list::{self, Item, PAGE_KEYS_MAX};
 
 /// Lists keys in byte order.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "CREATED is the revision that created the key, and REVISION is the revision that last modified it. If there are more keys, a note on stderr shows how to continue.\nWith -o json, one line per key: {\"key\",\"revision\",\"created_revision\",\"size\",\"content_type\",\"expires_in_ms\"}. --values adds \"value\", or \"value_base64\" if the value is not UTF-8. --keys-only prints each key as a string.")]
+#[command(
+    after_help = "CREATED is the revision that created the key, and REVISION is the revision that \
+        last modified it. If there are more keys, a note on stderr shows how to continue.\n\
+        With -o json, one line per key: \
+        {\"key\",\"revision\",\"created_revision\",\"size\",\"content_type\",\"expires_in_ms\"}. \
+        --values adds \"value\", or \"value_base64\" if the value is not UTF-8. --keys-only \
+        prints each key as a string."
+)]
 pub struct List {
     /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
@@ -56,7 +63,9 @@ impl List {
     /// Fetches the pages and prints each one as it arrives.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut remaining = if self.all { u64::MAX } else { self.limit };
-        let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
+        let page_keys = u16::try_from(remaining)
+            .unwrap_or(PAGE_KEYS_MAX)
+            .min(PAGE_KEYS_MAX);
         let mut paginator = client.kv_paginate(list::List {
             prefix: self.prefix,
             after: self.after,
@@ -65,8 +74,15 @@ impl List {
             reverse: self.reverse,
             consistency: self.freshness.consistency(),
         });
-        let mut table =
-            Columns::new(["KEY", "REVISION", "CREATED", "SIZE", "EXPIRES IN", "CONTENT TYPE", "VALUE"]);
+        let mut table = Columns::new([
+            "KEY",
+            "REVISION",
+            "CREATED",
+            "SIZE",
+            "EXPIRES IN",
+            "CONTENT TYPE",
+            "VALUE",
+        ]);
         if output.format == Format::Table && !self.values {
             table.hide_last();
         }
@@ -77,15 +93,19 @@ impl List {
             items.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
             remaining -= items.len() as u64;
             if self.keys_only {
-                items.iter().try_for_each(|item| write_key(&item.key, output))?;
+                items
+                    .iter()
+                    .try_for_each(|item| write_key(&item.key, output))?;
             } else {
                 write_page(&items, &mut table, output)?;
             }
             last = items.pop().map(|item| item.key).or(last);
             if remaining == 0 && (is_truncated || page.next.is_some()) {
                 output.finish()?;
-                output
-                    .note(&format!("more keys are available: continue with --after {:?}, or use --all", last.unwrap_or_default()));
+                output.note(&format!(
+                    "more keys are available: continue with --after {:?}, or use --all",
+                    last.unwrap_or_default()
+                ));
                 break;
             }
             if remaining == 0 {
@@ -103,9 +123,15 @@ fn write_key(key: &str, output: &mut Output<'_>) -> Result<(), Failure> {
     }
 }
 
-fn write_page(items: &[Item], table: &mut Columns<7>, output: &mut Output<'_>) -> Result<(), Failure> {
+fn write_page(
+    items: &[Item],
+    table: &mut Columns<7>,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     match output.format {
-        Format::Json => items.iter().try_for_each(|item| output.json(&item_output(item))),
+        Format::Json => items
+            .iter()
+            .try_for_each(|item| output.json(&item_output(item))),
         Format::Table => table.write(items.iter().map(row).collect(), output),
     }
 }

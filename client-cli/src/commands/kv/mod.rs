@@ -6,12 +6,12 @@ use crate::client::Client;
 
 pub mod delete;
 pub mod export;
+mod format;
 pub mod get;
 pub mod import;
 mod input;
 pub mod list;
 pub mod put;
-mod shown;
 pub mod txn;
 pub mod watch;
 

@@ -38,7 +38,8 @@ pub struct Put {
     /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_match")]
     pub if_absent: bool,
-    /// Media type to store with the value [default: text/plain for UTF-8, otherwise application/octet-stream]
+    /// Media type to store with the value [default: text/plain for UTF-8, otherwise
+    /// application/octet-stream]
     #[arg(long, value_name = "TYPE")]
     pub content_type: Option<String>,
     /// Idempotency options.
@@ -61,25 +62,47 @@ impl Put {
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.apply(client)?;
         let bytes = self.read_value()?;
-        let content_type = self.content_type.take().unwrap_or_else(|| guess_content_type(&bytes).to_owned());
+        let content_type = self
+            .content_type
+            .take()
+            .unwrap_or_else(|| guess_content_type(&bytes).to_owned());
         let options = kv::Put {
             content_type: Some(content_type),
             ttl: self.ttl,
-            only_if: if self.if_absent { Some(Condition::Absent) } else { self.if_match },
+            only_if: if self.if_absent {
+                Some(Condition::Absent)
+            } else {
+                self.if_match
+            },
             idempotency_key: Some(self.idempotency.key()),
         };
-        let written = client.kv_put(&self.key, bytes, &options).await.map_err(|error| match error {
-            Error::Api(problem) if self.if_absent && problem.code == "precondition_failed" => {
-                Failure::KeyExists { key: self.key.clone(), revision: problem.current_revision }
-            }
-            other => other.into(),
-        })?;
+        let written =
+            client
+                .kv_put(&self.key, bytes, &options)
+                .await
+                .map_err(|error| match error {
+                    Error::Api(problem)
+                        if self.if_absent && problem.code == "precondition_failed" =>
+                    {
+                        Failure::KeyExists {
+                            key: self.key.clone(),
+                            revision: problem.current_revision,
+                        }
+                    }
+                    other => other.into(),
+                })?;
         match output.format {
-            Format::Json => {
-                output.json(&PutOutput { key: &self.key, revision: written.revision, created: written.created })
-            }
+            Format::Json => output.json(&PutOutput {
+                key: &self.key,
+                revision: written.revision,
+                created: written.created,
+            }),
             Format::Table => {
-                let action = if written.created { "created" } else { "updated" };
+                let action = if written.created {
+                    "created"
+                } else {
+                    "updated"
+                };
                 output.line(&format!("{action}, revision {}", written.revision))
             }
         }
@@ -96,5 +119,9 @@ impl Put {
 
 /// Returns the default media type for a value.
 fn guess_content_type(bytes: &[u8]) -> &'static str {
-    if std::str::from_utf8(bytes).is_ok() { "text/plain; charset=utf-8" } else { "application/octet-stream" }
+    if std::str::from_utf8(bytes).is_ok() {
+        "text/plain; charset=utf-8"
+    } else {
+        "application/octet-stream"
+    }
 }

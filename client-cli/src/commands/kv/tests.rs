@@ -2,10 +2,13 @@
 
 use crate::commands::failure::Failure;
 use crate::commands::tests::{hearth, hearth_with_stderr, stdout_of};
-use crate::responder::{StreamEnd, Reply, MockServer, json, problem};
+use crate::mock_server::{MockServer, Reply, StreamEnd, json, problem};
 
 fn value(bytes: &[u8]) -> Reply {
-    let headers = vec!["ETag: \"5\"".to_owned(), "Content-Type: text/plain".to_owned()];
+    let headers = vec![
+        "ETag: \"5\"".to_owned(),
+        "Content-Type: text/plain".to_owned(),
+    ];
     Reply::Response("200 OK", headers, bytes.to_vec())
 }
 
@@ -14,11 +17,13 @@ async fn kv_get_prints_value() {
     assert_eq!(stdout_of(value(b"text"), &["kv", "get", "k"]).await, "text");
     assert_eq!(
         stdout_of(value(b"text"), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n"
+        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
+         "
     );
     assert_eq!(
         stdout_of(value(&[0, 255]), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n"
+        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n\
+         "
     );
 }
 
@@ -30,9 +35,19 @@ async fn kv_get_writes_a_file() {
     let text = stdout_of(value(&[0, 255]), &["kv", "get", "k", "--out-file", file]).await;
     assert_eq!(text, format!("wrote 2 bytes of revision 5 to {file}\n"));
     assert_eq!(std::fs::read(&path).unwrap(), [0, 255]);
-    let text = stdout_of(value(b"x"), &["kv", "get", "k", "--out-file", file, "-o", "json"]).await;
-    assert_eq!(text, "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":1}\n");
-    assert_eq!(stdout_of(value(b"x"), &["kv", "get", "k", "--out-file", "-"]).await, "x");
+    let text = stdout_of(
+        value(b"x"),
+        &["kv", "get", "k", "--out-file", file, "-o", "json"],
+    )
+    .await;
+    assert_eq!(
+        text,
+        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":1}\n"
+    );
+    assert_eq!(
+        stdout_of(value(b"x"), &["kv", "get", "k", "--out-file", "-"]).await,
+        "x"
+    );
 }
 
 #[tokio::test]
@@ -54,12 +69,32 @@ async fn kv_put_reads_value_from_argument_or_file() {
     let file = path.to_str().unwrap();
     let created = || json(r#"{"key":"k","revision":7,"created":true}"#);
     for (args, body, content_type) in [
-        (&["kv", "put", "k", "text"][..], &b"text"[..], "text/plain; charset=utf-8"),
-        (&["kv", "put", "k", "-5"], b"-5", "text/plain; charset=utf-8"),
+        (
+            &["kv", "put", "k", "text"][..],
+            &b"text"[..],
+            "text/plain; charset=utf-8",
+        ),
+        (
+            &["kv", "put", "k", "-5"],
+            b"-5",
+            "text/plain; charset=utf-8",
+        ),
         (&["kv", "put", "k", ""], b"", "text/plain; charset=utf-8"),
-        (&["kv", "put", "k", "--", "--x"], b"--x", "text/plain; charset=utf-8"),
-        (&["kv", "put", "k", "--file", file], &[0, 255], "application/octet-stream"),
-        (&["kv", "put", "k", "{}", "--content-type", "application/json"], b"{}", "application/json"),
+        (
+            &["kv", "put", "k", "--", "--x"],
+            b"--x",
+            "text/plain; charset=utf-8",
+        ),
+        (
+            &["kv", "put", "k", "--file", file],
+            &[0, 255],
+            "application/octet-stream",
+        ),
+        (
+            &["kv", "put", "k", "{}", "--content-type", "application/json"],
+            b"{}",
+            "application/json",
+        ),
     ] {
         let server = MockServer::start(vec![created()]).await;
         let (text, result) = hearth(&server.endpoint.to_string(), args).await;
@@ -67,14 +102,23 @@ async fn kv_put_reads_value_from_argument_or_file() {
         assert_eq!(text, "created, revision 7\n");
         let requests = server.requests();
         assert_eq!(requests[0].body, body, "{args:?}");
-        assert!(requests[0].headers.contains(&format!("content-type: {content_type}")), "{:?}", requests[0]);
+        assert!(
+            requests[0]
+                .headers
+                .contains(&format!("content-type: {content_type}")),
+            "{:?}",
+            requests[0]
+        );
     }
     assert_eq!(
         stdout_of(created(), &["kv", "put", "k", "v", "-o", "json"]).await,
         "{\"key\":\"k\",\"revision\":7,\"created\":true}\n"
     );
     let updated = json(r#"{"key":"k","revision":8,"created":false}"#);
-    assert_eq!(stdout_of(updated, &["kv", "put", "k", "v"]).await, "updated, revision 8\n");
+    assert_eq!(
+        stdout_of(updated, &["kv", "put", "k", "v"]).await,
+        "updated, revision 8\n"
+    );
 }
 
 #[tokio::test]
@@ -82,19 +126,40 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
     for (args, line) in [
         ("kv get k", "GET /v1/kv/k"),
         ("kv get k --consistency linearizable", "GET /v1/kv/k"),
-        ("kv get k --consistency local", "GET /v1/kv/k?consistency=local"),
-        ("kv get k --max-staleness 2s", "GET /v1/kv/k?max_staleness=2000ms"),
-        ("age get n --max-staleness 2s", "GET /age/n?max_staleness=2000ms"),
+        (
+            "kv get k --consistency local",
+            "GET /v1/kv/k?consistency=local",
+        ),
+        (
+            "kv get k --max-staleness 2s",
+            "GET /v1/kv/k?max_staleness=2000ms",
+        ),
+        (
+            "age get n --max-staleness 2s",
+            "GET /age/n?max_staleness=2000ms",
+        ),
     ] {
-        let reply = if args.starts_with("age") { json("[]") } else { value(b"x") };
+        let reply = if args.starts_with("age") {
+            json("[]")
+        } else {
+            value(b"x")
+        };
         let server = MockServer::start(vec![reply]).await;
         let args: Vec<&str> = args.split(' ').collect();
         hearth(&server.endpoint.to_string(), &args).await.1.unwrap();
         assert_eq!(server.lines(), [line]);
     }
-    let headers = vec!["ETag: \"5\"".to_owned(), "Hearth-Expires-In: 1500ms".to_owned()];
-    let text = stdout_of(Reply::Response("200 OK", headers, vec![]), &["kv", "get", "k", "-o", "json"]).await;
-    let expected = r#"{"key":"k","revision":5,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
+    let headers = vec![
+        "ETag: \"5\"".to_owned(),
+        "Hearth-Expires-In: 1500ms".to_owned(),
+    ];
+    let text = stdout_of(
+        Reply::Response("200 OK", headers, vec![]),
+        &["kv", "get", "k", "-o", "json"],
+    )
+    .await;
+    let expected =
+        r#"{"key":"k","revision":5,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
     assert_eq!(text, format!("{expected}\n"));
 }
 
@@ -106,22 +171,47 @@ async fn every_write_sends_given_or_random_idempotency_key() {
     let file = file.to_str().unwrap();
     let no_content = || Reply::Response("204 No Content", vec![], vec![]);
     for (args, reply) in [
-        (&["kv", "put", "k", "v"][..], json(r#"{"key":"k","revision":7,"created":true}"#)),
+        (
+            &["kv", "put", "k", "v"][..],
+            json(r#"{"key":"k","revision":7,"created":true}"#),
+        ),
         (&["kv", "delete", "k"], no_content()),
-        (&["kv", "delete", "--prefix", "k", "--yes"], json(r#"{"deleted":1,"revision":7}"#)),
-        (&["kv", "txn", file], json(r#"{"succeeded":true,"revision":7,"results":[]}"#)),
-        (&["age", "put", "n", "1"], json(r#"{"name":"n","age":1,"revision":7}"#)),
+        (
+            &["kv", "delete", "--prefix", "k", "--yes"],
+            json(r#"{"deleted":1,"revision":7}"#),
+        ),
+        (
+            &["kv", "txn", file],
+            json(r#"{"succeeded":true,"revision":7,"results":[]}"#),
+        ),
+        (
+            &["age", "put", "n", "1"],
+            json(r#"{"name":"n","age":1,"revision":7}"#),
+        ),
         (&["age", "delete", "n"], no_content()),
     ] {
         let server = MockServer::start(vec![reply.clone(), reply.clone(), reply]).await;
         let endpoint = server.endpoint.to_string();
         hearth(&endpoint, args).await.1.unwrap();
         hearth(&endpoint, args).await.1.unwrap();
-        hearth(&endpoint, &[args, &["--idempotency-key", "order-1"]].concat()).await.1.unwrap();
+        hearth(
+            &endpoint,
+            &[args, &["--idempotency-key", "order-1"]].concat(),
+        )
+        .await
+        .1
+        .unwrap();
         let key = |line: &String| line.strip_prefix("idempotency-key: ").map(str::to_owned);
-        let keys: Vec<String> =
-            server.requests().iter().filter_map(|request| request.headers.iter().find_map(key)).collect();
-        assert_eq!((keys.len(), keys[0].len(), keys[2].as_str()), (3, 32, "order-1"), "{args:?}");
+        let keys: Vec<String> = server
+            .requests()
+            .iter()
+            .filter_map(|request| request.headers.iter().find_map(key))
+            .collect();
+        assert_eq!(
+            (keys.len(), keys[0].len(), keys[2].as_str()),
+            (3, 32, "order-1"),
+            "{args:?}"
+        );
         assert_ne!(keys[0], keys[1]);
     }
 }
@@ -129,16 +219,33 @@ async fn every_write_sends_given_or_random_idempotency_key() {
 #[tokio::test]
 async fn sends_preconditions_and_ttl() {
     for (args, line, header) in [
-        ("kv put k v --ttl 1h30m --if-match 7", "PUT /v1/kv/k?ttl=5400000ms", "if-match: \"7\""),
+        (
+            "kv put k v --ttl 1h30m --if-match 7",
+            "PUT /v1/kv/k?ttl=5400000ms",
+            "if-match: \"7\"",
+        ),
         ("kv put k v --if-match *", "PUT /v1/kv/k", "if-match: *"),
-        ("kv delete k --if-match \"7\"", "DELETE /v1/kv/k", "if-match: \"7\""),
+        (
+            "kv delete k --if-match \"7\"",
+            "DELETE /v1/kv/k",
+            "if-match: \"7\"",
+        ),
     ] {
-        let failed = problem("412 Precondition Failed", "precondition_failed", false, "not_applied");
+        let failed = problem(
+            "412 Precondition Failed",
+            "precondition_failed",
+            false,
+            "not_applied",
+        );
         let server = MockServer::start(vec![failed]).await;
         let args: Vec<&str> = args.split(' ').collect();
         let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
         assert_eq!((text.as_str(), server.lines()), ("", vec![line.to_owned()]));
-        assert!(server.requests()[0].headers.contains(&header.to_owned()), "{:?}", server.requests());
+        assert!(
+            server.requests()[0].headers.contains(&header.to_owned()),
+            "{:?}",
+            server.requests()
+        );
         assert_eq!(
             result.unwrap_err().to_string(),
             "Title: why (status 412, precondition_failed, request r1)"
@@ -148,18 +255,30 @@ async fn sends_preconditions_and_ttl() {
 
 #[tokio::test]
 async fn if_absent_reports_existing_key() {
-    let Reply::Response(status, mut headers, body) =
-        problem("412 Precondition Failed", "precondition_failed", false, "not_applied")
-    else {
+    let Reply::Response(status, mut headers, body) = problem(
+        "412 Precondition Failed",
+        "precondition_failed",
+        false,
+        "not_applied",
+    ) else {
         panic!()
     };
     headers.push("ETag: \"6\"".to_owned());
     let server = MockServer::start(vec![Reply::Response(status, headers, body)]).await;
     let args = ["kv", "put", "lease", "you", "--if-absent", "--ttl", "500ms"];
     let (_, result) = hearth(&server.endpoint.to_string(), &args).await;
-    assert_eq!(result.unwrap_err().to_string(), "key \"lease\" already exists (revision 6)");
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "key \"lease\" already exists (revision 6)"
+    );
     assert_eq!(server.lines(), ["PUT /v1/kv/lease?ttl=500ms"]);
-    assert!(server.requests()[0].headers.contains(&"if-none-match: *".to_owned()), "{:?}", server.requests());
+    assert!(
+        server.requests()[0]
+            .headers
+            .contains(&"if-none-match: *".to_owned()),
+        "{:?}",
+        server.requests()
+    );
 }
 
 #[tokio::test]
@@ -175,9 +294,16 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
     // Tests have no terminal.
     let server = MockServer::start(vec![page(&["a/1"], Some("a/1"))]).await;
     let (_, result) = hearth(&server.endpoint.to_string(), &args[..4]).await;
-    let Err(Failure::Usage(text)) = result else { panic!("{result:?}") };
+    let Err(Failure::Usage(text)) = result else {
+        panic!("{result:?}")
+    };
     let question = "Delete the more than 1 key that begins with \"a/\"?";
-    assert_eq!(text, format!("{question} Cannot ask for confirmation because stdin is not a terminal: pass --yes"));
+    assert_eq!(
+        text,
+        format!(
+            "{question} Cannot ask for confirmation because stdin is not a terminal: pass --yes"
+        )
+    );
     assert_eq!(server.lines(), ["GET /v1/kv?prefix=a%2F&limit=1000"]);
 }
 
@@ -195,7 +321,11 @@ fn page(keys: &[&str], next: Option<&str>) -> Reply {
 #[tokio::test]
 async fn kv_list_prints_table() {
     let server = MockServer::start(vec![page(&["a", "long/key"], Some("long/key"))]).await;
-    let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &["kv", "list", "--limit", "2"]).await;
+    let (text, notes, result) = hearth_with_stderr(
+        &server.endpoint.to_string(),
+        &["kv", "list", "--limit", "2"],
+    )
+    .await;
     result.unwrap();
     let expected = "\
 KEY       REVISION  CREATED  SIZE     EXPIRES IN  CONTENT TYPE
@@ -203,17 +333,40 @@ a         12        3        2.0 KiB              text/plain
 long/key  12        3        2.0 KiB              text/plain
 ";
     assert_eq!(text, expected);
-    assert_eq!(notes, "hearth: more keys are available: continue with --after \"long/key\", or use --all\n");
+    assert_eq!(
+        notes,
+        "hearth: more keys are available: continue with --after \"long/key\", or use --all\n"
+    );
     assert_eq!(server.lines(), ["GET /v1/kv?prefix=&limit=2"]);
 }
 
 #[tokio::test]
 async fn kv_list_paginates_up_to_limit() {
     for (args, replies, keys, has_more) in [
-        (&["--limit", "3"][..], vec![page(&["a", "b", "c"], None)], "abc", false),
-        (&["--limit", "3"], vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)], "abc", true),
-        (&["--limit", "3"], vec![page(&["a", "b"], Some("b")), page(&["c"], None)], "abc", false),
-        (&["--all"], vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)], "abcd", false),
+        (
+            &["--limit", "3"][..],
+            vec![page(&["a", "b", "c"], None)],
+            "abc",
+            false,
+        ),
+        (
+            &["--limit", "3"],
+            vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)],
+            "abc",
+            true,
+        ),
+        (
+            &["--limit", "3"],
+            vec![page(&["a", "b"], Some("b")), page(&["c"], None)],
+            "abc",
+            false,
+        ),
+        (
+            &["--all"],
+            vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)],
+            "abcd",
+            false,
+        ),
         (&["--all"], vec![page(&[], None)], "", false),
     ] {
         let server = MockServer::start(replies).await;
@@ -221,12 +374,19 @@ async fn kv_list_paginates_up_to_limit() {
         let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
         result.unwrap();
         let key = |line| {
-            serde_json::from_str::<serde_json::Value>(line).unwrap()["key"].as_str().unwrap().to_owned()
+            serde_json::from_str::<serde_json::Value>(line).unwrap()["key"]
+                .as_str()
+                .unwrap()
+                .to_owned()
         };
         assert_eq!(text.lines().map(key).collect::<String>(), keys, "{args:?}");
         assert_eq!(
             notes,
-            if has_more { "hearth: more keys are available: continue with --after \"c\", or use --all\n" } else { "" }
+            if has_more {
+                "hearth: more keys are available: continue with --after \"c\", or use --all\n"
+            } else {
+                ""
+            }
         );
     }
 }
@@ -234,7 +394,10 @@ async fn kv_list_paginates_up_to_limit() {
 #[tokio::test]
 async fn kv_list_keys_only() {
     let keys = || page(&["a", "long/key"], None);
-    assert_eq!(stdout_of(keys(), &["kv", "list", "--keys-only"]).await, "a\nlong/key\n");
+    assert_eq!(
+        stdout_of(keys(), &["kv", "list", "--keys-only"]).await,
+        "a\nlong/key\n"
+    );
     let text = stdout_of(keys(), &["kv", "list", "--keys-only", "-o", "json"]).await;
     assert_eq!(text, "\"a\"\n\"long/key\"\n");
 }
@@ -244,7 +407,11 @@ async fn kv_list_with_values() {
     let items = r#"{"revision":20,"items":[
         {"key":"t","revision":12,"created_revision":3,"size":4,"content_type":null,"expires_in_ms":29512,"value":"dGV4dA=="},
         {"key":"b","revision":12,"created_revision":3,"size":2,"content_type":null,"expires_in_ms":null,"value":"AP8="}],"next":null}"#;
-    let text = stdout_of(json(items), &["kv", "list", "x", "--values", "--reverse", "--after", "z"]).await;
+    let text = stdout_of(
+        json(items),
+        &["kv", "list", "x", "--values", "--reverse", "--after", "z"],
+    )
+    .await;
     let expected = "\
 KEY  REVISION  CREATED  SIZE  EXPIRES IN  CONTENT TYPE  VALUE
 t    12        3        4 B   29.5 s                    text
@@ -277,9 +444,15 @@ get     g     revision 3: hello
 get     h     no such key
 ";
     assert_eq!(stdout_of(json(response), &args).await, expected);
-    assert_eq!(stdout_of(json(response), &[&args[..], &["-o", "json"]].concat()).await, format!("{response}\n"));
+    assert_eq!(
+        stdout_of(json(response), &[&args[..], &["-o", "json"]].concat()).await,
+        format!("{response}\n")
+    );
     let none = r#"{"succeeded":false,"revision":4,"results":[]}"#;
-    assert_eq!(stdout_of(json(none), &args).await, "conditions not met: applied `else`, revision 4\n");
+    assert_eq!(
+        stdout_of(json(none), &args).await,
+        "conditions not met: applied `else`, revision 4\n"
+    );
 
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"n"},{"op":"cas"}]}"#).unwrap();
     let server = MockServer::start(vec![]).await;
@@ -287,22 +460,38 @@ get     h     no such key
     let expected = "then[1]: unknown variant `cas`, expected one of `put`, `delete`, `get`, `add`";
     assert_eq!(result.unwrap_err().to_string(), expected);
     assert!(server.lines().is_empty());
-    let (_, result) = hearth(&server.endpoint.to_string(), &["kv", "txn", "/no/such/file"]).await;
+    let (_, result) = hearth(
+        &server.endpoint.to_string(),
+        &["kv", "txn", "/no/such/file"],
+    )
+    .await;
     assert_eq!(
         result.unwrap_err().to_string(),
         "cannot open /no/such/file: No such file or directory (os error 2)"
     );
 }
 
-const EVENTS: &str = "Hearth-Revision: 5\r\n\r\n\
-event: put\nid: 6\ndata: {\"key\":\"a\",\"revision\":6,\"created_revision\":6,\"created\":true,\"content_type\":\"text/plain\",\"size\":4,\"expires_in_ms\":1500,\"value\":\"dGV4dA==\"}\n\n\
-event: delete\nid: 7\ndata: {\"key\":\"a\",\"revision\":7}\n\n";
+const EVENTS: &str = "Hearth-Revision: 5\r\n\
+    \r\n\
+    event: put\n\
+    id: 6\n\
+    data: \
+    {\"key\":\"a\",\"revision\":6,\"created_revision\":6,\"created\":true,\"content_type\":\"text/plain\",\"size\":4,\"expires_in_ms\":1500,\"value\":\"dGV4dA==\"}\n\n\
+    event: delete\n\
+    id: 7\n\
+    data: {\"key\":\"a\",\"revision\":7}\n\n";
 
 #[tokio::test]
 async fn kv_watch_streams_table_and_reports_reconnects() {
-    let second =
-        "Hearth-Revision: 7\r\n\r\nevent: expire\nid: 8\ndata: {\"key\":\"a longer key\",\"revision\":8}\n\n";
-    for command in [&["kv", "watch", "--limit", "3"][..], &["watch", "--limit", "3"]] {
+    let second = "Hearth-Revision: 7\r\n\
+        \r\n\
+        event: expire\n\
+        id: 8\n\
+        data: {\"key\":\"a longer key\",\"revision\":8}\n\n";
+    for command in [
+        &["kv", "watch", "--limit", "3"][..],
+        &["watch", "--limit", "3"],
+    ] {
         let replies = vec![
             Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Close),
             Reply::Stream(vec![second.to_owned()], StreamEnd::Hang),
@@ -319,7 +508,8 @@ REVISION  EVENT   KEY                               VALUE
         assert_eq!(text, expected);
         let endpoint = &server.endpoint;
         let expected = format!(
-            "hearth: lost connection to {endpoint}: the stream ended; resuming after 7\nhearth: reconnected to {endpoint}\n"
+            "hearth: lost connection to {endpoint}: the stream ended; resuming after 7\n\
+             hearth: reconnected to {endpoint}\n"
         );
         assert_eq!(notes, expected);
     }
@@ -327,7 +517,11 @@ REVISION  EVENT   KEY                               VALUE
 
 #[tokio::test]
 async fn kv_watch_prints_one_json_line_per_event() {
-    let server = MockServer::start(vec![Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Hang)]).await;
+    let server = MockServer::start(vec![Reply::Stream(
+        vec![EVENTS.to_owned()],
+        StreamEnd::Hang,
+    )])
+    .await;
     let args = "kv watch a/ --after 5 --no-values --limit 2 -o json";
     let args: Vec<&str> = args.split(' ').collect();
     let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
@@ -336,5 +530,8 @@ async fn kv_watch_prints_one_json_line_per_event() {
 {"event":"delete","id":"7","key":"a","revision":7}
 "#;
     assert_eq!(text, expected);
-    assert_eq!(server.lines(), ["GET /v1/watch?prefix=a%2F&after=5&values=false"]);
+    assert_eq!(
+        server.lines(),
+        ["GET /v1/watch?prefix=a%2F&after=5&values=false"]
+    );
 }

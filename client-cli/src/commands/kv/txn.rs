@@ -2,15 +2,16 @@
 
 use std::path::PathBuf;
 
+use super::format::preview;
 use super::input::read_input;
-use super::shown::preview;
 use crate::client::Client;
 use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::txn::{self, TxnResult, OpResult};
+use crate::txn::{self, OpResult, TxnResult};
 
-/// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise those in `else`.
+/// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise
+/// those in `else`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The transaction is a JSON object. Every part is optional:
@@ -51,28 +52,55 @@ impl Txn {
         if applied.results.is_empty() {
             return Ok(());
         }
-        output.table(["OP", "KEY", "RESULT"], applied.results.iter().map(row).collect())
+        output.table(
+            ["OP", "KEY", "RESULT"],
+            applied.results.iter().map(row).collect(),
+        )
     }
 }
 
 fn summary(applied: &TxnResult) -> String {
-    let branch =
-        if applied.succeeded { "conditions met: applied `then`" } else { "conditions not met: applied `else`" };
+    let branch = if applied.succeeded {
+        "conditions met: applied `then`"
+    } else {
+        "conditions not met: applied `else`"
+    };
     format!("{branch}, revision {}", applied.revision)
 }
 
 fn row(op_result: &OpResult) -> [String; 3] {
     let (op, key, result) = match op_result {
         OpResult::Put { key, created: true } => ("put", key, "created".to_owned()),
-        OpResult::Put { key, created: false } => ("put", key, "updated".to_owned()),
+        OpResult::Put {
+            key,
+            created: false,
+        } => ("put", key, "updated".to_owned()),
         OpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
-        OpResult::Delete { key, deleted: false } | OpResult::Get { key, record: None, .. } => {
-            (if matches!(op_result, OpResult::Get { .. }) { "get" } else { "delete" }, key, "no such key".to_owned())
+        OpResult::Delete {
+            key,
+            deleted: false,
         }
+        | OpResult::Get {
+            key, record: None, ..
+        } => (
+            if matches!(op_result, OpResult::Get { .. }) {
+                "get"
+            } else {
+                "delete"
+            },
+            key,
+            "no such key".to_owned(),
+        ),
         OpResult::Add { key, result } => ("add", key, result.to_string()),
-        OpResult::Get { key, record: Some(stored), .. } => {
-            ("get", key, format!("revision {}: {}", stored.revision, preview(&stored.value)))
-        }
+        OpResult::Get {
+            key,
+            record: Some(stored),
+            ..
+        } => (
+            "get",
+            key,
+            format!("revision {}: {}", stored.revision, preview(&stored.value)),
+        ),
     };
     [op.to_owned(), key.clone(), result]
 }

@@ -5,19 +5,28 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::shown::{ValueOutput, to_millis, preview};
+use super::format::{ValueOutput, preview, to_millis};
 use crate::client::Client;
 use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Columns, Format, Output};
 use crate::commands::text::format_size;
-use crate::watch::{Change, Event, WatchUpdate, WatchOptions};
+use crate::watch::{Change, Event, WatchOptions, WatchUpdate};
 
-/// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with Ctrl-C.
+/// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
+/// Ctrl-C.
 ///
 /// If a node becomes unavailable, the watch resumes on another node and prints a note to stderr.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 0 after Ctrl-C or when --limit is reached. Fails if changes were missed because the nodes keep only a limited history.\nWith -o json, one line per change: {\"event\":\"put\"|\"delete\"|\"expire\",\"id\",\"key\",\"revision\"}. A put also has \"created\", \"created_revision\", \"content_type\", \"size\", \"expires_in_ms\", and \"value\" (or \"value_base64\" if the value is not UTF-8). To resume, pass the last id to --after.")]
+#[command(
+    after_help = "Exits with code 0 after Ctrl-C or when --limit is reached. Fails if changes \
+        were missed because the nodes keep only a limited history.\n\
+        With -o json, one line per change: \
+        {\"event\":\"put\"|\"delete\"|\"expire\",\"id\",\"key\",\"revision\"}. A put also has \
+        \"created\", \"created_revision\", \"content_type\", \"size\", \"expires_in_ms\", and \
+        \"value\" (or \"value_base64\" if the value is not UTF-8). To resume, pass the last id to \
+        --after."
+)]
 pub struct Watch {
     /// Key prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
@@ -67,7 +76,8 @@ impl Watch {
             reconnect_timeout: self.reconnect_timeout,
             ..WatchOptions::default()
         });
-        let mut table = Columns::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
+        let mut table =
+            Columns::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
         let (mut remaining, mut was_lost) = (self.limit, false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
         while remaining != Some(0) {
@@ -85,12 +95,16 @@ impl Watch {
                     output.note(&format!("reconnected to {endpoint}"));
                 }
                 // Print the header to show that the watch has started.
-                WatchUpdate::Opened { .. } if output.format == Format::Table => table.write(Vec::new(), output)?,
+                WatchUpdate::Opened { .. } if output.format == Format::Table => {
+                    table.write(Vec::new(), output)?
+                }
                 WatchUpdate::Opened { .. } => {}
                 WatchUpdate::Disconnected { endpoint, reason } => {
                     was_lost = true;
                     let after = watch.last_id().unwrap_or("now");
-                    output.note(&format!("lost connection to {endpoint}: {reason}; resuming after {after}"));
+                    output.note(&format!(
+                        "lost connection to {endpoint}: {reason}; resuming after {after}"
+                    ));
                 }
             }
             output.finish()?;
@@ -99,7 +113,11 @@ impl Watch {
     }
 }
 
-fn write_event(event: &Event, table: &mut Columns<4>, output: &mut Output<'_>) -> Result<(), Failure> {
+fn write_event(
+    event: &Event,
+    table: &mut Columns<4>,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     match output.format {
         Format::Json => output.json(&event_output(event)),
         Format::Table => table.write(vec![row(event)], output),
@@ -126,13 +144,27 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         }),
         Change::Delete | Change::Expire => None,
     };
-    EventOutput { event: event_name(&event.change), id: &event.id, key: &event.key, revision: event.revision, set }
+    EventOutput {
+        event: event_name(&event.change),
+        id: &event.id,
+        key: &event.key,
+        revision: event.revision,
+        set,
+    }
 }
 
 fn row(event: &Event) -> [String; 4] {
     let value = match &event.change {
-        Change::Put(set) => set.value.as_deref().map_or_else(|| format!("({})", format_size(set.size)), preview),
+        Change::Put(set) => set
+            .value
+            .as_deref()
+            .map_or_else(|| format!("({})", format_size(set.size)), preview),
         Change::Delete | Change::Expire => String::new(),
     };
-    [event.revision.to_string(), event_name(&event.change).to_owned(), event.key.clone(), value]
+    [
+        event.revision.to_string(),
+        event_name(&event.change).to_owned(),
+        event.key.clone(),
+        value,
+    ]
 }

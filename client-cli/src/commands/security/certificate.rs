@@ -30,17 +30,30 @@ pub(super) struct Certificate {
 impl Certificate {
     /// Parses all certificates, possibly none, in PEM text. `file` is used only in error messages.
     pub(super) fn parse_all(text: &[u8], file: &Path) -> Result<Vec<Self>, Failure> {
-        let invalid = |error: String| Failure::Failed(format!("{} contains an invalid certificate: {error}", file.display()));
+        let invalid = |error: String| {
+            Failure::Failed(format!(
+                "{} contains an invalid certificate: {error}",
+                file.display()
+            ))
+        };
         let certificates = CertificateDer::pem_slice_iter(text).map(|der| {
             let der = der.map_err(|error| invalid(error.to_string()))?;
-            let (_, parsed) =
-                x509_parser::parse_x509_certificate(&der).map_err(|error| invalid(error.to_string()))?;
+            let (_, parsed) = x509_parser::parse_x509_certificate(&der)
+                .map_err(|error| invalid(error.to_string()))?;
             let (subject, names, role) = (common_name(&parsed), names(&parsed), role(&parsed));
             // An expiry before 1970 is treated as the epoch, which is also in the past.
-            let not_after = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
+            let not_after =
+                u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
             let public_key = parsed.public_key().subject_public_key.data.to_vec();
             let not_after = UNIX_EPOCH + Duration::from_secs(not_after);
-            Ok(Self { common_name: subject, role, names, not_after, public_key, der: der.clone() })
+            Ok(Self {
+                common_name: subject,
+                role,
+                names,
+                not_after,
+                public_key,
+                der: der.clone(),
+            })
         });
         certificates.collect()
     }
@@ -48,7 +61,11 @@ impl Certificate {
 
 fn common_name(certificate: &X509Certificate<'_>) -> String {
     let mut names = certificate.subject().iter_common_name();
-    names.next().and_then(|name| name.as_str().ok()).unwrap_or("-").to_owned()
+    names
+        .next()
+        .and_then(|name| name.as_str().ok())
+        .unwrap_or("-")
+        .to_owned()
 }
 
 fn role(certificate: &X509Certificate<'_>) -> String {
@@ -60,23 +77,34 @@ fn role(certificate: &X509Certificate<'_>) -> String {
         Some((true, false)) => "server".to_owned(),
         _ => {
             let mut units = certificate.subject().iter_organizational_unit();
-            units.next().and_then(|unit| unit.as_str().ok()).unwrap_or("-").to_owned()
+            units
+                .next()
+                .and_then(|unit| unit.as_str().ok())
+                .unwrap_or("-")
+                .to_owned()
         }
     }
 }
 
 fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
-    let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let formatted = names.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(name) => Some((*name).to_owned()),
-        GeneralName::IPAddress(octets) => address(octets).map(|address| address.to_string()),
-        _ => None,
-    });
+    let Ok(Some(names)) = certificate.subject_alternative_name() else {
+        return Vec::new();
+    };
+    let formatted = names
+        .value
+        .general_names
+        .iter()
+        .filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(octets) => address(octets).map(|address| address.to_string()),
+            _ => None,
+        });
     formatted.collect()
 }
 
 /// Parses a 4-byte IPv4 or 16-byte IPv6 address.
 fn address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
+    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
+        .ok()
 }

@@ -6,20 +6,22 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::{Authority, Validity, Subject};
+use super::authority::{Authority, Subject, Validity};
 use super::revoke::is_revoked;
 use crate::commands::arguments::name;
-use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::private;
 use crate::commands::text::shell_quote;
+use crate::commands::{duration, private};
 use crate::tls::format_timestamp;
 use crate::tokens::Role;
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Writes NAME.crt and NAME.key, for use with --cert and --key.\nWith -o json: {\"cert\",\"key\",\"ends_at\"}.")]
+#[command(
+    after_help = "Writes NAME.crt and NAME.key, for use with --cert and --key.\n\
+        With -o json: {\"cert\",\"key\",\"ends_at\"}."
+)]
 pub struct Client {
     /// Name of the client: 1 to 64 letters, digits, dots, dashes or underscores
     #[arg(value_parser = client_name)]
@@ -42,10 +44,13 @@ struct ClientOutput {
     ends_at: String,
 }
 
-/// Validates a client name. The CA names are reserved because their files are in the same directory.
+/// Validates a client name. The CA names are reserved because their files are in the same
+/// directory.
 fn client_name(text: &str) -> Result<String, String> {
     match name(text)? {
-        name if ["ca", "peer-ca"].contains(&name.as_str()) => Err("this name is reserved for a CA".to_owned()),
+        name if ["ca", "peer-ca"].contains(&name.as_str()) => {
+            Err("this name is reserved for a CA".to_owned())
+        }
         name => Ok(name),
     }
 }
@@ -59,21 +64,41 @@ impl Client {
                 "certificates named {name} are revoked. Choose another name"
             )));
         }
-        let subject = Subject::Client { name: &name, role: self.role };
-        let signed = Authority::read(&dir, "ca")?.sign(subject, Validity::from_now(self.valid_for))?;
+        let subject = Subject::Client {
+            name: &name,
+            role: self.role,
+        };
+        let signed =
+            Authority::read(&dir, "ca")?.sign(subject, Validity::from_now(self.valid_for))?;
         signed.write(&dir, &name)?;
-        let expiry = signed.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (cert, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
-        let result = ClientOutput { cert, key, ends_at: format_timestamp(expiry.as_secs()) };
+        let expiry = signed
+            .not_after
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let (cert, key) = (
+            dir.join(format!("{name}.crt")),
+            dir.join(format!("{name}.key")),
+        );
+        let result = ClientOutput {
+            cert,
+            key,
+            ends_at: format_timestamp(expiry.as_secs()),
+        };
         if output.format == Format::Json {
             return output.json(&result);
         }
         let quote = |path: &PathBuf| shell_quote(&path.display().to_string());
-        let (cert, key, ca) = (quote(&result.cert), quote(&result.key), quote(&dir.join("ca.crt")));
+        let (cert, key, ca) = (
+            quote(&result.cert),
+            quote(&result.key),
+            quote(&dir.join("ca.crt")),
+        );
         output.line(&format!(
             "issued a certificate for {name} with role {}, valid until {}:\n",
             self.role, result.ends_at
         ))?;
-        output.line(&format!("  hearth --ca {ca} --cert {cert} --key {key} status"))
+        output.line(&format!(
+            "  hearth --ca {ca} --cert {cert} --key {key} status"
+        ))
     }
 }

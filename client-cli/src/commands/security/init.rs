@@ -8,22 +8,36 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::{Authority, Validity, Subject};
-use super::node::{Authorities, NodeLocation, Node, Peers, NodeAddresses, configure, copy_shared_files};
+use super::authority::{Authority, Subject, Validity};
+use super::node::{
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, copy_shared_files,
+};
 use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random, secret, token};
-use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::private;
 use crate::commands::text::shell_quote;
+use crate::commands::{duration, private};
 use crate::tokens::Role;
 
 /// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
 
-/// Generates everything a new cluster needs to run on a network: CAs, certificates, a peer secret, an admin token, and a configuration directory for each node.
+/// Generates everything a new cluster needs to run on a network: CAs, certificates, a peer secret,
+/// an admin token, and a configuration directory for each node.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 n3=10.0.0.3\n\n  ca.crt ca.key             CA for the nodes' HTTPS certificates and for client certificates\n  peer-ca.crt peer-ca.key   CA for peers; any holder of a peer certificate can join the cluster\n  peer.secret               shared secret with which nodes authenticate each other\n  admin.token tokens.toml   an admin token, and its hash for the nodes\n  admin.crt admin.key       a client certificate with the admin role\n  n1/ n2/ …                 the files for each node, to be copied to its machine\n\nKeep both CA keys here: no node needs them. Nodes on the same host get consecutive ports.\nWith -o json: {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}.")]
+#[command(
+    after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 \
+        n3=10.0.0.3\n\n  ca.crt ca.key             CA for the nodes' HTTPS certificates and for \
+        client certificates\n  peer-ca.crt peer-ca.key   CA for peers; any holder of a peer \
+        certificate can join the cluster\n  peer.secret               shared secret with which \
+        nodes authenticate each other\n  admin.token tokens.toml   an admin token, and its hash \
+        for the nodes\n  admin.crt admin.key       a client certificate with the admin role\n  \
+        n1/ n2/ …                 the files for each node, to be copied to its machine\n\n\
+        Keep both CA keys here: no node needs them. Nodes on the same host get consecutive \
+        ports.\n\
+        With -o json: \
+        {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}."
+)]
 pub struct Init {
     /// Node name, followed by its host names and IP addresses. The first host is advertised
     #[arg(required = true, value_name = "NODE=HOST,…", value_parser = Node::parse)]
@@ -65,14 +79,19 @@ impl Init {
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut names = BTreeSet::new();
         if let Some(duplicate) = self.nodes.iter().find(|node| !names.insert(&node.name)) {
-            return Err(Failure::Usage(format!("duplicate node name {}", duplicate.name)));
+            return Err(Failure::Usage(format!(
+                "duplicate node name {}",
+                duplicate.name
+            )));
         }
         check_install_dir(self.install_dir.as_deref())?;
         let dir = private::absolute(&self.dir)?;
         if dir.symlink_metadata().is_ok() {
             let path = dir.display();
-            let message =
-                format!("{path} already exists: use `hearth security issue` to add nodes, or choose another --dir");
+            let message = format!(
+                "{path} already exists: use `hearth security issue` to add nodes, or choose \
+                 another --dir"
+            );
             return Err(Failure::Failed(message));
         }
         if let Some(parent) = dir.parent() {
@@ -81,7 +100,8 @@ impl Init {
         private::create_dir(&dir)?;
         let result = self.generate(&dir);
         if result.is_err() {
-            // Remove the incomplete directory created above. The original error matters more than a failure to remove it.
+            // Remove the incomplete directory created above. The original error matters more than a
+            // failure to remove it.
             drop(fs::remove_dir_all(&dir));
         }
         self.print_next_steps(&dir, &result?, output)
@@ -91,7 +111,10 @@ impl Init {
     fn generate(&self, dir: &Path) -> Result<Vec<NodeAddresses>, Failure> {
         // Distinguishes the CAs of different clusters in browsers and in `security show`.
         let cluster = hex(&random::<4>()?);
-        let (validity, ca_validity) = (Validity::from_now(self.valid_for), Validity::from_now(self.ca_valid_for));
+        let (validity, ca_validity) = (
+            Validity::from_now(self.valid_for),
+            Validity::from_now(self.ca_valid_for),
+        );
         let (http, ca) = Authority::create(&format!("Hearth CA {cluster}"), ca_validity)?;
         let (peer, peer_ca) = Authority::create(&format!("Hearth peer CA {cluster}"), ca_validity)?;
         let authorities = Authorities { http, peer };
@@ -99,15 +122,30 @@ impl Init {
         peer_ca.write(dir, "peer-ca")?;
         authorities
             .http
-            .sign(Subject::Client { name: ADMIN, role: Role::Admin }, validity)?
+            .sign(
+                Subject::Client {
+                    name: ADMIN,
+                    role: Role::Admin,
+                },
+                validity,
+            )?
             .write(dir, ADMIN)?;
 
         let (token, entry) = token(ADMIN, Role::Admin)?;
-        let certificate =
-            vec![CertificateEntry { name: ADMIN.to_owned(), role: Role::Admin, revoked: false }];
-        let tokens = toml::to_string(&TokenFile { token: vec![entry], certificate })
-            .map_err(|error| Failure::Failed(format!("cannot serialize the token file: {error}")))?;
-        private::write(&dir.join("tokens.toml"), &format!("{TOKEN_FILE_COMMENT}{tokens}"))?;
+        let certificate = vec![CertificateEntry {
+            name: ADMIN.to_owned(),
+            role: Role::Admin,
+            revoked: false,
+        }];
+        let tokens = toml::to_string(&TokenFile {
+            token: vec![entry],
+            certificate,
+        })
+        .map_err(|error| Failure::Failed(format!("cannot serialize the token file: {error}")))?;
+        private::write(
+            &dir.join("tokens.toml"),
+            &format!("{TOKEN_FILE_COMMENT}{tokens}"),
+        )?;
         private::write(&dir.join("admin.token"), &format!("{token}\n"))?;
         private::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
 
@@ -118,7 +156,12 @@ impl Init {
             members.push(node.assign_addresses(&members));
         }
         for member in &members {
-            configure(member, Peers::Initial(&members), dir, &self.location(member, dir))?;
+            configure(
+                member,
+                Peers::Initial(&members),
+                dir,
+                &self.location(member, dir),
+            )?;
         }
         Ok(members)
     }
@@ -128,7 +171,12 @@ impl Init {
     }
 
     /// Prints what was generated and the commands to run next.
-    fn print_next_steps(&self, dir: &Path, members: &[NodeAddresses], output: &mut Output<'_>) -> Result<(), Failure> {
+    fn print_next_steps(
+        &self,
+        dir: &Path,
+        members: &[NodeAddresses],
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         let nodes = members.iter().map(|member| NodeOutput {
             name: member.name.clone(),
             dir: dir.join(&member.name),
@@ -138,30 +186,46 @@ impl Init {
             dir: dir.to_owned(),
             ca: dir.join("ca.crt"),
             token_file: dir.join("admin.token"),
-            endpoints: members.iter().map(|member| format!("https://{}", member.http)).collect(),
+            endpoints: members
+                .iter()
+                .map(|member| format!("https://{}", member.http))
+                .collect(),
             nodes: nodes.collect(),
         };
         if output.format == Format::Json {
             return output.json(&result);
         }
         let quote = |path: &Path| shell_quote(&path.display().to_string());
-        output.line(&format!("created {}: keep it private, because it grants full access to the cluster", dir.display()))?;
+        output.line(&format!(
+            "created {}: keep it private, because it grants full access to the cluster",
+            dir.display()
+        ))?;
         match &self.install_dir {
-            None => output.line("copy each node's directory to the same path on its machine, and start the node:\n")?,
+            None => output.line(
+                "copy each node's directory to the same path on its machine, and start the node:\n",
+            )?,
             Some(install_path) => {
                 let install_path = install_path.display();
                 output.line(&format!(
-                    "copy the contents of each node's directory to {install_path} on its machine, and start the node:\n"
+                    "copy the contents of each node's directory to {install_path} on its machine, \
+                     and start the node:\n"
                 ))?;
             }
         }
-        let commands: BTreeSet<String> =
-            result.nodes.iter().map(|node| format!("  hearthd --config {}", quote(&node.config))).collect();
-        commands.iter().try_for_each(|command| output.line(command))?;
+        let commands: BTreeSet<String> = result
+            .nodes
+            .iter()
+            .map(|node| format!("  hearthd --config {}", quote(&node.config)))
+            .collect();
+        commands
+            .iter()
+            .try_for_each(|command| output.line(command))?;
         if let Some(first) = members.iter().min_by_key(|member| &member.name) {
             let data_dir = quote(&self.location(first, dir).data_dir());
             output.line(&format!(
-                "\nthen create the cluster, once, on the machine of {}:\n\n  hearth cluster bootstrap --data-dir {data_dir}",
+                "\n\
+                 then create the cluster, once, on the machine of {}:\n\n  hearth cluster \
+                 bootstrap --data-dir {data_dir}",
                 first.name
             ))?;
         }
@@ -171,9 +235,13 @@ impl Init {
             quote(&result.ca),
             quote(&result.token_file),
         );
-        output.line(&format!("\nthen check the cluster:\n\n  hearth {options} status"))?;
         output.line(&format!(
-            "\nor save these options as a context, so that `hearth status` is enough:\n\n  hearth context add main {options}"
+            "\nthen check the cluster:\n\n  hearth {options} status"
+        ))?;
+        output.line(&format!(
+            "\n\
+             or save these options as a context, so that `hearth status` is enough:\n\n  hearth \
+             context add main {options}"
         ))
     }
 }
@@ -181,9 +249,10 @@ impl Init {
 /// Checks that the install directory is absolute, because it refers to another machine.
 pub(super) fn check_install_dir(dir: Option<&Path>) -> Result<(), Failure> {
     match dir {
-        Some(dir) if !dir.is_absolute() => {
-            Err(Failure::Usage(format!("--install-dir {} must be an absolute path", dir.display())))
-        }
+        Some(dir) if !dir.is_absolute() => Err(Failure::Usage(format!(
+            "--install-dir {} must be an absolute path",
+            dir.display()
+        ))),
         _ => Ok(()),
     }
 }

@@ -9,18 +9,23 @@ use super::DIR;
 use super::authority::Validity;
 use super::init::{NodeOutput, check_install_dir};
 use super::node::{
-    Authorities, NodeLocation, Node, Peers, NodeAddresses, configure, copy_shared_files, configured_install_dir, is_configured, configured_nodes,
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, configured_install_dir,
+    configured_nodes, copy_shared_files, is_configured,
 };
-use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
-use crate::commands::private;
 use crate::commands::text::shell_quote;
+use crate::commands::{duration, private};
 use crate::tls::format_timestamp;
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "A new node gets a complete directory, with a configuration that joins the existing nodes. For an existing node, only server.crt, server.key, peer.crt and peer.key change. A running node reloads them automatically.\nWith -o json: [{\"name\",\"dir\",\"config\",\"is_new\",\"ends_at\"}].")]
+#[command(
+    after_help = "A new node gets a complete directory, with a configuration that joins the \
+        existing nodes. For an existing node, only server.crt, server.key, peer.crt and peer.key \
+        change. A running node reloads them automatically.\n\
+        With -o json: [{\"name\",\"dir\",\"config\",\"is_new\",\"ends_at\"}]."
+)]
 pub struct Issue {
     /// Node name, followed by its host names and IP addresses. The first host is advertised
     #[arg(required = true, value_name = "NODE=HOST,…", value_parser = Node::parse)]
@@ -28,7 +33,8 @@ pub struct Issue {
     /// Directory created by `hearth security init`
     #[arg(long, value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
-    /// Path of a new node's directory on its own machine [default: the same as for the existing nodes]
+    /// Path of a new node's directory on its own machine [default: the same as for the existing
+    /// nodes]
     #[arg(long, value_name = "DIR")]
     pub install_dir: Option<PathBuf>,
     /// Validity period of the certificates, limited by that of the CA
@@ -51,15 +57,21 @@ impl Issue {
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         check_install_dir(self.install_dir.as_deref())?;
         let dir = private::absolute(&self.dir)?;
-        let (authorities, validity) = (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
+        let (authorities, validity) =
+            (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
         let mut known = configured_nodes(&dir)?;
-        let install_dir = self.install_dir.clone().or_else(|| configured_install_dir(&dir));
+        let install_dir = self
+            .install_dir
+            .clone()
+            .or_else(|| configured_install_dir(&dir));
         for node in &self.nodes {
-            if let Some(NodeAddresses { http, .. }) = known.get(&node.name).filter(|addresses| !node.covers(&addresses.http))
+            if let Some(NodeAddresses { http, .. }) = known
+                .get(&node.name)
+                .filter(|addresses| !node.covers(&addresses.http))
             {
                 return Err(Failure::Failed(format!(
-                    "{} advertises {http}, which the new certificate would not cover. Add that host, or first change \
-                     http_advertise and peer_advertise in its hearthd.toml",
+                    "{} advertises {http}, which the new certificate would not cover. Add that \
+                     host, or first change http_advertise and peer_advertise in its hearthd.toml",
                     dir.join(&node.name).display()
                 )));
             }
@@ -71,14 +83,18 @@ impl Issue {
             let is_new = !is_configured(&node.name, &dir);
             if is_new {
                 copy_shared_files(&node.name, &dir)?;
-                output.note("if you edited tokens.toml on the running nodes, copy that file to the new node");
+                output.note(
+                    "if you edited tokens.toml on the running nodes, copy that file to the new \
+                     node",
+                );
                 let members: Vec<NodeAddresses> = known.values().cloned().collect();
                 let addresses = node.assign_addresses(&members);
                 configure(&addresses, Peers::Existing(&members), &dir, &location)?;
                 if members.is_empty() {
                     let file = dir.join(&node.name);
                     output.note(&format!(
-                        "the configuration in {} has no join addresses, because no other nodes were found",
+                        "the configuration in {} has no join addresses, because no other nodes \
+                         were found",
                         file.display()
                     ));
                 }
@@ -89,23 +105,37 @@ impl Issue {
                 dir: dir.join(&node.name),
                 config: location.config_path(),
             };
-            let expiry = server.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
-            issued.push(IssueOutput { node, is_new, ends_at: format_timestamp(expiry.as_secs()) });
+            let expiry = server
+                .not_after
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default();
+            issued.push(IssueOutput {
+                node,
+                is_new,
+                ends_at: format_timestamp(expiry.as_secs()),
+            });
         }
         if output.format == Format::Json {
             return output.json(&issued);
         }
-        for IssueOutput { node, is_new, ends_at } in &issued {
+        for IssueOutput {
+            node,
+            is_new,
+            ends_at,
+        } in &issued
+        {
             let node_dir = node.dir.display();
             if *is_new {
                 let config = shell_quote(&node.config.display().to_string());
                 output.line(&format!(
-                    "created {node_dir}, valid until {ends_at}: copy it to the node's machine and start the node"
+                    "created {node_dir}, valid until {ends_at}: copy it to the node's machine and \
+                     start the node"
                 ))?;
                 output.line(&format!("\n  hearthd --config {config}\n"))?;
             } else {
                 output.line(&format!(
-                    "renewed {node_dir} until {ends_at}. Copy only server.crt, server.key, peer.crt and peer.key to its machine"
+                    "renewed {node_dir} until {ends_at}. Copy only server.crt, server.key, \
+                     peer.crt and peer.key to its machine"
                 ))?;
             }
         }

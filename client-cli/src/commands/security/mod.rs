@@ -1,6 +1,10 @@
-//! `hearth security`: generates certificates, secrets and the initial token locally, without contacting a cluster.
+//! `hearth security`: generates certificates, secrets and the initial token locally, without
+//! contacting a cluster.
 //!
-//! There are two CAs. The HTTP CA signs the nodes' server certificates and client certificates. The peer CA signs only node certificates, because a peer certificate lets its holder join the cluster, which no client should be able to do. The CA keys stay where they were generated, and each node gets only the files that it needs.
+//! There are two CAs. The HTTP CA signs the nodes' server certificates and client certificates. The
+//! peer CA signs only node certificates, because a peer certificate lets its holder join the
+//! cluster, which no client should be able to do. The CA keys stay where they were generated, and
+//! each node gets only the files that it needs.
 
 use super::failure::Failure;
 use super::output::Output;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
-use super::authority::{Authority, Validity, IssuedCertificate, Subject};
+use super::authority::{Authority, IssuedCertificate, Subject, Validity};
 use crate::commands::arguments::name;
 use crate::commands::failure::Failure;
 use crate::commands::private;
@@ -31,10 +31,15 @@ const FILES: [(&str, &str); 5] = [
     ("peer_secret", "peer.secret"),
 ];
 /// The settings that can replace `peer_secret`.
-const PEER_FILES: [(&str, &str); 3] =
-    [("peer_cert", "peer.crt"), ("peer_key", "peer.key"), ("peer_ca", "peer-ca.crt")];
+const PEER_FILES: [(&str, &str); 3] = [
+    ("peer_cert", "peer.crt"),
+    ("peer_key", "peer.key"),
+    ("peer_ca", "peer-ca.crt"),
+];
 /// Comment written above the commented-out [`PEER_FILES`] settings.
-const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same method. Certificates prevent one node from impersonating\n# another, but they expire, and a node with an expired certificate can no longer reach its peers.\n";
+const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same method. Certificates prevent one \
+    node from impersonating\n# another, but they expire, and a node with an expired certificate \
+    can no longer reach its peers.\n";
 /// Data directory of a node that is installed as a service.
 const INSTALLED_DATA: &str = "/var/lib/hearth";
 
@@ -77,28 +82,43 @@ pub(super) struct Authorities {
 impl Node {
     /// Parses `NAME=HOST,…`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (node_name, hosts) =
-            text.split_once('=').ok_or("expected NAME=HOST,… such as n1=10.0.0.1,node1.example")?;
+        let (node_name, hosts) = text
+            .split_once('=')
+            .ok_or("expected NAME=HOST,… such as n1=10.0.0.1,node1.example")?;
         let node_name = name(node_name).map_err(|limit| format!("the name {limit}"))?;
         if ServerName::try_from(node_name.as_str()).is_err() {
             return Err(format!(
-                "node name {node_name:?} cannot be used in a certificate: it must be a valid host name"
+                "node name {node_name:?} cannot be used in a certificate: it must be a valid host \
+                 name"
             ));
         }
         let hosts = hosts.split(',').map(|host| {
             let host = host.trim().trim_start_matches('[').trim_end_matches(']');
             match ServerName::try_from(host) {
                 Ok(_) => Ok(host.to_owned()),
-                Err(_) => Err(format!("{host:?} is not a valid host name or IP address; do not include a port")),
+                Err(_) => Err(format!(
+                    "{host:?} is not a valid host name or IP address; do not include a port"
+                )),
             }
         });
-        Ok(Self { name: node_name, hosts: hosts.collect::<Result<_, _>>()? })
+        Ok(Self {
+            name: node_name,
+            hosts: hosts.collect::<Result<_, _>>()?,
+        })
     }
 
     /// Returns whether a certificate for this node is valid for `address`, a `host:port`.
     pub(super) fn covers(&self, address: &str) -> bool {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        is_loopback(host) || self.hosts.iter().chain([&self.name]).any(|known| known.eq_ignore_ascii_case(host))
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host)
+            .trim_matches(['[', ']']);
+        is_loopback(host)
+            || self
+                .hosts
+                .iter()
+                .chain([&self.name])
+                .any(|known| known.eq_ignore_ascii_case(host))
     }
 
     /// Assigns the default ports, or the next ones that no node in `others` uses on the same host.
@@ -110,28 +130,47 @@ impl Node {
             free.unwrap_or_else(|| address(host, first))
         };
         let http = free(HTTP_PORT, |other| &other.http);
-        NodeAddresses { name: self.name.clone(), http, peer: free(PEER_PORT, |other| &other.peer) }
+        NodeAddresses {
+            name: self.name.clone(),
+            http,
+            peer: free(PEER_PORT, |other| &other.peer),
+        }
     }
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 fn address(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 impl Authorities {
     /// Loads both CAs from `dir`.
     pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
-        Ok(Self { http: Authority::read(dir, "ca")?, peer: Authority::read(dir, "peer-ca")? })
+        Ok(Self {
+            http: Authority::read(dir, "ca")?,
+            peer: Authority::read(dir, "peer-ca")?,
+        })
     }
 
-    /// Writes the certificates and keys of `node` to its directory in `dir`, and returns the HTTPS certificate.
-    pub(super) fn certify(&self, node: &Node, dir: &Path, validity: Validity) -> Result<IssuedCertificate, Failure> {
+    /// Writes the certificates and keys of `node` to its directory in `dir`, and returns the HTTPS
+    /// certificate.
+    pub(super) fn certify(
+        &self,
+        node: &Node,
+        dir: &Path,
+        validity: Validity,
+    ) -> Result<IssuedCertificate, Failure> {
         let node_dir = dir.join(&node.name);
         private::create_dirs(&node_dir)?;
         let Node { name, hosts } = node;
         let peer = self.peer.sign(Subject::Peer { node: name }, validity)?;
-        let server = self.http.sign(Subject::Server { node: name, hosts }, validity)?;
+        let server = self
+            .http
+            .sign(Subject::Server { node: name, hosts }, validity)?;
         peer.write(&node_dir, "peer")?;
         server.write(&node_dir, "server")?;
         Ok(server)
@@ -140,22 +179,29 @@ impl Authorities {
 
 /// Copies the files that all nodes share to the new directory of the node `name`.
 ///
-/// Uses the most recently modified copy of each file in `dir`, so that an edit to one node's file is not undone.
+/// Uses the most recently modified copy of each file in `dir`, so that an edit to one node's file
+/// is not undone.
 pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
     for file in SHARED_FILES {
         let newest = copies(file, dir)?
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
-        let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
-        private::write(&dir.join(name).join(file), &fs::read_to_string(&from).map_err(read_error)?)?;
+        let read_error =
+            |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
+        private::write(
+            &dir.join(name).join(file),
+            &fs::read_to_string(&from).map_err(read_error)?,
+        )?;
     }
     Ok(())
 }
 
 /// Returns the existing copies of `file` in `dir` and in its node directories.
 pub(super) fn copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let node_dirs = configured_nodes(dir)?.into_keys().map(|name| dir.join(name));
+    let node_dirs = configured_nodes(dir)?
+        .into_keys()
+        .map(|name| dir.join(name));
     Ok(std::iter::once(dir.to_owned())
         .chain(node_dirs)
         .map(|directory| directory.join(file))
@@ -178,20 +224,26 @@ pub(super) fn configured_nodes(dir: &Path) -> Result<BTreeMap<String, NodeAddres
     for entry in fs::read_dir(dir).map_err(read_error)? {
         let file = entry.map_err(read_error)?.path().join(CONFIG_FILE);
         // Skip entries that are not node directories, and configurations that no longer parse.
-        let addresses = fs::read_to_string(file).ok().and_then(|text| toml::from_str::<NodeAddresses>(&text).ok());
+        let addresses = fs::read_to_string(file)
+            .ok()
+            .and_then(|text| toml::from_str::<NodeAddresses>(&text).ok());
         nodes.extend(addresses.map(|addresses| (addresses.name.clone(), addresses)));
     }
     Ok(nodes)
 }
 
-/// Returns the install directory configured for the nodes in `dir`, or `None` if they run from `dir` itself.
+/// Returns the install directory configured for the nodes in `dir`, or `None` if they run from
+/// `dir` itself.
 pub(super) fn configured_install_dir(dir: &Path) -> Option<PathBuf> {
     let candidate = fs::read_dir(dir).ok()?.filter_map(|entry| {
         let node_dir = entry.ok()?.path();
         let text = fs::read_to_string(node_dir.join(CONFIG_FILE)).ok()?;
         let configuration: toml::Table = toml::from_str(&text).ok()?;
         let certificate = configuration.get("security")?.get("tls_cert")?.as_str()?;
-        Path::new(certificate).parent().filter(|candidate| *candidate != node_dir).map(Path::to_owned)
+        Path::new(certificate)
+            .parent()
+            .filter(|candidate| *candidate != node_dir)
+            .map(Path::to_owned)
     });
     candidate.min()
 }
@@ -206,15 +258,23 @@ pub(super) struct NodeLocation {
 }
 
 impl NodeLocation {
-    /// Returns the location for the node `name`: `install_dir` if given, otherwise its directory in `dir`.
+    /// Returns the location for the node `name`: `install_dir` if given, otherwise its directory in
+    /// `dir`.
     pub(super) fn new(name: &str, dir: &Path, install_dir: Option<&Path>) -> Self {
         let node_dir = install_dir.map_or_else(|| dir.join(name), Path::to_owned);
-        Self { dir: node_dir, is_installed: install_dir.is_some() }
+        Self {
+            dir: node_dir,
+            is_installed: install_dir.is_some(),
+        }
     }
 
     /// Returns the node's data directory.
     pub(super) fn data_dir(&self) -> PathBuf {
-        if self.is_installed { PathBuf::from(INSTALLED_DATA) } else { self.dir.join("data") }
+        if self.is_installed {
+            PathBuf::from(INSTALLED_DATA)
+        } else {
+            self.dir.join("data")
+        }
     }
 
     /// Returns the path of the node's configuration file.
@@ -229,26 +289,43 @@ pub(super) fn is_configured(name: &str, dir: &Path) -> bool {
 }
 
 /// Writes a node's configuration to its directory in `dir`.
-pub(super) fn configure(addresses: &NodeAddresses, peers: Peers<'_>, dir: &Path, location: &NodeLocation) -> Result<(), Failure> {
+pub(super) fn configure(
+    addresses: &NodeAddresses,
+    peers: Peers<'_>,
+    dir: &Path,
+    location: &NodeLocation,
+) -> Result<(), Failure> {
     let text = render_config(addresses, peers, location)?;
     private::write(&dir.join(&addresses.name).join(CONFIG_FILE), &text)
 }
 
-fn render_config(addresses: &NodeAddresses, peers: Peers<'_>, location: &NodeLocation) -> Result<String, Failure> {
+fn render_config(
+    addresses: &NodeAddresses,
+    peers: Peers<'_>,
+    location: &NodeLocation,
+) -> Result<String, Failure> {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let path = |path: PathBuf| match path.to_str() {
         Some(text) => Ok(quoted(text)),
-        None => Err(Failure::Usage(format!("{} is not UTF-8: choose another directory", path.display()))),
+        None => Err(Failure::Usage(format!(
+            "{} is not UTF-8: choose another directory",
+            path.display()
+        ))),
     };
     let NodeAddresses { name, http, peer } = addresses;
     let peers = match peers {
         Peers::Initial(nodes) => {
-            let all: Vec<String> =
-                nodes.iter().map(|NodeAddresses { name, peer, .. }| format!("{name}={peer}")).collect();
+            let all: Vec<String> = nodes
+                .iter()
+                .map(|NodeAddresses { name, peer, .. }| format!("{name}={peer}"))
+                .collect();
             ("initial_cluster", quoted(&all.join(",")))
         }
         Peers::Existing(nodes) => {
-            let all: Vec<String> = nodes.iter().map(|addresses| quoted(&addresses.peer)).collect();
+            let all: Vec<String> = nodes
+                .iter()
+                .map(|addresses| quoted(&addresses.peer))
+                .collect();
             ("join", format!("[{}]", all.join(", ")))
         }
     };
@@ -276,7 +353,8 @@ fn render_config(addresses: &NodeAddresses, peers: Peers<'_>, location: &NodeLoc
     Ok(text)
 }
 
-/// Returns the listen address for an advertised `address`: the wildcard address, or loopback if `address` is loopback.
+/// Returns the listen address for an advertised `address`: the wildcard address, or loopback if
+/// `address` is loopback.
 fn listen_address(address: &str) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let bare = host.trim_start_matches('[').trim_end_matches(']');

@@ -14,7 +14,8 @@ use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::private;
 
-/// Revokes the file token and all client certificates with this name, by updating every tokens.toml in the directory.
+/// Revokes the file token and all client certificates with this name, by updating every tokens.toml
+/// in the directory.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The revocation takes effect on a node when its tokens.toml is copied there. Later certificates need another name.
@@ -40,7 +41,10 @@ impl Revoke {
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let (dir, name) = (private::absolute(&self.dir)?, self.name.as_str());
         let files = copies("tokens.toml", &dir)?;
-        let mut tables = files.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>()?;
+        let mut tables = files
+            .iter()
+            .map(|file| read(file))
+            .collect::<Result<Vec<_>, _>>()?;
         let has_certificate = dir.join(format!("{name}.crt")).exists();
         let changed = tables
             .iter_mut()
@@ -49,7 +53,8 @@ impl Revoke {
             .count();
         if changed == 0 {
             return Err(Failure::Failed(format!(
-                "{} has no token or client certificate named {name}. See `hearth security show` and `hearth token list`",
+                "{} has no token or client certificate named {name}. See `hearth security show` \
+                 and `hearth token list`",
                 dir.display()
             )));
         }
@@ -62,39 +67,61 @@ impl Revoke {
         output.line(&format!(
             "revoked {name} in these files; copy each node's file to its machine to apply it:\n"
         ))?;
-        files.iter().try_for_each(|file| output.line(&format!("  {}", file.display())))
+        files
+            .iter()
+            .try_for_each(|file| output.line(&format!("  {}", file.display())))
     }
 }
 
 fn read(file: &Path) -> Result<Table, Failure> {
     let table = fs::read_to_string(file).map_err(|error| error.to_string());
-    let table =
-        table.and_then(|text| text.parse().map_err(|error: toml::de::Error| error.message().to_owned()));
+    let table = table.and_then(|text| {
+        text.parse()
+            .map_err(|error: toml::de::Error| error.message().to_owned())
+    });
     table.map_err(|error| Failure::Failed(format!("cannot read {}: {error}", file.display())))
 }
 
-/// Removes the tokens called `name`, and revokes the certificate if there is one. Returns whether either exists.
+/// Removes the tokens called `name`, and revokes the certificate if there is one. Returns whether
+/// either exists.
 fn revoke(table: &mut Table, name: &str, has_certificate: bool) -> bool {
     let mut take = |key: &str| {
-        let entries = table.remove(key).and_then(|entries| entries.as_array().cloned()).unwrap_or_default();
+        let entries = table
+            .remove(key)
+            .and_then(|entries| entries.as_array().cloned())
+            .unwrap_or_default();
         entries
             .into_iter()
             .partition::<Vec<_>, _>(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
     };
-    let ((removed_tokens, tokens), (listed, mut certificates)) = (take("token"), take("certificate"));
+    let ((removed_tokens, tokens), (listed, mut certificates)) =
+        (take("token"), take("certificate"));
     let is_certificate = has_certificate || !listed.is_empty();
     if is_certificate {
         certificates.push(
-            Table::from_iter([("name".to_owned(), name.into()), ("revoked".to_owned(), true.into())]).into(),
+            Table::from_iter([
+                ("name".to_owned(), name.into()),
+                ("revoked".to_owned(), true.into()),
+            ])
+            .into(),
         );
     }
-    table.extend([("token".to_owned(), tokens.into()), ("certificate".to_owned(), certificates.into())]);
+    table.extend([
+        ("token".to_owned(), tokens.into()),
+        ("certificate".to_owned(), certificates.into()),
+    ]);
     is_certificate || !removed_tokens.is_empty()
 }
 
 /// Returns whether the token file in `dir` revokes the client certificates called `name`.
 pub(super) fn is_revoked(dir: &Path, name: &str) -> bool {
     let table = read(&dir.join("tokens.toml")).unwrap_or_default();
-    let mut entries = table.get("certificate").and_then(Value::as_array).into_iter().flatten();
-    entries.any(|entry| entry.get("name") == Some(&name.into()) && entry.get("revoked") == Some(&true.into()))
+    let mut entries = table
+        .get("certificate")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    entries.any(|entry| {
+        entry.get("name") == Some(&name.into()) && entry.get("revoked") == Some(&true.into())
+    })
 }

@@ -48,7 +48,9 @@ pub(super) struct TokenEntry {
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Failure> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Failure::Failed("cannot get random bytes from the operating system".to_owned()))?;
+    filled.map_err(|_| {
+        Failure::Failed("cannot get random bytes from the operating system".to_owned())
+    })?;
     Ok(bytes)
 }
 
@@ -62,10 +64,20 @@ pub(super) fn token(name: &str, role: Role) -> Result<(String, TokenEntry), Fail
     let (id, salt, secret) = (hex(&random::<8>()?), random::<16>()?, secret()?);
     let token = format!("hearth_{id}_{secret}");
     let (name, hash) = (name.to_owned(), hash(&salt, &secret));
-    Ok((token, TokenEntry { id, name, role, salt: hex(&salt), hash }))
+    Ok((
+        token,
+        TokenEntry {
+            id,
+            name,
+            role,
+            salt: hex(&salt),
+            hash,
+        },
+    ))
 }
 
-/// Hashes a token secret. The secret is random and as long as the hash, so a slow password hash is unnecessary.
+/// Hashes a token secret. The secret is random and as long as the hash, so a slow password hash is
+/// unnecessary.
 pub(super) fn hash(salt: &[u8], secret: &str) -> String {
     hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), secret.as_bytes()).as_ref())
 }

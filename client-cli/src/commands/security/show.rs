@@ -23,7 +23,14 @@ const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Lists certificates and their expiry dates.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "ROLE  ca: a certificate authority; server: a node's HTTPS certificate; peer: a node's peer certificate; otherwise a client's role\n\nCertificates that expire within 30 days are marked, and their renewal commands are printed. Exits with code 1 if any has expired.\nWith -o json: [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\",\"revoked\"}].")]
+#[command(
+    after_help = "ROLE  ca: a certificate authority; server: a node's HTTPS certificate; peer: a \
+        node's peer certificate; otherwise a client's role\n\n\
+        Certificates that expire within 30 days are marked, and their renewal commands are \
+        printed. Exits with code 1 if any has expired.\n\
+        With -o json: \
+        [{\"file\",\"whose\",\"role\",\"names\":[],\"ends_at\",\"days_left\",\"revoked\"}]."
+)]
 pub struct Show {
     /// PEM files, or directories containing .crt and .pem files
     #[arg(value_name = "DIR|FILE", default_value = DIR)]
@@ -67,22 +74,41 @@ impl Show {
                 read(path.clone(), now, &mut certificates)?;
             }
             if certificates.len() == before {
-                return Err(Failure::Failed(format!("no certificates found in {}", path.display())));
+                return Err(Failure::Failed(format!(
+                    "no certificates found in {}",
+                    path.display()
+                )));
             }
         }
         match output.format {
-            Format::Json => output.json(&certificates.iter().map(CertificateStatus::to_output).collect::<Vec<_>>())?,
+            Format::Json => output.json(
+                &certificates
+                    .iter()
+                    .map(CertificateStatus::to_output)
+                    .collect::<Vec<_>>(),
+            )?,
             Format::Table => {
                 let header = ["FILE", "SUBJECT", "ROLE", "NAMES", "EXPIRES", "DAYS LEFT"];
-                output.table(header, certificates.iter().map(CertificateStatus::row).collect())?;
-                let renewals: BTreeSet<String> = certificates.iter().filter_map(CertificateStatus::renewal_command).collect();
+                output.table(
+                    header,
+                    certificates.iter().map(CertificateStatus::row).collect(),
+                )?;
+                let renewals: BTreeSet<String> = certificates
+                    .iter()
+                    .filter_map(CertificateStatus::renewal_command)
+                    .collect();
                 if !renewals.is_empty() {
                     output.line("\nto renew them:\n")?;
                 }
-                renewals.iter().try_for_each(|command| output.line(&format!("  {command}")))?;
+                renewals
+                    .iter()
+                    .try_for_each(|command| output.line(&format!("  {command}")))?;
             }
         }
-        if certificates.iter().any(|status| status.days_left.is_none() && !status.is_revoked) {
+        if certificates
+            .iter()
+            .any(|status| status.days_left.is_none() && !status.is_revoked)
+        {
             Err(Failure::Reported)
         } else {
             Ok(())
@@ -90,19 +116,23 @@ impl Show {
     }
 }
 
-/// Lists the files in `dir` that may contain certificates, sorted by name, descending at most `depth` levels.
+/// Lists the files in `dir` that may contain certificates, sorted by name, descending at most
+/// `depth` levels.
 fn files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
     let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
-    let entries = fs::read_dir(dir).map_err(read_error)?.map(|entry| Ok(entry.map_err(read_error)?.path()));
+    let entries = fs::read_dir(dir)
+        .map_err(read_error)?
+        .map(|entry| Ok(entry.map_err(read_error)?.path()));
     let mut entries = entries.collect::<Result<Vec<PathBuf>, Failure>>()?;
     // List files before subdirectories.
     entries.sort_by_key(|path| (path.is_dir(), path.clone()));
     let mut found = Vec::new();
     for path in entries {
         if !path.is_dir() {
-            found.extend(
-                Some(path).filter(|path| path.extension().is_some_and(|extension| extension == "crt" || extension == "pem")),
-            );
+            found.extend(Some(path).filter(|path| {
+                path.extension()
+                    .is_some_and(|extension| extension == "crt" || extension == "pem")
+            }));
         } else if depth > 0 {
             found.extend(files(&path, depth - 1)?);
         }
@@ -111,26 +141,49 @@ fn files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
 }
 
 /// Appends the certificates in `file` to `statuses`.
-fn read(file: PathBuf, now: SystemTime, statuses: &mut Vec<CertificateStatus>) -> Result<(), Failure> {
+fn read(
+    file: PathBuf,
+    now: SystemTime,
+    statuses: &mut Vec<CertificateStatus>,
+) -> Result<(), Failure> {
     let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
     let text = fs::read(&file).map_err(read_error)?;
     for certificate in Certificate::parse_all(&text, &file)? {
         let remaining = certificate.not_after.duration_since(now).ok();
         let days_left = remaining.map(|remaining| remaining.as_secs() / DAY.as_secs());
         let is_client = ["read", "write", "admin"].contains(&certificate.role.as_str());
-        let is_revoked = is_client && file.parent().is_some_and(|dir| is_revoked(dir, &certificate.common_name));
-        statuses.push(CertificateStatus { file: file.clone(), certificate, days_left, is_revoked });
+        let is_revoked = is_client
+            && file
+                .parent()
+                .is_some_and(|dir| is_revoked(dir, &certificate.common_name));
+        statuses.push(CertificateStatus {
+            file: file.clone(),
+            certificate,
+            days_left,
+            is_revoked,
+        });
     }
     Ok(())
 }
 
 impl CertificateStatus {
     fn expiry_date(&self) -> String {
-        format_timestamp(self.certificate.not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+        format_timestamp(
+            self.certificate
+                .not_after
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs(),
+        )
     }
 
     fn to_output(&self) -> CertificateOutput<'_> {
-        let Certificate { common_name: whose, role, names, .. } = &self.certificate;
+        let Certificate {
+            common_name: whose,
+            role,
+            names,
+            ..
+        } = &self.certificate;
         let days_left = self.days_left.unwrap_or_default();
         CertificateOutput {
             file: &self.file,
@@ -144,12 +197,21 @@ impl CertificateStatus {
     }
 
     fn row(&self) -> [String; 6] {
-        let Certificate { common_name: subject, role, names, .. } = &self.certificate;
+        let Certificate {
+            common_name: subject,
+            role,
+            names,
+            ..
+        } = &self.certificate;
         [
             self.file.display().to_string(),
             subject.clone(),
             role.clone(),
-            if names.is_empty() { "-".to_owned() } else { names.join(",") },
+            if names.is_empty() {
+                "-".to_owned()
+            } else {
+                names.join(",")
+            },
             self.expiry_date(),
             match self.days_left {
                 _ if self.is_revoked => "REVOKED".to_owned(),
@@ -160,12 +222,18 @@ impl CertificateStatus {
         ]
     }
 
-    /// Returns the renewal command if renewal is due, for certificates created by `security issue` or `security client`.
+    /// Returns the renewal command if renewal is due, for certificates created by `security issue`
+    /// or `security client`.
     fn renewal_command(&self) -> Option<String> {
         if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_DAYS) {
             return None;
         }
-        let Certificate { common_name: subject, role, names, .. } = &self.certificate;
+        let Certificate {
+            common_name: subject,
+            role,
+            names,
+            ..
+        } = &self.certificate;
         let dir = |path: Option<&Path>| match path?.to_str()? {
             "" => Some(".".to_owned()),
             dir => Some(shell_quote(dir)),
@@ -174,14 +242,24 @@ impl CertificateStatus {
             // This also renews the node's peer certificate.
             "server" => {
                 let dir = dir(self.file.parent()?.parent())?;
-                let hosts = names.iter().filter(|name| *name != subject && !LOOPBACK_NAMES.contains(&name.as_str()));
+                let hosts = names
+                    .iter()
+                    .filter(|name| *name != subject && !LOOPBACK_NAMES.contains(&name.as_str()));
                 let hosts: Vec<&str> = hosts.map(String::as_str).collect();
-                let hosts = if hosts.is_empty() { "127.0.0.1".to_owned() } else { hosts.join(",") };
-                Some(format!("hearth security issue {subject}={hosts} --dir {dir}"))
+                let hosts = if hosts.is_empty() {
+                    "127.0.0.1".to_owned()
+                } else {
+                    hosts.join(",")
+                };
+                Some(format!(
+                    "hearth security issue {subject}={hosts} --dir {dir}"
+                ))
             }
             "read" | "write" | "admin" => {
                 let dir = dir(self.file.parent())?;
-                Some(format!("hearth security client {subject} --role {role} --dir {dir}"))
+                Some(format!(
+                    "hearth security client {subject} --role {role} --dir {dir}"
+                ))
             }
             _ => None,
         }

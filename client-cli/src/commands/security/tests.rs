@@ -13,20 +13,23 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tempfile::TempDir;
 
-use super::authority::{Authority, Validity, Subject};
+use super::authority::{Authority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash};
 use crate::commands::failure::Failure;
 use crate::commands::tests::{Transcript, run_parsed, without_environment};
 use crate::commands::usage::parse;
-use crate::responder::{MockServer, json};
+use crate::mock_server::{MockServer, json};
 use crate::tokens::Role;
 
 /// Runs `hearth security LINE --dir DIR`. Returns the output and the result.
 async fn security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
     let dir = dir.to_str().unwrap();
-    let args = ["hearth", "security"].into_iter().chain(line.split(' ')).chain(["--dir", dir]);
+    let args = ["hearth", "security"]
+        .into_iter()
+        .chain(line.split(' '))
+        .chain(["--dir", dir]);
     let (stdout, notes, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
     (stdout + &notes, result)
 }
@@ -46,7 +49,11 @@ fn modes(dir: &Path) -> BTreeMap<String, u32> {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
         if path.is_dir() {
-            found.extend(modes(&path).into_iter().map(|(inner, mode)| (format!("{name}/{inner}"), mode)));
+            found.extend(
+                modes(&path)
+                    .into_iter()
+                    .map(|(inner, mode)| (format!("{name}/{inner}"), mode)),
+            );
         }
         found.insert(name, path.metadata().unwrap().permissions().mode() & 0o777);
     }
@@ -72,9 +79,11 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Returns whether a client that trusts `ca` accepts `file` as the certificate of the server `name`.
+/// Returns whether a client that trusts `ca` accepts `file` as the certificate of the server
+/// `name`.
 fn is_server(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
-    let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
+    let verifier =
+        rustls::client::WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
     let name = ServerName::try_from(name).unwrap();
     let verifier = verifier.build().unwrap();
     rustls::client::danger::ServerCertVerifier::verify_server_cert(
@@ -90,57 +99,116 @@ fn is_server(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
 
 /// Returns whether a server that trusts `ca` accepts `file` as a client certificate.
 fn is_client(dir: &Path, file: &str, ca: &str) -> bool {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(dir, ca), provider()).build().unwrap();
-    verifier.verify_client_cert(&der(dir, file), &[], UnixTime::now()).is_ok()
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots(dir, ca), provider())
+        .build()
+        .unwrap();
+    verifier
+        .verify_client_cert(&der(dir, file), &[], UnixTime::now())
+        .is_ok()
 }
 
 #[tokio::test]
 async fn init_creates_expected_files_with_owner_only_modes() {
     let (_root, dir) = initialized("init n1=10.0.0.1,node1.example n2=10.0.0.2").await;
-    let top_level =
-        "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key peer.secret tokens.toml";
-    let node =
-        "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt server.key tokens.toml";
-    let node_files = |name: &str| node.split(' ').map(|file| format!("{name}/{file}")).collect::<Vec<_>>();
-    let files = top_level.split(' ').map(str::to_owned).chain(node_files("n1")).chain(node_files("n2"));
-    let expected =
-        files.map(|file| (file.clone(), if ["n1", "n2"].contains(&&*file) { 0o700 } else { 0o600 }));
+    let top_level = "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key peer.secret \
+        tokens.toml";
+    let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt server.key \
+        tokens.toml";
+    let node_files = |name: &str| {
+        node.split(' ')
+            .map(|file| format!("{name}/{file}"))
+            .collect::<Vec<_>>()
+    };
+    let files = top_level
+        .split(' ')
+        .map(str::to_owned)
+        .chain(node_files("n1"))
+        .chain(node_files("n2"));
+    let expected = files.map(|file| {
+        (
+            file.clone(),
+            if ["n1", "n2"].contains(&&*file) {
+                0o700
+            } else {
+                0o600
+            },
+        )
+    });
     assert_eq!(modes(&dir), expected.collect());
     assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     for shared in ["ca.crt", "peer-ca.crt", "peer.secret", "tokens.toml"] {
         assert_eq!(read(&dir, shared), read(&dir, &format!("n2/{shared}")));
     }
     let secret = read(&dir, "peer.secret");
-    assert!(secret.trim().len() == 64 && secret.trim().bytes().all(|digit| digit.is_ascii_hexdigit()));
+    assert!(
+        secret.trim().len() == 64 && secret.trim().bytes().all(|digit| digit.is_ascii_hexdigit())
+    );
 
     let (_, result) = security("init n1=10.0.0.1", &dir).await;
-    assert!(result.unwrap_err().to_string().starts_with(&format!("{} already exists", dir.display())));
+    assert!(
+        result
+            .unwrap_err()
+            .to_string()
+            .starts_with(&format!("{} already exists", dir.display()))
+    );
 }
 
 #[tokio::test]
 async fn certificates_are_valid_only_for_their_purpose() {
     let (_root, dir) = initialized("init n1=10.0.0.1,node1.example n2=::2").await;
-    for name in ["10.0.0.1", "node1.example", "n1", "localhost", "127.0.0.1", "::1"] {
+    for name in [
+        "10.0.0.1",
+        "node1.example",
+        "n1",
+        "localhost",
+        "127.0.0.1",
+        "::1",
+    ] {
         assert!(is_server(&dir, "n1/server.crt", "ca.crt", name), "{name}");
     }
     assert!(is_server(&dir, "n2/server.crt", "ca.crt", "::2"));
     assert!(!is_server(&dir, "n1/server.crt", "ca.crt", "n2"));
     assert!(!is_server(&dir, "n1/server.crt", "peer-ca.crt", "n1"));
-    assert!(!is_client(&dir, "n1/server.crt", "ca.crt"), "a server certificate must not work as a client credential");
+    assert!(
+        !is_client(&dir, "n1/server.crt", "ca.crt"),
+        "a server certificate must not work as a client credential"
+    );
 
     assert!(
-        is_server(&dir, "n1/peer.crt", "peer-ca.crt", "n1") && is_client(&dir, "n1/peer.crt", "peer-ca.crt")
+        is_server(&dir, "n1/peer.crt", "peer-ca.crt", "n1")
+            && is_client(&dir, "n1/peer.crt", "peer-ca.crt")
     );
     assert!(!is_server(&dir, "n1/peer.crt", "peer-ca.crt", "localhost"));
 
     assert!(is_client(&dir, "admin.crt", "ca.crt") && !is_client(&dir, "admin.crt", "peer-ca.crt"));
-    let load = |file: &str| Certificate::parse_all(read(&dir, file).as_bytes(), &dir).unwrap().remove(0);
-    assert_eq!((load("admin.crt").common_name, load("admin.crt").role), ("admin".to_owned(), "admin".to_owned()));
-    assert_eq!((load("ca.crt").role, load("n1/peer.crt").role), ("ca".to_owned(), "peer".to_owned()));
-    for (file, days) in [("ca.crt", 3650), ("peer-ca.crt", 3650), ("n1/server.crt", 365), ("admin.crt", 365)]
-    {
-        let remaining = load(file).not_after.duration_since(SystemTime::now()).unwrap().as_secs();
-        assert!((days * 86_400 - 600..=days * 86_400).contains(&remaining), "{file}: {remaining}");
+    let load = |file: &str| {
+        Certificate::parse_all(read(&dir, file).as_bytes(), &dir)
+            .unwrap()
+            .remove(0)
+    };
+    assert_eq!(
+        (load("admin.crt").common_name, load("admin.crt").role),
+        ("admin".to_owned(), "admin".to_owned())
+    );
+    assert_eq!(
+        (load("ca.crt").role, load("n1/peer.crt").role),
+        ("ca".to_owned(), "peer".to_owned())
+    );
+    for (file, days) in [
+        ("ca.crt", 3650),
+        ("peer-ca.crt", 3650),
+        ("n1/server.crt", 365),
+        ("admin.crt", 365),
+    ] {
+        let remaining = load(file)
+            .not_after
+            .duration_since(SystemTime::now())
+            .unwrap()
+            .as_secs();
+        assert!(
+            (days * 86_400 - 600..=days * 86_400).contains(&remaining),
+            "{file}: {remaining}"
+        );
     }
 }
 
@@ -148,16 +216,30 @@ async fn certificates_are_valid_only_for_their_purpose() {
 async fn admin_token_matches_stored_hash() {
     let (_root, dir) = initialized("init n1=10.0.0.1").await;
     let file: TokenFile = toml::from_str(&read(&dir, "tokens.toml")).unwrap();
-    let [entry] = &file.token[..] else { panic!("{file:?}") };
+    let [entry] = &file.token[..] else {
+        panic!("{file:?}")
+    };
     let token = read(&dir, "admin.token");
-    let Some(["hearth", id, secret]) = token.trim().split('_').collect::<Vec<_>>().first_chunk().copied()
+    let Some(["hearth", id, secret]) = token
+        .trim()
+        .split('_')
+        .collect::<Vec<_>>()
+        .first_chunk()
+        .copied()
     else {
         panic!("{token}")
     };
-    assert_eq!((id.len(), secret.len(), entry.salt.len(), entry.hash.len()), (16, 64, 32, 64));
-    assert_eq!((entry.id.as_str(), entry.name.as_str(), entry.role), (id, "admin", Role::Admin));
-    let salt: Vec<u8> =
-        (0..16).map(|at| u8::from_str_radix(&entry.salt[2 * at..2 * at + 2], 16).unwrap()).collect();
+    assert_eq!(
+        (id.len(), secret.len(), entry.salt.len(), entry.hash.len()),
+        (16, 64, 32, 64)
+    );
+    assert_eq!(
+        (entry.id.as_str(), entry.name.as_str(), entry.role),
+        (id, "admin", Role::Admin)
+    );
+    let salt: Vec<u8> = (0..16)
+        .map(|at| u8::from_str_radix(&entry.salt[2 * at..2 * at + 2], 16).unwrap())
+        .collect();
     assert_eq!(hash(&salt, secret), entry.hash);
 }
 
@@ -171,19 +253,29 @@ fn hash_is_hmac_sha256() {
 #[tokio::test]
 async fn generated_files_suffice_for_mutual_tls() {
     let (_root, dir) = initialized("init n1=127.0.0.1").await;
-    let clients =
-        WebPkiClientVerifier::builder_with_provider(roots(&dir, "n1/ca.crt"), provider()).build().unwrap();
+    let clients = WebPkiClientVerifier::builder_with_provider(roots(&dir, "n1/ca.crt"), provider())
+        .build()
+        .unwrap();
     let key = PrivateKeyDer::from_pem_file(dir.join("n1/server.key")).unwrap();
-    let config =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
-    let config =
-        config.with_client_cert_verifier(clients).with_single_cert(vec![der(&dir, "n1/server.crt")], key);
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap();
+    let config = config
+        .with_client_cert_verifier(clients)
+        .with_single_cert(vec![der(&dir, "n1/server.crt")], key);
     let node = MockServer::start_tls(config.unwrap(), vec![json("7")]).await;
-    let mut args =
-        vec!["hearth".to_owned(), "cpu".to_owned(), "--endpoints".to_owned(), node.endpoint.to_string()];
-    for (flag, file) in
-        [("ca", "ca.crt"), ("cert", "admin.crt"), ("key", "admin.key"), ("token-file", "admin.token")]
-    {
+    let mut args = vec![
+        "hearth".to_owned(),
+        "cpu".to_owned(),
+        "--endpoints".to_owned(),
+        node.endpoint.to_string(),
+    ];
+    for (flag, file) in [
+        ("ca", "ca.crt"),
+        ("cert", "admin.crt"),
+        ("key", "admin.key"),
+        ("token-file", "admin.token"),
+    ] {
         args.extend([format!("--{flag}"), dir.join(file).display().to_string()]);
     }
     let (stdout, notes, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
@@ -197,28 +289,54 @@ async fn generated_files_suffice_for_mutual_tls() {
 async fn configurations_list_all_nodes_and_files() {
     let (_root, dir) = initialized("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
     let table = |file: &str| toml::from_str::<toml::Table>(&read(&dir, file)).unwrap();
-    let (first, second, third) =
-        (table("n1/hearthd.toml"), table("n2/hearthd.toml"), table("n3/hearthd.toml"));
+    let (first, second, third) = (
+        table("n1/hearthd.toml"),
+        table("n2/hearthd.toml"),
+        table("n3/hearthd.toml"),
+    );
     let text = |table: &toml::Table, key: &str| table[key].as_str().unwrap().to_owned();
     for table in [&first, &second, &third] {
         let expected = "n1=127.0.0.1:7080,n2=127.0.0.1:7081,n3=[fd00::3]:7080";
         assert_eq!(text(table, "initial_cluster"), expected);
         let security = table["security"].as_table().unwrap();
         assert_eq!(security.len(), 5);
-        assert!(security.values().all(|file| Path::new(file.as_str().unwrap()).is_file()), "{security}");
+        assert!(
+            security
+                .values()
+                .all(|file| Path::new(file.as_str().unwrap()).is_file()),
+            "{security}"
+        );
     }
     assert_eq!(text(&second, "http_listen"), "127.0.0.1:8081");
-    assert_eq!(text(&second, "data_dir"), dir.join("n2/data").display().to_string());
-    assert_eq!((text(&third, "name"), text(&third, "http_listen")), ("n3".into(), "[::]:8080".into()));
+    assert_eq!(
+        text(&second, "data_dir"),
+        dir.join("n2/data").display().to_string()
+    );
+    assert_eq!(
+        (text(&third, "name"), text(&third, "http_listen")),
+        ("n3".into(), "[::]:8080".into())
+    );
     assert_eq!(text(&third, "http_advertise"), "[fd00::3]:8080");
     // The commented-out peer TLS settings are valid too.
     let uncommented = read(&dir, "n1/hearthd.toml").replace("# peer_", "peer_");
-    let security = toml::from_str::<toml::Table>(&uncommented).unwrap()["security"].as_table().unwrap().clone();
-    assert!(security["peer_cert"].as_str().unwrap().ends_with("/n1/peer.crt") && security.len() == 8);
+    let security = toml::from_str::<toml::Table>(&uncommented).unwrap()["security"]
+        .as_table()
+        .unwrap()
+        .clone();
+    assert!(
+        security["peer_cert"]
+            .as_str()
+            .unwrap()
+            .ends_with("/n1/peer.crt")
+            && security.len() == 8
+    );
 
     let (_folder, dir) = initialized("init n1=host1 --install-dir /etc/hearth").await;
     let table = toml::from_str::<toml::Table>(&read(&dir, "n1/hearthd.toml")).unwrap();
-    assert_eq!(table["security"]["tls_key"].as_str(), Some("/etc/hearth/server.key"));
+    assert_eq!(
+        table["security"]["tls_key"].as_str(),
+        Some("/etc/hearth/server.key")
+    );
     assert_eq!(
         (table["data_dir"].as_str(), table["http_listen"].as_str()),
         (Some("/var/lib/hearth"), Some("0.0.0.0:8080"))
@@ -230,35 +348,62 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     let (_root, dir) = initialized("init n1=10.0.0.1 n2=10.0.0.2").await;
     let (text, result) = security("issue n4=10.0.0.2,n4.example", &dir).await;
     result.unwrap();
-    assert!(text.starts_with(&format!("created {}/n4, valid until ", dir.display())), "{text}");
+    assert!(
+        text.starts_with(&format!("created {}/n4, valid until ", dir.display())),
+        "{text}"
+    );
     let table = toml::from_str::<toml::Table>(&read(&dir, "n4/hearthd.toml")).unwrap();
-    assert_eq!(table["join"].to_string(), r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#);
+    assert_eq!(
+        table["join"].to_string(),
+        r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#
+    );
     assert_eq!(table["peer_advertise"].as_str(), Some("10.0.0.2:7081"));
     assert!(is_server(&dir, "n4/server.crt", "ca.crt", "n4.example"));
     assert!(is_server(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
 
     let before = read(&dir, "n1/server.crt");
-    let moved = security("issue n1=10.0.0.9", &dir).await.1.unwrap_err().to_string();
-    assert!(moved.contains("advertises 10.0.0.1:8080") && read(&dir, "n1/server.crt") == before, "{moved}");
+    let moved = security("issue n1=10.0.0.9", &dir)
+        .await
+        .1
+        .unwrap_err()
+        .to_string();
+    assert!(
+        moved.contains("advertises 10.0.0.1:8080") && read(&dir, "n1/server.crt") == before,
+        "{moved}"
+    );
     fs::write(dir.join("n1/tokens.toml"), "token = []").unwrap();
     fs::write(dir.join("n1/hearthd.toml"), "changed by hand").unwrap();
     let (text, result) = security("issue n1=10.0.0.9 --valid-for 40d", &dir).await;
     result.unwrap();
-    assert!(text.starts_with(&format!("renewed {}/n1 until ", dir.display())), "{text}");
+    assert!(
+        text.starts_with(&format!("renewed {}/n1 until ", dir.display())),
+        "{text}"
+    );
     assert_eq!(read(&dir, "n1/hearthd.toml"), "changed by hand");
     assert_eq!(read(&dir, "n1/tokens.toml"), "token = []");
-    assert!(read(&dir, "n1/server.crt") != before && is_server(&dir, "n1/server.crt", "ca.crt", "10.0.0.9"));
+    assert!(
+        read(&dir, "n1/server.crt") != before
+            && is_server(&dir, "n1/server.crt", "ca.crt", "10.0.0.9")
+    );
 
     // During a CA rotation the file contains both CAs, and the key determines which one signs.
     let (_other, other) = initialized("init n1=10.0.0.1").await;
-    fs::write(dir.join("ca.crt"), read(&other, "ca.crt") + &read(&dir, "ca.crt")).unwrap();
+    fs::write(
+        dir.join("ca.crt"),
+        read(&other, "ca.crt") + &read(&dir, "ca.crt"),
+    )
+    .unwrap();
     security("client reader --role read", &dir).await.1.unwrap();
     fs::copy(dir.join("n4/ca.crt"), dir.join("own.crt")).unwrap();
     assert!(is_client(&dir, "reader.crt", "own.crt"));
     fs::copy(other.join("ca.key"), dir.join("peer-ca.key")).unwrap();
     let (_, result) = security("issue n5=10.0.0.5", &dir).await;
     let (key, file) = (dir.join("peer-ca.key"), dir.join("peer-ca.crt"));
-    let expected = format!("{} does not match any certificate in {}", key.display(), file.display());
+    let expected = format!(
+        "{} does not match any certificate in {}",
+        key.display(),
+        file.display()
+    );
     assert_eq!(result.unwrap_err().to_string(), expected);
 }
 
@@ -267,11 +412,20 @@ async fn revocation_applies_to_all_nodes() {
     let (_root, dir) = initialized("init n1=10.0.0.1 n2=10.0.0.2").await;
     assert!(security("revoke nobody", &dir).await.1.is_err());
     security("revoke admin", &dir).await.1.unwrap();
-    security("issue n1=10.0.0.1 n3=10.0.0.3", &dir).await.1.unwrap();
-    let expected: toml::Table =
-        "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true".parse().unwrap();
+    security("issue n1=10.0.0.1 n3=10.0.0.3", &dir)
+        .await
+        .1
+        .unwrap();
+    let expected: toml::Table = "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true"
+        .parse()
+        .unwrap();
     for node in ["n1", "n2", "n3"] {
-        assert_eq!(read(&dir, &format!("{node}/tokens.toml")).parse::<toml::Table>().unwrap(), expected);
+        assert_eq!(
+            read(&dir, &format!("{node}/tokens.toml"))
+                .parse::<toml::Table>()
+                .unwrap(),
+            expected
+        );
     }
     assert!(security("client admin --role admin", &dir).await.1.is_err());
 }
@@ -280,17 +434,38 @@ async fn revocation_applies_to_all_nodes() {
 async fn show_marks_expiring_certificates_and_fails_on_expired() {
     let (_root, dir) = initialized("init n1=10.0.0.1,node1.example").await;
     let show = async |path: &Path, format: &str| {
-        let args = ["hearth", "security", "show", path.to_str().unwrap(), "-o", format];
+        let args = [
+            "hearth",
+            "security",
+            "show",
+            path.to_str().unwrap(),
+            "-o",
+            format,
+        ];
         let (stdout, _, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
         (stdout, result)
     };
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
-    let words = |line: &str| line.split("  ").map(str::trim).filter(|word| !word.is_empty()).count();
-    assert!(text.lines().count() == 8 && text.lines().all(|line| words(line) == 6), "{text}");
-    assert!(text.contains("10.0.0.1,node1.example,n1,localhost,127.0.0.1,::1"), "{text}");
+    let words = |line: &str| {
+        line.split("  ")
+            .map(str::trim)
+            .filter(|word| !word.is_empty())
+            .count()
+    };
+    assert!(
+        text.lines().count() == 8 && text.lines().all(|line| words(line) == 6),
+        "{text}"
+    );
+    assert!(
+        text.contains("10.0.0.1,node1.example,n1,localhost,127.0.0.1,::1"),
+        "{text}"
+    );
 
-    security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir).await.1.unwrap();
+    security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir)
+        .await
+        .1
+        .unwrap();
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
     assert_eq!(text.matches("  19 !\n").count(), 2, "{text}");
@@ -301,35 +476,74 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
     assert!(text.ends_with(&next), "{text}");
 
     let day = Duration::from_secs(86_400);
-    let validity = Validity { not_before: SystemTime::now() - 3 * day, not_after: SystemTime::now() - day };
-    let subject = Subject::Client { name: "late", role: Role::Write };
-    Authority::read(&dir, "ca").unwrap().sign(subject, validity).unwrap().write(&dir, "late").unwrap();
+    let validity = Validity {
+        not_before: SystemTime::now() - 3 * day,
+        not_after: SystemTime::now() - day,
+    };
+    let subject = Subject::Client {
+        name: "late",
+        role: Role::Write,
+    };
+    Authority::read(&dir, "ca")
+        .unwrap()
+        .sign(subject, validity)
+        .unwrap()
+        .write(&dir, "late")
+        .unwrap();
     let late = dir.join("late.crt");
     let (text, result) = show(&late, "table").await;
-    assert!(matches!(result, Err(Failure::Reported)) && text.contains("  EXPIRED\n"), "{text}");
+    assert!(
+        matches!(result, Err(Failure::Reported)) && text.contains("  EXPIRED\n"),
+        "{text}"
+    );
     let (text, result) = show(&late, "json").await;
     assert!(matches!(result, Err(Failure::Reported)));
     let output: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
-        (&output[0]["whose"], &output[0]["role"], &output[0]["days_left"]),
+        (
+            &output[0]["whose"],
+            &output[0]["role"],
+            &output[0]["days_left"]
+        ),
         (&"late".into(), &"write".into(), &0.into())
     );
 
     let key = dir.join("late.key");
     let (_, result) = show(&key, "table").await;
-    assert_eq!(result.unwrap_err().to_string(), format!("no certificates found in {}", key.display()));
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        format!("no certificates found in {}", key.display())
+    );
 }
 
 #[test]
 fn parses_node_name_and_hosts() {
     let node = Node::parse("n1=10.0.0.1,node1.example,[::1]").unwrap();
-    assert_eq!((node.name.as_str(), node.hosts.join(" ").as_str()), ("n1", "10.0.0.1 node1.example ::1"));
+    assert_eq!(
+        (node.name.as_str(), node.hosts.join(" ").as_str()),
+        ("n1", "10.0.0.1 node1.example ::1")
+    );
     for (text, expected) in [
-        ("n1", "expected NAME=HOST,… such as n1=10.0.0.1,node1.example"),
-        ("n 1=a", "the name must be 1 to 64 letters, digits, dots, dashes or underscores"),
-        ("..=a", "node name \"..\" cannot be used in a certificate: it must be a valid host name"),
-        ("n1=", "\"\" is not a valid host name or IP address; do not include a port"),
-        ("n1=a:80", "\"a:80\" is not a valid host name or IP address; do not include a port"),
+        (
+            "n1",
+            "expected NAME=HOST,… such as n1=10.0.0.1,node1.example",
+        ),
+        (
+            "n 1=a",
+            "the name must be 1 to 64 letters, digits, dots, dashes or underscores",
+        ),
+        (
+            "..=a",
+            "node name \"..\" cannot be used in a certificate: it must be a valid host name",
+        ),
+        (
+            "n1=",
+            "\"\" is not a valid host name or IP address; do not include a port",
+        ),
+        (
+            "n1=a:80",
+            "\"a:80\" is not a valid host name or IP address; do not include a port",
+        ),
     ] {
         assert_eq!(Node::parse(text).unwrap_err(), expected);
     }
@@ -339,7 +553,10 @@ fn parses_node_name_and_hosts() {
 async fn output_matches_transcript() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().display().to_string();
-    let mut transcript = Transcript { redactions: vec![(dir.clone(), "DIR")], ..Transcript::default() };
+    let mut transcript = Transcript {
+        redactions: vec![(dir.clone(), "DIR")],
+        ..Transcript::default()
+    };
     for line in [
         "security -h",
         "security init -h",

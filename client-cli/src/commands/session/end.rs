@@ -4,7 +4,8 @@ use crate::client::Client;
 use crate::commands::failure::Failure;
 use crate::commands::output::Output;
 
-/// Closes a session, deleting its keys and releasing its locks. Its client finds out at the next renewal.
+/// Closes a session, deleting its keys and releasing its locks. Its client finds out at the next
+/// renewal.
 #[derive(Debug, clap::Args)]
 pub struct End {
     /// Session ID, as shown by `hearth session list`
@@ -20,7 +21,10 @@ impl End {
                 output.note(&format!("session {} closed", self.session));
                 Ok(())
             }
-            false => Err(Failure::Failed(format!("session {} not found", self.session))),
+            false => Err(Failure::Failed(format!(
+                "session {} not found",
+                self.session
+            ))),
         }
     }
 }

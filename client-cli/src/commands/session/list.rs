@@ -10,9 +10,8 @@ use crate::sessions::SessionInfo;
 
 /// Lists all sessions, oldest first.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "With -o json, one line per session: {\"session\",\"ttl_ms\",\"name\",\"owner\",\"keys\",\"locks\":[]}."
-)]
+#[command(after_help = "With -o json, one line per session: \
+        {\"session\",\"ttl_ms\",\"name\",\"owner\",\"keys\",\"locks\":[]}.")]
 pub struct List {}
 
 impl List {
@@ -30,7 +29,21 @@ impl List {
 }
 
 fn row(session: SessionInfo) -> [String; 6] {
-    let SessionInfo { id, ttl_ms, name, owner, keys, locks } = session;
+    let SessionInfo {
+        id,
+        ttl_ms,
+        name,
+        owner,
+        keys,
+        locks,
+    } = session;
     let ttl = format_ttl(Some(Duration::from_millis(ttl_ms)));
-    [id.to_string(), name, owner, ttl, keys.to_string(), locks.join(", ")]
+    [
+        id.to_string(),
+        name,
+        owner,
+        ttl,
+        keys.to_string(),
+        locks.join(", "),
+    ]
 }

@@ -2,7 +2,7 @@
 //! commands under real locks.
 
 use crate::commands::tests::Transcript;
-use crate::responder::{Reply, text_reply, json, problem};
+use crate::mock_server::{Reply, json, problem, text_reply};
 
 const LOCK: &str = r#"{"name":"nightly","permits":1,"holders":[{"session":12,"token":14}],
     "waiting":[{"session":13,"token":15,"value":"10.0.0.7:9000"}]}"#;
@@ -27,14 +27,22 @@ async fn output_matches_transcript() {
         ("session list -h", vec![]),
         ("session list", vec![session_list()]),
         ("session list -o json", vec![session_list()]),
-        ("session end 12", vec![text_reply("204 No Content", "text/plain", "")]),
+        (
+            "session end 12",
+            vec![text_reply("204 No Content", "text/plain", "")],
+        ),
         ("session end 12", vec![session_not_found()]),
         ("session end 0", vec![]),
         ("lock -h", vec![]),
         ("lock", vec![json(&locks)]),
         ("lock nightly", vec![json(LOCK)]),
         ("lock nightly -o json", vec![json(LOCK)]),
-        ("lock free", vec![json(r#"{"name":"free","permits":null,"holders":[],"waiting":[]}"#)]),
+        (
+            "lock free",
+            vec![json(
+                r#"{"name":"free","permits":null,"holders":[],"waiting":[]}"#,
+            )],
+        ),
         ("lock nightly --wait 1m", vec![]),
         ("lock nightly --", vec![]),
         ("lock nightly -- ", vec![]),

@@ -10,7 +10,7 @@ use crate::commands::duration;
 use crate::commands::failure::Failure;
 use crate::commands::output::{Format, Output};
 use crate::commands::text::format_ttl;
-use crate::tokens::{TokenInfo, NewToken, Role};
+use crate::tokens::{NewToken, Role, TokenInfo};
 
 /// Creates a token. Only the token is printed to stdout, so that it can be redirected to a file.
 #[derive(Debug, clap::Args)]
@@ -24,7 +24,8 @@ pub struct Create {
     /// Role granted by the token
     #[arg(long, value_enum)]
     pub role: Role,
-    /// Restrict the token to keys and names with this prefix; may be repeated [default: no restriction]
+    /// Restrict the token to keys and names with this prefix; may be repeated [default: no
+    /// restriction]
     #[arg(long = "prefix", value_name = "PREFIX")]
     pub prefixes: Vec<String>,
     /// Validity period, e.g. 12h or 30d [default: valid until revoked]
@@ -42,20 +43,50 @@ struct CreateOutput<'a> {
 impl Create {
     /// Creates the token and prints it.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self { name, role, prefixes, expires: ttl } = self;
-        let created = client.create_token(&NewToken { name, role, prefixes, ttl }).await?;
+        let Self {
+            name,
+            role,
+            prefixes,
+            expires: ttl,
+        } = self;
+        let created = client
+            .create_token(&NewToken {
+                name,
+                role,
+                prefixes,
+                ttl,
+            })
+            .await?;
         let token = created.token.reveal();
         if output.format == Format::Json {
-            return output.json(&CreateOutput { info: &created.info, token });
+            return output.json(&CreateOutput {
+                info: &created.info,
+                token,
+            });
         }
         output.line(token)?;
         // Flush the token first, so that it is not lost if stderr blocks.
         output.finish()?;
-        let TokenInfo { name, id, role, prefixes, expires_in, .. } = &created.info;
-        let scope =
-            if prefixes.is_empty() { String::new() } else { format!(" for prefixes {}", prefixes.join(", ")) };
-        let time = expires_in.map(|time| format!(", valid for {}", format_ttl(Some(time)))).unwrap_or_default();
-        output.note(&format!("created token {name} ({id}) with role {role}{scope}{time}. Store it now: it cannot be shown again"));
+        let TokenInfo {
+            name,
+            id,
+            role,
+            prefixes,
+            expires_in,
+            ..
+        } = &created.info;
+        let scope = if prefixes.is_empty() {
+            String::new()
+        } else {
+            format!(" for prefixes {}", prefixes.join(", "))
+        };
+        let time = expires_in
+            .map(|time| format!(", valid for {}", format_ttl(Some(time))))
+            .unwrap_or_default();
+        output.note(&format!(
+            "created token {name} ({id}) with role {role}{scope}{time}. Store it now: it cannot \
+             be shown again"
+        ));
         Ok(())
     }
 }

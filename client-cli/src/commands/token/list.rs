@@ -8,7 +8,13 @@ use crate::tokens::{TokenInfo, TokenSource};
 
 /// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "SOURCE  cluster: accepted by every node; revoke it with `hearth token revoke`\n        configuration: in the node's token file; revoke it with `hearth security revoke`\n        certificate: a client certificate listed in that file; `hearth security show` lists all certificates\n\nWith -o json: the response of GET /v1/tokens.")]
+#[command(
+    after_help = "SOURCE  cluster: accepted by every node; revoke it with `hearth token \
+        revoke`\n        configuration: in the node's token file; revoke it with `hearth security \
+        revoke`\n        certificate: a client certificate listed in that file; `hearth security \
+        show` lists all certificates\n\n\
+        With -o json: the response of GET /v1/tokens."
+)]
 pub struct List {}
 
 impl List {
@@ -28,15 +34,26 @@ impl List {
 fn row(token: TokenInfo) -> [String; 6] {
     [
         token.name,
-        if token.id.is_empty() { "-".to_owned() } else { token.id },
+        if token.id.is_empty() {
+            "-".to_owned()
+        } else {
+            token.id
+        },
         token.role.to_string(),
-        if token.prefixes.is_empty() { "all".to_owned() } else { token.prefixes.join(", ") },
+        if token.prefixes.is_empty() {
+            "all".to_owned()
+        } else {
+            token.prefixes.join(", ")
+        },
         match token.expires_in {
             _ if token.expired => "expired".to_owned(),
             None if token.source == Some(TokenSource::Certificate) => "-".to_owned(),
             None => "never".to_owned(),
             time => format_ttl(time),
         },
-        token.source.map(|source| source.to_string()).unwrap_or_default(),
+        token
+            .source
+            .map(|source| source.to_string())
+            .unwrap_or_default(),
     ]
 }

@@ -26,7 +26,10 @@ impl Revoke {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         client.revoke_token(&self.name).await?;
         match output.format {
-            Format::Json => output.json(&RevokeOutput { token: &self.name, revoked: true }),
+            Format::Json => output.json(&RevokeOutput {
+                token: &self.name,
+                revoked: true,
+            }),
             Format::Table => output.line(&format!("revoked {}", self.name)),
         }
     }

@@ -1,7 +1,7 @@
 //! Compares the requests and output of every `hearth token` command with `transcript.txt`.
 
 use crate::commands::tests::{Transcript, hearth_with_stderr};
-use crate::responder::{Reply, MockServer, text_reply, json, problem};
+use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
 
 const SECRET: &str = "hearth_0123456789abcdef_5ec7e7";
 
@@ -27,21 +27,60 @@ async fn output_matches_transcript() {
     let mut transcript = Transcript::default();
     for (line, replies) in [
         ("token create -h", vec![]),
-        ("token create ci --role write --prefix app/ --expires 30d", vec![created()]),
+        (
+            "token create ci --role write --prefix app/ --expires 30d",
+            vec![created()],
+        ),
         ("token create ci --role write -o json", vec![created()]),
-        ("token create ci --role admin", vec![problem("409 Conflict", "name_taken", false, "not_applied")]),
+        (
+            "token create ci --role admin",
+            vec![problem("409 Conflict", "name_taken", false, "not_applied")],
+        ),
         // If the response is lost, the token is unusable. The request is not retried.
         ("token create ci --role read", vec![Reply::Close, created()]),
         ("token list -h", vec![]),
         ("token list", vec![token_list()]),
         ("token list -o json", vec![token_list()]),
-        ("token list", vec![problem("401 Unauthorized", "unauthenticated", false, "not_applied")]),
+        (
+            "token list",
+            vec![problem(
+                "401 Unauthorized",
+                "unauthenticated",
+                false,
+                "not_applied",
+            )],
+        ),
         ("token revoke -h", vec![]),
-        ("token revoke ci", vec![text_reply("204 No Content", "text/plain", "")]),
-        ("token revoke ci -o json", vec![text_reply("204 No Content", "text/plain", "")]),
-        ("token revoke no", vec![problem("404 Not Found", "token_not_found", false, "not_applied")]),
-        ("token revoke admin", vec![problem("409 Conflict", "token_configured", false, "not_applied")]),
-        ("token revoke ci", vec![problem("403 Forbidden", "forbidden", false, "not_applied")]),
+        (
+            "token revoke ci",
+            vec![text_reply("204 No Content", "text/plain", "")],
+        ),
+        (
+            "token revoke ci -o json",
+            vec![text_reply("204 No Content", "text/plain", "")],
+        ),
+        (
+            "token revoke no",
+            vec![problem(
+                "404 Not Found",
+                "token_not_found",
+                false,
+                "not_applied",
+            )],
+        ),
+        (
+            "token revoke admin",
+            vec![problem(
+                "409 Conflict",
+                "token_configured",
+                false,
+                "not_applied",
+            )],
+        ),
+        (
+            "token revoke ci",
+            vec![problem("403 Forbidden", "forbidden", false, "not_applied")],
+        ),
     ] {
         transcript.add(line, replies).await;
     }
@@ -55,5 +94,9 @@ async fn stdout_contains_only_the_token() {
     let (stdout, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
     result.unwrap();
     assert_eq!(stdout, format!("{SECRET}\n"));
-    assert!(!notes.contains("5ec7e7") && notes.starts_with("hearth: created token ci (0123456789abcdef)"), "{notes}");
+    assert!(
+        !notes.contains("5ec7e7")
+            && notes.starts_with("hearth: created token ci (0123456789abcdef)"),
+        "{notes}"
+    );
 }

@@ -15,22 +15,30 @@ use crate::power_loss::rules::Loss;
 use crate::wall_clock;
 
 impl Cluster {
-    /// Partitions `nodes` from all other nodes until the next call. Nodes on the same side stay connected, and clients still reach every node.
+    /// Partitions `nodes` from all other nodes until the next call. Nodes on the same side stay
+    /// connected, and clients still reach every node.
     ///
     /// # Errors
     /// Fails if the cluster has no simulated network. See [`Links`](super::options::Links).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
-        let network = self.network.as_ref().context("the cluster has no simulated network")?;
+        let network = self
+            .network
+            .as_ref()
+            .context("the cluster has no simulated network")?;
         network.partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
-    /// Withholds log entries and snapshots from `nodes` until the next call. They still receive heartbeats, but fall behind.
+    /// Withholds log entries and snapshots from `nodes` until the next call. They still receive
+    /// heartbeats, but fall behind.
     ///
     /// # Errors
     /// See [`Cluster::partition`].
     pub fn starve(&self, nodes: &[usize]) -> Result<()> {
-        let network = self.network.as_ref().context("the cluster has no simulated network")?;
+        let network = self
+            .network
+            .as_ref()
+            .context("the cluster has no simulated network")?;
         network.block_replication(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
@@ -49,7 +57,8 @@ impl Cluster {
         self.nodes[i].kill()
     }
 
-    /// Kills all nodes with SIGKILL. All are signalled before any is reaped, so that they die at nearly the same time.
+    /// Kills all nodes with SIGKILL. All are signalled before any is reaped, so that they die at
+    /// nearly the same time.
     ///
     /// # Errors
     /// Fails if a process cannot be signalled or reaped.
@@ -60,23 +69,31 @@ impl Cluster {
         self.nodes.iter_mut().try_for_each(Node::kill)
     }
 
-    /// Cuts the power of `nodes` simultaneously. Their processes are killed, and their disks lose unsynced data according to `loss`.
+    /// Cuts the power of `nodes` simultaneously. Their processes are killed, and their disks lose
+    /// unsynced data according to `loss`.
     ///
     /// # Errors
     /// Fails if a node has no simulated disk or cannot be killed.
     pub fn lose_power(&mut self, nodes: &[usize], loss: Loss, rng: &mut StdRng) -> Result<()> {
         for i in nodes {
             let disk = self.nodes[*i].disk.as_ref();
-            disk.with_context(|| format!("{} has no simulated disk", self.nodes[*i].name))?.cut_power();
+            disk.with_context(|| format!("{} has no simulated disk", self.nodes[*i].name))?
+                .cut_power();
         }
-        for node in nodes.iter().map(|i| &self.nodes[*i]).filter(|node| node.is_started()) {
+        for node in nodes
+            .iter()
+            .map(|i| &self.nodes[*i])
+            .filter(|node| node.is_started())
+        {
             node.process()?.signal(Signal::KILL)?;
         }
         for i in nodes {
             let node = &mut self.nodes[*i];
             node.disk.iter().for_each(Disk::release);
             node.kill()?;
-            node.disk.iter_mut().try_for_each(|disk| disk.restore(loss, rng))?;
+            node.disk
+                .iter_mut()
+                .try_for_each(|disk| disk.restore(loss, rng))?;
         }
         Ok(())
     }
@@ -99,8 +116,9 @@ impl Cluster {
 
     /// Blocks until no process holds the data directory lock of the killed node `i`.
     ///
-    /// A local program that the node was spawning holds the node's lock and listeners until it calls
-    /// exec, which can take seconds at idle priority. An ordinary restart waits for the lock by itself.
+    /// A local program that the node was spawning holds the node's lock and listeners until it
+    /// calls exec, which can take seconds at idle priority. An ordinary restart waits for the lock
+    /// by itself.
     ///
     /// # Errors
     /// The lock is still held after [`READY_TIMEOUT`].
@@ -128,7 +146,8 @@ impl Cluster {
         let node = &self.nodes[i];
         ensure!(!node.is_started(), "{} is running", node.name);
         self.wait_released(i)?;
-        std::fs::remove_dir_all(&node.data_dir).with_context(|| format!("remove the data of {}", node.name))
+        std::fs::remove_dir_all(&node.data_dir)
+            .with_context(|| format!("remove the data of {}", node.name))
     }
 
     /// Sets the wall clock of node `i` ahead by `seconds`, effective from its next start.

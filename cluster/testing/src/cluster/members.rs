@@ -15,35 +15,52 @@ use crate::volume::Volume;
 use crate::{address, binary, credentials, seed};
 
 impl Cluster {
-    /// Prepares the nodes without starting them. Each node gets the initial members in a different order, which must not matter.
+    /// Prepares the nodes without starting them. Each node gets the initial members in a different
+    /// order, which must not matter.
     ///
     /// # Errors
     /// Fails if the server cannot be built or the storage for its data cannot be created.
     pub fn prepare(options: Options) -> Result<Self> {
         binary::hearthd()?;
         seed::seed();
-        let directory =
-            tempfile::Builder::new().prefix("hearth-cluster-").tempdir().context("temporary directory")?;
+        let directory = tempfile::Builder::new()
+            .prefix("hearth-cluster-")
+            .tempdir()
+            .context("temporary directory")?;
         let network = (options.links == Links::Simulated).then(Network::new);
         let mut members = Vec::with_capacity(options.nodes);
         for number in 1..=options.nodes {
             let (name, peer) = (format!("n{number}"), address::free_address()?);
-            let relay = network.as_ref().map(|network| network.relay(&name, peer)).transpose()?;
+            let relay = network
+                .as_ref()
+                .map(|network| network.relay(&name, peer))
+                .transpose()?;
             members.push((name, address::free_address()?, peer, relay));
         }
         let member_entry = |(name, _, peer, relay): &(String, _, SocketAddr, Option<Relay>)| {
-            format!("{name}={}", relay.as_ref().map_or(*peer, |relay| relay.address))
+            format!(
+                "{name}={}",
+                relay.as_ref().map_or(*peer, |relay| relay.address)
+            )
         };
         let mut list: Vec<String> = members.iter().map(member_entry).collect();
         let absent: Vec<String> = (options.nodes + 1..)
             .zip(&options.absent)
             .map(|(number, peer)| format!("n{number}={peer}"))
             .collect();
-        let mut cluster = Self { nodes: Vec::new(), network, flags: options.flags, token: None, directory };
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            network,
+            flags: options.flags,
+            token: None,
+            directory,
+        };
         if options.authentication {
             let path = cluster.directory().join("tokens.toml");
             credentials::write_token_file(&path)?;
-            cluster.flags.push(format!("--security-tokens={}", path.display()));
+            cluster
+                .flags
+                .push(format!("--security-tokens={}", path.display()));
             cluster.token = Some(credentials::ADMIN_TOKEN);
         }
         for (name, http, peer, relay) in members {
@@ -53,13 +70,23 @@ impl Cluster {
                 (None, Some(bytes)) => Some(Volume::mount_disk(&mount_point, bytes)?),
                 (None, None) => None,
             };
-            let disk = options.power_loss.map(|names| Disk::mount(&mount_point, names)).transpose()?;
-            let mount_point = volume.as_ref().map(Volume::path).or(disk.as_ref().map(Disk::path));
+            let disk = options
+                .power_loss
+                .map(|names| Disk::mount(&mount_point, names))
+                .transpose()?;
+            let mount_point = volume
+                .as_ref()
+                .map(Volume::path)
+                .or(disk.as_ref().map(Disk::path));
             let data_dir = mount_point.unwrap_or(cluster.directory()).join(&name);
             let initial = [&list[..], &absent].concat().join(",");
             let arguments = node_arguments(&name, &data_dir, http, peer, &initial);
-            let node =
-                Node { volume, disk, relay, ..cluster.new_node(name, data_dir, http, peer, arguments)? };
+            let node = Node {
+                volume,
+                disk,
+                relay,
+                ..cluster.new_node(name, data_dir, http, peer, arguments)?
+            };
             cluster.nodes.push(node);
             list.rotate_left(1);
         }
@@ -94,29 +121,42 @@ impl Cluster {
         })
     }
 
-    /// Prepares an additional node that joins through the running nodes, and returns its index. The node is not started. `flags` apply only to this node. `name` may be the name of a node that it replaces.
+    /// Prepares an additional node that joins through the running nodes, and returns its index. The
+    /// node is not started. `flags` apply only to this node. `name` may be the name of a node that
+    /// it replaces.
     ///
     /// # Errors
     /// Fails if no free address is available.
     pub fn add_node(&mut self, name: &str, flags: &[&str]) -> Result<usize> {
         let (http, peer) = (address::free_address()?, address::free_address()?);
-        let relay = self.network.as_ref().map(|network| network.relay(name, peer)).transpose()?;
+        let relay = self
+            .network
+            .as_ref()
+            .map(|network| network.relay(name, peer))
+            .transpose()?;
         let present = self.nodes.iter().filter(|node| node.is_started());
-        let join: Vec<String> = present.map(|node| node.advertised_peer().to_string()).collect();
-        let data_dir = self.directory().join(format!("{name}-{}", self.nodes.len() + 1));
+        let join: Vec<String> = present
+            .map(|node| node.advertised_peer().to_string())
+            .collect();
+        let data_dir = self
+            .directory()
+            .join(format!("{name}-{}", self.nodes.len() + 1));
         let mut arguments = base_arguments(name, &data_dir, http, peer);
         arguments.extend(["--join".to_owned(), join.join(",")]);
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut node = self.new_node(name.to_owned(), data_dir, http, peer, arguments)?;
         node.relay = relay;
         // The node that it replaces may have the same name.
-        node.log = self.directory().join(format!("{name}-{}.log", self.nodes.len() + 1));
+        node.log = self
+            .directory()
+            .join(format!("{name}-{}.log", self.nodes.len() + 1));
         node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
     }
 
-    /// Assigns new addresses to the stopped `nodes` for all later starts, and updates their list of bootstrap nodes.
+    /// Assigns new addresses to the stopped `nodes` for all later starts, and updates their list of
+    /// bootstrap nodes.
     ///
     /// # Errors
     /// Fails if one of the nodes is running or no free address is available.
@@ -125,15 +165,26 @@ impl Cluster {
             let (http, peer) = (address::free_address()?, address::free_address()?);
             let node = &mut self.nodes[*i];
             ensure!(!node.is_started(), "{} is running", node.name);
-            (node.http, node.peer, node.client) = (http, peer, Client::new(http)?.with_token(self.token));
-            node.relay = self.network.as_ref().map(|network| network.relay(&node.name, peer)).transpose()?;
+            (node.http, node.peer, node.client) =
+                (http, peer, Client::new(http)?.with_token(self.token));
+            node.relay = self
+                .network
+                .as_ref()
+                .map(|network| network.relay(&node.name, peer))
+                .transpose()?;
             node.set_flag("--http-listen", http.to_string());
             node.set_flag("--peer-listen", peer.to_string());
             node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         }
-        let has_list = |node: &&Node| node.arguments.iter().any(|argument| argument == INITIAL_CLUSTER);
+        let has_list = |node: &&Node| {
+            node.arguments
+                .iter()
+                .any(|argument| argument == INITIAL_CLUSTER)
+        };
         let bootstrap_nodes = self.nodes.iter().filter(has_list);
-        let list: Vec<String> = bootstrap_nodes.map(|node| format!("{}={}", node.name, node.advertised_peer())).collect();
+        let list: Vec<String> = bootstrap_nodes
+            .map(|node| format!("{}={}", node.name, node.advertised_peer()))
+            .collect();
         for i in nodes {
             let node = &mut self.nodes[*i];
             if has_list(&&*node) {

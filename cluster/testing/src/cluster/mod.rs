@@ -1,10 +1,10 @@
 //! A cluster of real processes with their data in one temporary directory.
 
+mod conditions;
 mod faults;
 mod members;
 pub mod node;
 pub mod options;
-mod waiting;
 
 use std::path::Path;
 use std::process::{Command, ExitStatus};
@@ -26,7 +26,9 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Real `hearthd` processes that form one cluster.
 ///
-/// Invariants: every process is a child of this process and dies with it. Node `i` keeps its name, directory and flags for the lifetime of the cluster, and its addresses until it is moved. Dropping the cluster kills all processes.
+/// Invariants: every process is a child of this process and dies with it. Node `i` keeps its name,
+/// directory and flags for the lifetime of the cluster, and its addresses until it is moved.
+/// Dropping the cluster kills all processes.
 #[derive(Debug)]
 pub struct Cluster {
     // Dropped before the directory that the processes write to.
@@ -44,7 +46,8 @@ impl Cluster {
     /// Starts the nodes and waits until all of them are ready.
     ///
     /// # Errors
-    /// Fails if the server cannot be built or started, or if a node is not ready within [`READY_TIMEOUT`]. The error includes the end of each node's log.
+    /// Fails if the server cannot be built or started, or if a node is not ready within
+    /// [`READY_TIMEOUT`]. The error includes the end of each node's log.
     pub async fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
         cluster.restart_all().await?;
@@ -55,7 +58,9 @@ impl Cluster {
     /// Returns the indexes of the nodes that are not retired.
     #[must_use]
     pub fn present(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|i| !self.nodes[*i].is_retired).collect()
+        (0..self.nodes.len())
+            .filter(|i| !self.nodes[*i].is_retired)
+            .collect()
     }
 
     /// Returns the node at the zero-based index `i`.
@@ -79,7 +84,11 @@ impl Cluster {
     /// Returns the HTTP endpoints of all nodes that are not retired, whether running or not.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        self.nodes.iter().filter(|node| !node.is_retired).map(|node| Endpoint::from(node.http)).collect()
+        self.nodes
+            .iter()
+            .filter(|node| !node.is_retired)
+            .map(|node| Endpoint::from(node.http))
+            .collect()
     }
 
     /// Returns the directory that contains the data and logs.
@@ -109,7 +118,8 @@ impl Cluster {
     /// Fails if the node is not running or does not exit within [`STOP_TIMEOUT`].
     pub async fn wait_stopped(&mut self, i: usize) -> Result<ExitStatus> {
         let process = self.nodes[i].process.take();
-        let mut process = process.with_context(|| format!("{} is not running", self.nodes[i].name))?;
+        let mut process =
+            process.with_context(|| format!("{} is not running", self.nodes[i].name))?;
         let stopped = process.wait_exit(STOP_TIMEOUT).await;
         self.explain(stopped)
     }
@@ -129,7 +139,8 @@ impl Cluster {
         self.nodes[i].arguments.retain(|argument| argument != flag);
     }
 
-    /// Sets the executable of node `i`, effective from its next start. `None` selects the server under test.
+    /// Sets the executable of node `i`, effective from its next start. `None` selects the server
+    /// under test.
     pub fn set_program(&mut self, i: usize, program: Option<&Path>) {
         self.nodes[i].program = program.map(Path::to_owned);
     }
@@ -164,7 +175,11 @@ impl Cluster {
     /// # Errors
     /// Fails if a node cannot be started or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
-        for node in self.nodes.iter_mut().filter(|node| !node.is_started() && !node.is_retired) {
+        for node in self
+            .nodes
+            .iter_mut()
+            .filter(|node| !node.is_started() && !node.is_retired)
+        {
             node.start()?;
         }
         self.wait_ready().await
@@ -175,7 +190,10 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.directory.disable_cleanup(true);
-            eprintln!("data and logs of the cluster: {}", self.directory.path().display());
+            eprintln!(
+                "data and logs of the cluster: {}",
+                self.directory.path().display()
+            );
         }
     }
 }

@@ -55,7 +55,9 @@ impl Node {
     /// # Errors
     /// Fails if the node was killed or terminated and has not been restarted.
     pub fn process(&self) -> Result<&Process> {
-        self.process.as_ref().with_context(|| format!("{} is not running", self.name))
+        self.process
+            .as_ref()
+            .with_context(|| format!("{} is not running", self.name))
     }
 
     /// Returns whether the node has been started and not killed or terminated since.
@@ -98,14 +100,18 @@ impl Node {
 
     pub(super) fn kill(&mut self) -> Result<()> {
         match self.process.take() {
-            Some(mut process) => process.kill().with_context(|| format!("kill {}", self.name)),
+            Some(mut process) => process
+                .kill()
+                .with_context(|| format!("kill {}", self.name)),
             None => Ok(()),
         }
     }
 
     /// Returns the exit status if the process has exited on its own.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.process.as_mut().and_then(|process| process.exit_status().ok().flatten())
+        self.process
+            .as_mut()
+            .and_then(|process| process.exit_status().ok().flatten())
     }
 
     /// Succeeds if `GET path` returns 200. Otherwise, the error describes the response.
@@ -118,7 +124,8 @@ impl Node {
     }
 }
 
-/// Returns the arguments of a node that bootstraps or rejoins the cluster `initial` (`n1=host:port,…`).
+/// Returns the arguments of a node that bootstraps or rejoins the cluster `initial`
+/// (`n1=host:port,…`).
 #[must_use]
 pub fn node_arguments(
     name: &str,
@@ -133,12 +140,20 @@ pub fn node_arguments(
 }
 
 /// Returns the arguments that every node needs.
-pub(super) fn base_arguments(name: &str, data_dir: &Path, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
+pub(super) fn base_arguments(
+    name: &str,
+    data_dir: &Path,
+    http: SocketAddr,
+    peer: SocketAddr,
+) -> Vec<String> {
     let pairs = [
         ("--name", name.to_owned()),
         ("--data-dir", data_dir.display().to_string()),
         ("--http-listen", http.to_string()),
         ("--peer-listen", peer.to_string()),
     ];
-    pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+    pairs
+        .into_iter()
+        .flat_map(|(flag, value)| [flag.to_owned(), value])
+        .collect()
 }

@@ -11,13 +11,17 @@ pub struct Options {
     pub nodes: usize,
     /// Flags for every node, in addition to those for names, addresses and directories.
     pub flags: Vec<String>,
-    /// Size in bytes of a dedicated file system for each node's data. Needs root. If `None`, the data is stored in the temporary directory.
+    /// Size in bytes of a dedicated file system for each node's data. Needs root. If `None`, the
+    /// data is stored in the temporary directory.
     pub volume_bytes: Option<u64>,
-    /// Like `volume_bytes`, but on a dedicated block device that can be frozen. See [`freeze`](crate::volume::Volume::freeze).
+    /// Like `volume_bytes`, but on a dedicated block device that can be frozen. See
+    /// [`freeze`](crate::volume::Volume::freeze).
     pub disk_bytes: Option<u64>,
-    /// If set, each node's data is on an in-memory disk that simulates power loss with these rules. See [`lose_power`](super::Cluster::lose_power).
+    /// If set, each node's data is on an in-memory disk that simulates power loss with these rules.
+    /// See [`lose_power`](super::Cluster::lose_power).
     pub power_loss: Option<DirectorySemantics>,
-    /// Peer addresses of additional initial members that are never started. Their names continue the numbering.
+    /// Peer addresses of additional initial members that are never started. Their names continue
+    /// the numbering.
     pub absent: Vec<SocketAddr>,
     /// Kind of network between the nodes.
     pub links: Links,
@@ -31,13 +35,18 @@ pub enum Links {
     /// Nodes connect directly to each other's listen addresses.
     #[default]
     Direct,
-    /// Nodes connect through relays that can simulate partitions. See [`partition`](super::Cluster::partition).
+    /// Nodes connect through relays that can simulate partitions. See
+    /// [`partition`](super::Cluster::partition).
     Simulated,
 }
 
-/// Flags for tests that are not about elections. With them, a leader or an fsync that stalls for 3 s does not cause an election.
-pub const STABLE_LEADER_FLAGS: [&str; 3] =
-    ["--raft-election-timeout-min=4s", "--raft-election-timeout-max=6s", "--storage-stall-timeout=9s"];
+/// Flags for tests that are not about elections. With them, a leader or an fsync that stalls for
+/// 3 s does not cause an election.
+pub const STABLE_LEADER_FLAGS: [&str; 3] = [
+    "--raft-election-timeout-min=4s",
+    "--raft-election-timeout-max=6s",
+    "--storage-stall-timeout=9s",
+];
 
 impl Default for Options {
     /// Returns the options for three nodes with default settings.

@@ -1,4 +1,5 @@
-//! A minimal HTTP client for a single node, without retries, failover or redirects. A fault test must know which node sent each response, and a duplicated write would look like a server bug.
+//! A minimal HTTP client for a single node, without retries, failover or redirects. A fault test
+//! must know which node sent each response, and a duplicated write would look like a server bug.
 
 pub mod raw;
 
@@ -13,7 +14,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Request, Response};
-use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self};
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -36,7 +38,8 @@ pub enum Outcome {
     Acknowledged,
     /// The write was never sent, or was rejected before being proposed. It must not take effect.
     NotApplied,
-    /// The write may have been applied, at most once. The request timed out, the connection broke, or the node reported an unknown outcome.
+    /// The write may have been applied, at most once. The request timed out, the connection broke,
+    /// or the node reported an unknown outcome.
     Unknown,
 }
 
@@ -57,8 +60,13 @@ impl Reply {
     /// # Errors
     /// The body is not valid JSON. The message includes the status and the body.
     pub fn json(&self) -> Result<Value> {
-        serde_json::from_slice(&self.body)
-            .with_context(|| format!("response is not valid JSON: {} {}", self.status, self.text()))
+        serde_json::from_slice(&self.body).with_context(|| {
+            format!(
+                "response is not valid JSON: {} {}",
+                self.status,
+                self.text()
+            )
+        })
     }
 
     /// Returns the body as text, replacing invalid UTF-8.
@@ -76,7 +84,10 @@ impl Reply {
     /// Returns the value of a header, or `""` if it is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
-        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        self.headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
     }
 }
 
@@ -98,23 +109,36 @@ impl Client {
         Self::with_timeout(address, REQUEST_TIMEOUT)
     }
 
-    /// Creates a client with a custom response timeout, for a node with a non-default request timeout.
+    /// Creates a client with a custom response timeout, for a node with a non-default request
+    /// timeout.
     ///
     /// # Errors
     /// See [`Client::new`].
     pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        // The pool retries a request only if an idle connection closed before any bytes were written.
+        // The pool retries a request only if an idle connection closed before any bytes were
+        // written.
         let pool = legacy::Client::builder(TokioExecutor::new()).build(connector);
-        let authority = address.to_string().parse().with_context(|| format!("use {address} in a URL"))?;
-        Ok(Self { pool, authority, timeout, token: None })
+        let authority = address
+            .to_string()
+            .parse()
+            .with_context(|| format!("use {address} in a URL"))?;
+        Ok(Self {
+            pool,
+            authority,
+            timeout,
+            token: None,
+        })
     }
 
     /// Returns a client of the same node that sends `token` as its bearer token.
     #[must_use]
     pub fn with_token(&self, token: Option<&str>) -> Self {
-        Self { token: token.map(str::to_owned), ..self.clone() }
+        Self {
+            token: token.map(str::to_owned),
+            ..self.clone()
+        }
     }
 
     /// Returns the bearer token that this client sends.
@@ -123,7 +147,8 @@ impl Client {
         self.token.as_deref()
     }
 
-    /// Returns a URL relative to this node. Each of `segments` is percent-encoded into one path segment.
+    /// Returns a URL relative to this node. Each of `segments` is percent-encoded into one path
+    /// segment.
     #[must_use]
     pub fn url(&self, segments: &[&str]) -> String {
         segments
@@ -153,18 +178,31 @@ impl Client {
     ) -> Result<Reply> {
         let body = body.into();
         let exchange = async {
-            let (parts, body) = self.open(method.clone(), path, headers, body).await?.into_parts();
+            let (parts, body) = self
+                .open(method.clone(), path, headers, body)
+                .await?
+                .into_parts();
             let body = body.collect().await?.to_bytes().into();
-            Ok(Reply { status: parts.status.as_u16(), headers: parts.headers, body })
+            Ok(Reply {
+                status: parts.status.as_u16(),
+                headers: parts.headers,
+                body,
+            })
         };
         let reply = timeout(self.timeout, exchange)
             .await
             .with_context(|| format!("no response within {:?}", self.timeout));
-        reply.flatten().with_context(|| format!("{method} {path} on {}", self.authority))
+        reply
+            .flatten()
+            .with_context(|| format!("{method} {path} on {}", self.authority))
     }
 
     fn request_builder(&self, method: Method, path: &str) -> http::request::Builder {
-        let url = format!("http://{}/{}", self.authority, path.strip_prefix('/').unwrap_or(path));
+        let url = format!(
+            "http://{}/{}",
+            self.authority,
+            path.strip_prefix('/').unwrap_or(path)
+        );
         let mut request = Request::builder().method(method).uri(url);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -184,17 +222,25 @@ impl Client {
         body: Bytes,
     ) -> Result<Response<Incoming>> {
         let request = self.request_builder(method, path);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(*name, *value)
+        });
         Ok(self.pool.request(request.body(Full::new(body))?).await?)
     }
 
-    /// Sends a request without a body, and disconnects when `until` completes, ignoring any response.
+    /// Sends a request without a body, and disconnects when `until` completes, ignoring any
+    /// response.
     ///
     /// Uses HTTP/2. With HTTP/1, a disconnect cancels only lock waits.
     ///
     /// # Errors
     /// The connection fails first.
-    pub async fn abandon(&self, method: Method, path: &str, until: impl Future<Output = ()>) -> Result<()> {
+    pub async fn abandon(
+        &self,
+        method: Method,
+        path: &str,
+        until: impl Future<Output = ()>,
+    ) -> Result<()> {
         let socket = tokio::net::TcpStream::connect(self.authority.as_str()).await?;
         let (mut sender, connection) = h2::client::handshake(socket).await?;
         let _stream = sender.send_request(self.request_builder(method, path).body(())?, true)?;
@@ -218,16 +264,25 @@ impl Client {
     /// The response is not a 200 with a JSON body.
     pub async fn get_json(&self, path: &str) -> Result<Value> {
         let reply = self.get(path).await?;
-        ensure!(reply.status == 200, "GET {path}: {} {}", reply.status, reply.text());
+        ensure!(
+            reply.status == 200,
+            "GET {path}: {} {}",
+            reply.status,
+            reply.text()
+        );
         reply.json()
     }
 
-    /// Watches the keys with `prefix`, resuming after `last_id`. If `last_id` is empty, only new events are delivered.
+    /// Watches the keys with `prefix`, resuming after `last_id`. If `last_id` is empty, only new
+    /// events are delivered.
     ///
     /// # Errors
     /// The node is unreachable, or the status is not 200.
     pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<Events> {
-        let path = format!("v1/watch?prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC));
+        let path = format!(
+            "v1/watch?prefix={}",
+            utf8_percent_encode(prefix, NON_ALPHANUMERIC)
+        );
         let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
         self.stream(&path, resume.as_slice()).await
     }
@@ -237,7 +292,10 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or the status is not 200.
     pub async fn stream(&self, path: &str, headers: &[(&str, &str)]) -> Result<Events> {
-        let response = timeout(STREAM_TIMEOUT, self.open(Method::GET, path, headers, Bytes::new()));
+        let response = timeout(
+            STREAM_TIMEOUT,
+            self.open(Method::GET, path, headers, Bytes::new()),
+        );
         Events::new(response.await?.with_context(|| format!("GET {path}"))?)
     }
 
@@ -251,13 +309,25 @@ impl Client {
 
     /// Appends an age to the age list of `name`.
     pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
-        outcome(self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes()).await)
+        outcome(
+            self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes())
+                .await,
+        )
     }
 
-    /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied only once.
+    /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied
+    /// only once.
     pub async fn put_age_once(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
         let body = json!({ "name": name, "age": age }).to_string();
-        outcome(self.request(Method::PUT, "age", &[JSON, (IDEMPOTENCY_KEY, idempotency_key)], body).await)
+        outcome(
+            self.request(
+                Method::PUT,
+                "age",
+                &[JSON, (IDEMPOTENCY_KEY, idempotency_key)],
+                body,
+            )
+            .await,
+        )
     }
 
     /// Returns the age list of `name` in insertion order, using a linearizable read.
@@ -266,21 +336,36 @@ impl Client {
     /// The response is not a 200 with a list of `[name, age]` pairs for this name.
     pub async fn ages(&self, name: &str) -> Result<Vec<u8>> {
         let reply = self.send(Method::GET, self.url(&["age", name])).await?;
-        ensure!(reply.status == 200, "GET /age/{name}: {} {}", reply.status, reply.text());
-        let pairs: Vec<(String, u8)> = serde_json::from_slice(&reply.body).context("parse the list of pairs")?;
-        ensure!(pairs.iter().all(|(pair_name, _)| pair_name == name), "response contains ages for a different name: {pairs:?}");
+        ensure!(
+            reply.status == 200,
+            "GET /age/{name}: {} {}",
+            reply.status,
+            reply.text()
+        );
+        let pairs: Vec<(String, u8)> =
+            serde_json::from_slice(&reply.body).context("parse the list of pairs")?;
+        ensure!(
+            pairs.iter().all(|(pair_name, _)| pair_name == name),
+            "response contains ages for a different name: {pairs:?}"
+        );
         Ok(pairs.into_iter().map(|(_, age)| age).collect())
     }
 
     /// Sets the value of a key. Slashes in the key are not percent-encoded.
     pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
-        outcome(self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned()).await)
+        outcome(
+            self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned())
+                .await,
+        )
     }
 
     /// Sets the value of a key. Retries with the same idempotency key are applied only once.
     pub async fn put_key_once(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
         let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
-        outcome(self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned()).await)
+        outcome(
+            self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned())
+                .await,
+        )
     }
 
     /// Deletes a key and returns the outcome.
@@ -293,7 +378,8 @@ impl Client {
     /// # Errors
     /// No complete response was received.
     pub async fn put_key_reply(&self, key: &str, value: &str) -> Result<Reply> {
-        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned()).await
+        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned())
+            .await
     }
 
     /// Deletes a key and returns the response status.
@@ -312,12 +398,14 @@ impl Client {
         self.get_value(self.key_url(key)).await
     }
 
-    /// Returns the value of a key from this node's local state (`consistency=local`), or `None` if the key does not exist.
+    /// Returns the value of a key from this node's local state (`consistency=local`), or `None` if
+    /// the key does not exist.
     ///
     /// # Errors
     /// The status is neither 200 nor 404.
     pub async fn key_local(&self, key: &str) -> Result<Option<String>> {
-        self.get_value(self.key_url(key) + "?consistency=local").await
+        self.get_value(self.key_url(key) + "?consistency=local")
+            .await
     }
 
     async fn get_value(&self, url: String) -> Result<Option<String>> {
@@ -337,9 +425,20 @@ impl Client {
         let status = self.get_json("v1/cluster").await?;
         let name = status["node"].as_str().context("node")?;
         let members = status["members"].as_array().context("members")?;
-        let local_member = members.iter().find(|member| member["name"] == name).context("the node is not in the member list")?;
-        let index = local_member["applied_index"].as_u64().context("applied_index")?;
-        Ok((index, local_member["state_hash"].as_str().context("state_hash")?.to_owned()))
+        let local_member = members
+            .iter()
+            .find(|member| member["name"] == name)
+            .context("the node is not in the member list")?;
+        let index = local_member["applied_index"]
+            .as_u64()
+            .context("applied_index")?;
+        Ok((
+            index,
+            local_member["state_hash"]
+                .as_str()
+                .context("state_hash")?
+                .to_owned(),
+        ))
     }
 
     /// Returns the value of an integer metric, summed over its label sets.
@@ -374,12 +473,15 @@ fn outcome(response: Result<Reply>) -> Outcome {
             Ok(problem) if problem["outcome"] == "not_applied" => Outcome::NotApplied,
             _ => Outcome::Unknown,
         },
-        Err(error) if error.downcast_ref().is_some_and(legacy::Error::is_connect) => Outcome::NotApplied,
+        Err(error) if error.downcast_ref().is_some_and(legacy::Error::is_connect) => {
+            Outcome::NotApplied
+        }
         Err(_) => Outcome::Unknown,
     }
 }
 
-/// Sums a metric over its label sets in the output of [`Client::metrics`]. Returns `None` if no sample parses as a `T`.
+/// Sums a metric over its label sets in the output of [`Client::metrics`]. Returns `None` if no
+/// sample parses as a `T`.
 #[must_use]
 pub fn metric_sum<T: FromStr + Add<Output = T>>(text: &str, name: &str) -> Option<T> {
     let values = text.lines().filter_map(|line| {
@@ -399,7 +501,8 @@ mod tests {
 
     #[test]
     fn metric_sum_over_labels() {
-        let text = "# HELP a_total x\na_total{x=\"1\"} 2\na_total{x=\"}\"} 3\na_total_more 7\nb 15\n";
+        let text =
+            "# HELP a_total x\na_total{x=\"1\"} 2\na_total{x=\"}\"} 3\na_total_more 7\nb 15\n";
         assert_eq!(metric_sum(text, "a_total"), Some(5));
         assert_eq!(metric_sum(text, "b"), Some(15.0));
         assert_eq!(metric_sum::<u64>(text, "a"), None);
@@ -414,7 +517,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let close = async { listener.accept().await.unwrap().0.readable().await.unwrap() };
         let closed = Client::new(address).unwrap();
-        assert_eq!(tokio::join!(closed.put_key("k", "v"), close).0, Outcome::Unknown);
+        assert_eq!(
+            tokio::join!(closed.put_key("k", "v"), close).0,
+            Outcome::Unknown
+        );
 
         let silent = Client::with_timeout(address, Duration::from_millis(20)).unwrap();
         assert_eq!(silent.put_key("k", "v").await, Outcome::Unknown);

@@ -1,4 +1,5 @@
-//! Clients that send requests to any ready node over keep-alive connections, as a load balancer would. Requests are never retried, so every failure is visible.
+//! Clients that send requests to any ready node over keep-alive connections, as a load balancer
+//! would. Requests are never retried, so every failure is visible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::wait;
 
 /// Interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which a node counts as ready after a probe is sent. Shorter than the time for which a stopping node still accepts requests, because this process may stall and probe too late.
+/// Time for which a node counts as ready after a probe is sent. Shorter than the time for which a
+/// stopping node still accepts requests, because this process may stall and probe too late.
 const READINESS_TTL: Duration = Duration::from_secs(1);
 /// Timeout for [`BalancedLoad::wait_for_successes`].
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +49,8 @@ struct Backend {
 
 impl SharedState {
     fn elapsed_ms_at(&self, moment: Instant) -> u64 {
-        u64::try_from(moment.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(moment.saturating_duration_since(self.started).as_millis())
+            .unwrap_or(u64::MAX)
     }
 }
 
@@ -66,7 +69,9 @@ impl BalancedLoad {
             successes: AtomicU64::default(),
             closed_connections: AtomicU64::default(),
         });
-        let probes = (0..shared.nodes.len()).map(|i| probe_readiness(Arc::clone(&shared), i)).collect();
+        let probes = (0..shared.nodes.len())
+            .map(|i| probe_readiness(Arc::clone(&shared), i))
+            .collect();
         let clients = (0..clients).map(|id| BalancedClient {
             id,
             sent: 0,
@@ -74,7 +79,11 @@ impl BalancedLoad {
             shared: Arc::clone(&shared),
             last_result: Ok(()),
         });
-        Self { clients: Load::start_without_timeout(clients.collect()), shared, _probes: probes }
+        Self {
+            clients: Load::start_without_timeout(clients.collect()),
+            shared,
+            _probes: probes,
+        }
     }
 
     /// Returns the number of successful requests.
@@ -83,7 +92,8 @@ impl BalancedLoad {
         self.shared.successes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of connections that a node closed gracefully, by announcing it in the last response.
+    /// Returns the number of connections that a node closed gracefully, by announcing it in the
+    /// last response.
     #[must_use]
     pub fn closed_connections(&self) -> u64 {
         self.shared.closed_connections.load(Ordering::Relaxed)
@@ -97,7 +107,11 @@ impl BalancedLoad {
         let target = self.successes() + more;
         wait::until(RESPONSES_TIMEOUT, "successful requests", async || {
             let successes = self.successes();
-            if successes >= target { Ok(()) } else { Err(format!("{successes} of {target}")) }
+            if successes >= target {
+                Ok(())
+            } else {
+                Err(format!("{successes} of {target}"))
+            }
         })
         .await
     }
@@ -107,7 +121,11 @@ impl BalancedLoad {
     /// # Errors
     /// Returns the error of the first failed request.
     pub async fn stop(mut self) -> Result<u64> {
-        self.clients.stop().await?.into_iter().try_for_each(|client| client.last_result)?;
+        self.clients
+            .stop()
+            .await?
+            .into_iter()
+            .try_for_each(|client| client.last_result)?;
         Ok(self.successes())
     }
 }
@@ -118,7 +136,12 @@ async fn probe_readiness(shared: Arc<SharedState>, i: usize) {
     loop {
         // Measure from the time of the request, because the response may be delayed.
         let until_ms = shared.elapsed_ms_at(Instant::now() + READINESS_TTL);
-        let probe = async { Connection::open(node.http).await?.send(&http1::get("/readyz")).await };
+        let probe = async {
+            Connection::open(node.http)
+                .await?
+                .send(&http1::get("/readyz"))
+                .await
+        };
         if probe.await.is_ok_and(|response| response.status == 200) {
             node.ready_until_ms.store(until_ms, Ordering::Relaxed);
         } else {
@@ -129,7 +152,8 @@ async fn probe_readiness(shared: Arc<SharedState>, i: usize) {
     }
 }
 
-/// A client that sends write, read and CPU requests to the ready nodes in round-robin order. It stops at its first failure.
+/// A client that sends write, read and CPU requests to the ready nodes in round-robin order. It
+/// stops at its first failure.
 struct BalancedClient {
     id: usize,
     sent: usize,
@@ -147,7 +171,10 @@ impl Requester for BalancedClient {
     async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
         self.last_result = self.send().await;
         self.sent += 1;
-        self.last_result.as_ref().copied().map_err(ToString::to_string)
+        self.last_result
+            .as_ref()
+            .copied()
+            .map_err(ToString::to_string)
     }
 }
 
@@ -159,10 +186,15 @@ impl BalancedClient {
         let i = loop {
             let now_ms = shared.elapsed_ms_at(Instant::now());
             let mut order = (0..nodes.len()).map(|step| (client + number + step) % nodes.len());
-            if let Some(ready) = order.find(|i| now_ms < nodes[*i].ready_until_ms.load(Ordering::Relaxed)) {
+            if let Some(ready) =
+                order.find(|i| now_ms < nodes[*i].ready_until_ms.load(Ordering::Relaxed))
+            {
                 break ready;
             }
-            ensure!(started.elapsed() < READY_TIMEOUT, "no node was ready for {READY_TIMEOUT:?}");
+            ensure!(
+                started.elapsed() < READY_TIMEOUT,
+                "no node was ready for {READY_TIMEOUT:?}"
+            );
             tokio::time::sleep(PROBE_INTERVAL / 10).await;
         };
         let path = format!("/v1/kv/balanced/{client}");
@@ -173,7 +205,9 @@ impl BalancedClient {
         };
         let outages = nodes[i].outages.load(Ordering::Relaxed);
         // Like a load balancer, discard the connection if the server has been down.
-        let reusable = connections[i].take().filter(|(before, _)| *before == outages);
+        let reusable = connections[i]
+            .take()
+            .filter(|(before, _)| *before == outages);
         let is_reused = reusable.is_some();
         let exchange = async {
             let mut connection = match reusable {
@@ -182,10 +216,17 @@ impl BalancedClient {
             };
             let response = connection.send(&request).await?;
             let is_success = (200..300).contains(&response.status);
-            ensure!(is_success, "status {}: {}", response.status, String::from_utf8_lossy(connection.body()));
+            ensure!(
+                is_success,
+                "status {}: {}",
+                response.status,
+                String::from_utf8_lossy(connection.body())
+            );
             Ok((connection, response.closes))
         };
-        let describe_request = || format!("client {client}, request {number} to node {i}, reused connection: {is_reused}");
+        let describe_request = || {
+            format!("client {client}, request {number} to node {i}, reused connection: {is_reused}")
+        };
         let (connection, closes) = exchange.await.with_context(describe_request)?;
         shared.successes.fetch_add(1, Ordering::Relaxed);
         if closes {

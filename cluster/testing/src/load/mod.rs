@@ -1,7 +1,7 @@
 //! Load generation for tests and benchmarks.
 //!
-//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_cli::load::drive`]. To add a kind of
-//! load, implement [`Requester`], which defines what one client sends and when.
+//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_cli::load::drive`]. To
+//! add a kind of load, implement [`Requester`], which defines what one client sends and when.
 
 pub mod balanced;
 
@@ -20,7 +20,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longer than any run. `Duration::MAX` would overflow an `Instant`.
 const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Clients running on the current runtime, each with one request in flight. Dropping the load cancels them.
+/// Clients running on the current runtime, each with one request in flight. Dropping the load
+/// cancels them.
 #[derive(Debug)]
 pub struct Load<R> {
     clients: JoinSet<R>,
@@ -30,7 +31,8 @@ pub struct Load<R> {
 }
 
 impl<R: Requester + Send + 'static> Load<R> {
-    /// Starts `clients`. Each request gets a uniformly random key number below `keys`, and fails after 15 s.
+    /// Starts `clients`. Each request gets a uniformly random key number below `keys`, and fails
+    /// after 15 s.
     pub fn start(clients: Vec<R>, keys: u32) -> Self {
         Self::spawn(clients, keys, REQUEST_TIMEOUT)
     }
@@ -42,23 +44,48 @@ impl<R: Requester + Send + 'static> Load<R> {
 
     fn spawn(clients: Vec<R>, keys: u32, timeout: Duration) -> Self {
         let (begin, keys) = (Instant::now(), KeyDistribution::Uniform(keys));
-        let plan = Arc::new(Plan { weights: vec![1], keys, timeout, begin, end: begin + UNLIMITED });
+        let plan = Arc::new(Plan {
+            weights: vec![1],
+            keys,
+            timeout,
+            begin,
+            end: begin + UNLIMITED,
+        });
         let (stop, recorder) = (Arc::default(), Arc::new(Recorder::new(1)));
         let tasks = clients.into_iter().zip(0..).map(|(mut client, number)| {
-            let (plan, stop, recorder) = (Arc::clone(&plan), Arc::clone(&stop), Arc::clone(&recorder));
+            let (plan, stop, recorder) =
+                (Arc::clone(&plan), Arc::clone(&stop), Arc::clone(&recorder));
             async move {
-                let stoppable = StoppableClient { client: &mut client, stop };
-                drive(stoppable, plan, Pace::Closed, seed::random(number), recorder).await;
+                let stoppable = StoppableClient {
+                    client: &mut client,
+                    stop,
+                };
+                drive(
+                    stoppable,
+                    plan,
+                    Pace::Closed,
+                    seed::random(number),
+                    recorder,
+                )
+                .await;
                 client
             }
         });
-        Self { clients: tasks.collect(), stop, recorder, window_start: begin }
+        Self {
+            clients: tasks.collect(),
+            stop,
+            recorder,
+            window_start: begin,
+        }
     }
 
     /// Returns the results since the previous window, or since the start, and begins a new window.
     pub fn take(&mut self) -> Window {
         let start = std::mem::replace(&mut self.window_start, Instant::now());
-        Window { elapsed: self.window_start - start, results: self.recorder.take() }
+        Window {
+            elapsed: self.window_start - start,
+            results: self.recorder.take(),
+        }
     }
 
     /// Lets the load run for `duration`, then calls [`Load::take`].
@@ -76,7 +103,8 @@ impl<R: Requester + Send + 'static> Load<R> {
         self.join().await
     }
 
-    /// Waits until every client has finished (see [`Requester::ready`]), and returns them in no particular order.
+    /// Waits until every client has finished (see [`Requester::ready`]), and returns them in no
+    /// particular order.
     ///
     /// # Errors
     /// If a client panicked.
@@ -88,8 +116,8 @@ impl<R: Requester + Send + 'static> Load<R> {
         Ok(clients)
     }
 
-    /// Stops the load and returns the current window. Requests still in flight add to its latencies and errors, so
-    /// that the slowest ones are not missed, but not to its throughput.
+    /// Stops the load and returns the current window. Requests still in flight add to its latencies
+    /// and errors, so that the slowest ones are not missed, but not to its throughput.
     ///
     /// # Errors
     /// If a client panicked.
@@ -112,10 +140,18 @@ impl<R: Requester + Send> Requester for StoppableClient<'_, R> {
     const FAILURE_PAUSE: Duration = R::FAILURE_PAUSE;
 
     async fn ready(&mut self, due: Instant) -> Option<Instant> {
-        if self.stop.load(Ordering::Relaxed) { None } else { self.client.ready(due).await }
+        if self.stop.load(Ordering::Relaxed) {
+            None
+        } else {
+            self.client.ready(due).await
+        }
     }
 
-    fn ask(&mut self, operation: usize, key: u32) -> impl Future<Output = Result<(), String>> + Send {
+    fn ask(
+        &mut self,
+        operation: usize,
+        key: u32,
+    ) -> impl Future<Output = Result<(), String>> + Send {
         self.client.ask(operation, key)
     }
 }
@@ -131,7 +167,10 @@ pub struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { elapsed: Duration::ZERO, results: Samples::new(1) }
+        Self {
+            elapsed: Duration::ZERO,
+            results: Samples::new(1),
+        }
     }
 }
 
@@ -148,11 +187,16 @@ impl Window {
         self.results.successes() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Latency at `quantile` (0 to 1) in milliseconds, to three significant digits. NaN if no request succeeded.
+    /// Latency at `quantile` (0 to 1) in milliseconds, to three significant digits. NaN if no
+    /// request succeeded.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let latency_ns = self.results.all_latencies();
-        if latency_ns.is_empty() { f64::NAN } else { latency_ns.value_at_quantile(quantile) as f64 / 1e6 }
+        if latency_ns.is_empty() {
+            f64::NAN
+        } else {
+            latency_ns.value_at_quantile(quantile) as f64 / 1e6
+        }
     }
 
     /// Divides `cpu_time` by the number of successful requests, and returns microseconds.
@@ -166,7 +210,11 @@ impl Window {
     /// # Errors
     /// Lists the failures by reason.
     pub fn ensure_no_errors(self) -> Result<Self> {
-        ensure!(self.results.errors.is_empty(), "requests failed: {:?}", self.results.errors);
+        ensure!(
+            self.results.errors.is_empty(),
+            "requests failed: {:?}",
+            self.results.errors
+        );
         Ok(self)
     }
 }
@@ -182,10 +230,16 @@ mod tests {
         assert!(window.quantile_ms(0.5).is_nan());
         for latencies_ms in [51..=100, 1..=50] {
             latencies_ms.for_each(|latency_ms| recorder.record_success(0, ms(latency_ms), false));
-            window.add(&Window { elapsed: ms(500), results: recorder.take() });
+            window.add(&Window {
+                elapsed: ms(500),
+                results: recorder.take(),
+            });
         }
         assert_eq!(window.rate(), 100.0);
-        assert_eq!([0.0, 0.5, 0.99, 1.0].map(|q| window.quantile_ms(q).round()), [1.0, 50.0, 99.0, 100.0]);
+        assert_eq!(
+            [0.0, 0.5, 0.99, 1.0].map(|q| window.quantile_ms(q).round()),
+            [1.0, 50.0, 99.0, 100.0]
+        );
     }
 
     #[tokio::test]

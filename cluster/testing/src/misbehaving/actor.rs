@@ -69,18 +69,31 @@ pub(super) struct Actor {
 }
 
 impl Actor {
-    pub(super) fn new(name: String, nodes: Vec<Client>, random: StdRng, shared: Arc<SharedState>) -> Self {
-        Self { name, nodes, random, episodes: 0, shared }
+    pub(super) fn new(
+        name: String,
+        nodes: Vec<Client>,
+        random: StdRng,
+        shared: Arc<SharedState>,
+    ) -> Self {
+        Self {
+            name,
+            nodes,
+            random,
+            episodes: 0,
+            shared,
+        }
     }
 
     /// Returns a unique name for the next episode, or `None` if the client should stop.
     pub(super) fn next_episode(&mut self) -> Option<String> {
         self.episodes += 1;
-        let is_over = self.episodes > EPISODES_MAX || self.shared.is_stopping.load(Ordering::Relaxed);
+        let is_over =
+            self.episodes > EPISODES_MAX || self.shared.is_stopping.load(Ordering::Relaxed);
         (!is_over).then(|| format!("{}-{}", self.name, self.episodes))
     }
 
-    /// Returns a random delay that is long compared to a request, so that most faults begin mid-episode.
+    /// Returns a random delay that is long compared to a request, so that most faults begin
+    /// mid-episode.
     pub(super) fn delay(&mut self) -> Duration {
         Duration::from_millis(self.random.random_range(500..2500))
     }
@@ -94,7 +107,8 @@ impl Actor {
         &self.nodes[offset % self.nodes.len()]
     }
 
-    /// Tries the nodes in turn until one returns a definite response, which must have an `expected` status. The request may be applied more than once, even after this returns.
+    /// Tries the nodes in turn until one returns a definite response, which must have an `expected`
+    /// status. The request may be applied more than once, even after this returns.
     pub(super) async fn retry(
         &self,
         method: Method,
@@ -105,7 +119,9 @@ impl Actor {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let request = self.node(attempt).request(method.clone(), path, &[], body.to_owned());
+            let request = self
+                .node(attempt)
+                .request(method.clone(), path, &[], body.to_owned());
             // The timeout starts short to skip a faulty node, and grows to tolerate a slow machine.
             if let Ok(Ok(reply)) = timeout(Duration::from_secs(attempt as u64), request).await
                 && !matches!(reply.status, 408 | 429 | 503 | 504)

@@ -1,6 +1,8 @@
 //! Lock waits whose cancellation races with the grant.
 //!
-//! In each episode one session holds a new lock and releases it while another session waits. The waiter never releases a lock, and its session outlives the run, so every granted lock must still be held at the end.
+//! In each episode one session holds a new lock and releases it while another session waits. The
+//! waiter never releases a lock, and its session outlives the run, so every granted lock must still
+//! be held at the end.
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Method;
@@ -25,7 +27,8 @@ struct Episode {
     path: String,
     /// Fencing tokens that a response or a linearizable read showed to be granted.
     granted: Vec<u64>,
-    /// Whether every request was reported as cancelled. One with an unknown outcome may still be granted.
+    /// Whether every request was reported as cancelled. One with an unknown outcome may still be
+    /// granted.
     is_cancelled: bool,
 }
 
@@ -35,7 +38,10 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     while let Some(name) = actor.next_episode() {
         let path = format!("v1/locks/{name}");
         let hold = format!("{path}?session={holder}");
-        let wait = format!("{path}?session={waiter}&wait={}ms", actor.delay().as_millis());
+        let wait = format!(
+            "{path}?session={waiter}&wait={}ms",
+            actor.delay().as_millis()
+        );
         let (misbehave_after, held_for) = (actor.delay() / 2, actor.delay());
         actor.retry(Method::PUT, &hold, "", &[200]).await?;
 
@@ -44,7 +50,10 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
             match behavior {
                 Behavior::Wait => vec![first.await],
                 Behavior::Abandon => {
-                    let sent = actor.home().abandon(Method::PUT, &wait, sleep(misbehave_after)).await;
+                    let sent = actor
+                        .home()
+                        .abandon(Method::PUT, &wait, sleep(misbehave_after))
+                        .await;
                     vec![sent.and(Err(anyhow!("abandoned")))]
                 }
                 Behavior::Duplicate => {
@@ -66,12 +75,22 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
 
         let mut granted = Vec::from_iter(observed?.held);
         for reply in replies.iter().flatten().filter(|reply| reply.status == 200) {
-            granted.push(reply.json()?["token"].as_u64().context("no fencing token in the response")?);
+            granted.push(
+                reply.json()?["token"]
+                    .as_u64()
+                    .context("no fencing token in the response")?,
+            );
         }
         let reports_cancellation =
             |reply: &Reply| reply.has_code("lock_taken") || reply.has_code("lock_lost");
-        let is_cancelled = replies.iter().all(|reply| reply.as_ref().is_ok_and(reports_cancellation));
-        let episode = Episode { path, granted, is_cancelled };
+        let is_cancelled = replies
+            .iter()
+            .all(|reply| reply.as_ref().is_ok_and(reports_cancellation));
+        let episode = Episode {
+            path,
+            granted,
+            is_cancelled,
+        };
         verify(&actor, &episode, waiter).await?;
         episodes.push(episode);
     }
@@ -80,14 +99,25 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         verify(&actor, episode, waiter).await?;
     }
     for session in [holder, waiter] {
-        actor.retry(Method::DELETE, &format!("v1/sessions/{session}"), "", &[204, 404]).await?;
+        actor
+            .retry(
+                Method::DELETE,
+                &format!("v1/sessions/{session}"),
+                "",
+                &[204, 404],
+            )
+            .await?;
     }
     Ok(())
 }
 
 async fn open_session(actor: &Actor) -> Result<u64> {
-    let reply = actor.retry(Method::POST, "v1/sessions?ttl=24h", "", &[201]).await?;
-    reply.json()?["session"].as_u64().context("no session ID in the response")
+    let reply = actor
+        .retry(Method::POST, "v1/sessions?ttl=24h", "", &[201])
+        .await?;
+    reply.json()?["session"]
+        .as_u64()
+        .context("no session ID in the response")
 }
 
 /// The fencing token with which a session holds a lock, or is queued for it.
@@ -100,9 +130,16 @@ struct Observation {
 async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation> {
     let lock = actor.retry(Method::GET, path, "", &[200]).await?.json()?;
     let token = |list: &str| {
-        lock[list].as_array()?.iter().find(|entry| entry["session"] == session)?["token"].as_u64()
+        lock[list]
+            .as_array()?
+            .iter()
+            .find(|entry| entry["session"] == session)?["token"]
+            .as_u64()
     };
-    Ok(Observation { held: token("holders"), queued: token("waiting") })
+    Ok(Observation {
+        held: token("holders"),
+        queued: token("waiting"),
+    })
 }
 
 async fn verify(actor: &Actor, episode: &Episode, waiter: u64) -> Result<()> {

@@ -1,9 +1,9 @@
-//! Clients that abandon and duplicate lock waits, read streams late and use revoked tokens, and that
-//! check each [`Invariant`] while the caller injects faults.
+//! Clients that abandon and duplicate lock waits, read streams late and use revoked tokens, and
+//! that check each [`Invariant`] while the caller injects faults.
 //!
 //! A client misbehaves on its home node, whatever that node's condition, and sets up and verifies
-//! through any node that responds. It works in episodes. Each episode has its own lock, token or key,
-//! so a request that is delayed indefinitely cannot affect another episode.
+//! through any node that responds. It works in episodes. Each episode has its own lock, token or
+//! key, so a request that is delayed indefinitely cannot affect another episode.
 
 mod actor;
 mod locks;
@@ -42,7 +42,11 @@ impl MisbehavingClients {
     /// The cluster needs authentication, [`HEARTBEAT_FLAG`] and the default election timeouts.
     pub fn start(cluster: &Cluster, prefix: &str, random: &mut StdRng) -> Self {
         let (shared, mut tasks) = (Arc::new(SharedState::default()), JoinSet::new());
-        let mut nodes: Vec<_> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+        let mut nodes: Vec<_> = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.client.clone())
+            .collect();
         let mut number = 0;
         for _ in 0..nodes.len() {
             let mut actor = || {
@@ -54,7 +58,12 @@ impl MisbehavingClients {
                     Arc::clone(&shared),
                 )
             };
-            for behavior in [Behavior::Wait, Behavior::Wait, Behavior::Abandon, Behavior::Duplicate] {
+            for behavior in [
+                Behavior::Wait,
+                Behavior::Wait,
+                Behavior::Abandon,
+                Behavior::Duplicate,
+            ] {
                 tasks.spawn(locks::run(actor(), behavior));
             }
             tasks.spawn(tokens::run(actor()));
@@ -72,9 +81,12 @@ impl MisbehavingClients {
         let before = self.shared.report().checks.clone();
         wait::until(PROGRESS_TIMEOUT, "a check of every invariant", async || {
             let report = self.shared.report();
-            let missing =
-                Invariant::ALL.iter().find(|invariant| report.checks.get(invariant) == before.get(invariant));
-            missing.map_or(Ok(()), |invariant| Err(format!("{invariant:?} was not checked")))
+            let missing = Invariant::ALL
+                .iter()
+                .find(|invariant| report.checks.get(invariant) == before.get(invariant));
+            missing.map_or(Ok(()), |invariant| {
+                Err(format!("{invariant:?} was not checked"))
+            })
         })
         .await
     }
@@ -85,13 +97,18 @@ impl MisbehavingClients {
     /// An invariant was violated, or a client got an unexpected response or did not finish.
     pub async fn finish(mut self) -> Result<BTreeMap<Invariant, usize>> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
-        while let Some(result) =
-            timeout(PROGRESS_TIMEOUT, self.tasks.join_next()).await.context("stop the misbehaving clients")?
+        while let Some(result) = timeout(PROGRESS_TIMEOUT, self.tasks.join_next())
+            .await
+            .context("stop the misbehaving clients")?
         {
             result??;
         }
         let report = self.shared.report();
-        ensure!(report.violations.is_empty(), "invariants violated: {:#?}", report.violations);
+        ensure!(
+            report.violations.is_empty(),
+            "invariants violated: {:#?}",
+            report.violations
+        );
         Ok(report.checks.clone())
     }
 }

@@ -1,8 +1,9 @@
 //! A watcher that reads late, and checks that its stream never looked healthy while it was stale.
 //!
-//! Arrival times prove nothing, because either side may be paused and heartbeats may wait in a buffer.
-//! However, a node sends the nth heartbeat at least n intervals after the stream was requested. The number
-//! of heartbeats before an event therefore gives a lower bound on staleness, which delays only reduce.
+//! Arrival times prove nothing, because either side may be paused and heartbeats may wait in a
+//! buffer. However, a node sends the nth heartbeat at least n intervals after the stream was
+//! requested. The number of heartbeats before an event therefore gives a lower bound on staleness,
+//! which delays only reduce.
 
 use std::time::{Duration, Instant};
 
@@ -28,13 +29,19 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             continue;
         };
         sleep(actor.delay()).await;
-        actor.retry(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201]).await?;
+        actor
+            .retry(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201])
+            .await?;
         let acknowledged = requested.elapsed();
         let next = stream.next().await;
         let staleness = (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged);
         let evidence =
             format!("{key}: heartbeats continued for {staleness:?} after the write, then {next:?}");
-        actor.check(Invariant::StreamIsCurrentOrEnds, staleness <= STALENESS_MAX, evidence);
+        actor.check(
+            Invariant::StreamIsCurrentOrEnds,
+            staleness <= STALENESS_MAX,
+            evidence,
+        );
     }
     Ok(())
 }

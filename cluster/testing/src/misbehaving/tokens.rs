@@ -10,24 +10,34 @@ use super::actor::{Actor, Invariant};
 pub(super) async fn run(mut actor: Actor) -> Result<()> {
     let mut forbidden_keys = Vec::new();
     while let Some(name) = actor.next_episode() {
-        let (token, secret, forbidden) =
-            (format!("v1/tokens/{name}"), format!("v1/kv/{name}/secret"), format!("v1/kv/{name}/forbidden"));
+        let (token, secret, forbidden) = (
+            format!("v1/tokens/{name}"),
+            format!("v1/kv/{name}/secret"),
+            format!("v1/kv/{name}/forbidden"),
+        );
         let body = json!({ "name": name, "role": "write" }).to_string();
-        let created = actor.retry(Method::POST, "v1/tokens", &body, &[201, 409]).await?;
+        let created = actor
+            .retry(Method::POST, "v1/tokens", &body, &[201, 409])
+            .await?;
         if created.status == 409 {
             // An earlier attempt created the token, and its response was lost.
             actor.retry(Method::DELETE, &token, "", &[204, 404]).await?;
             continue;
         }
-        let client = actor
-            .home()
-            .with_token(Some(created.json()?["token"].as_str().context("no token in the response")?));
+        let client = actor.home().with_token(Some(
+            created.json()?["token"]
+                .as_str()
+                .context("no token in the response")?,
+        ));
         let stream = client.watch(&format!("{name}/"), "").await;
         sleep(actor.delay()).await;
         actor.retry(Method::DELETE, &token, "", &[204, 404]).await?;
         actor.retry(Method::PUT, &secret, "", &[200, 201]).await?;
 
-        let (write, read) = tokio::join!(client.send(Method::PUT, forbidden.clone()), client.get(&secret));
+        let (write, read) = tokio::join!(
+            client.send(Method::PUT, forbidden.clone()),
+            client.get(&secret)
+        );
         for (request, reply) in [("write", write), ("read", read)] {
             let Ok(reply) = reply else { continue };
             let evidence = format!("token {name}: a {request} returned {}", reply.status);
@@ -51,7 +61,11 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
     // Writes with an unknown outcome must not have been applied either.
     for key in forbidden_keys {
         let reply = actor.retry(Method::GET, &key, "", &[200, 404]).await?;
-        actor.check(Invariant::NoEffectAfterRevocation, reply.status == 404, format!("{key} was written"));
+        actor.check(
+            Invariant::NoEffectAfterRevocation,
+            reply.status == 404,
+            format!("{key} was written"),
+        );
     }
     Ok(())
 }

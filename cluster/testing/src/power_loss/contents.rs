@@ -13,7 +13,8 @@ pub const SECTOR_BYTES: usize = 512;
 
 type Page = [u8; PAGE_BYTES];
 
-/// A sparse, copy-on-write byte array. Unwritten pages read as zeros and use no memory. Identical pages are shared between images.
+/// A sparse, copy-on-write byte array. Unwritten pages read as zeros and use no memory. Identical
+/// pages are shared between images.
 #[derive(Clone, Debug, Default)]
 struct PagedBytes {
     len: u64,
@@ -23,7 +24,8 @@ struct PagedBytes {
 impl PagedBytes {
     /// Truncates to `len`, or extends with zeros.
     fn resize(&mut self, len: u64) {
-        self.pages.resize(page_of(len.next_multiple_of(PAGE_BYTES as u64)), None);
+        self.pages
+            .resize(page_of(len.next_multiple_of(PAGE_BYTES as u64)), None);
         let tail = offset_in_page(len);
         if len < self.len
             && tail > 0
@@ -42,7 +44,8 @@ pub(super) enum DataSurvival {
     Nothing,
     /// All unsynced data survives.
     Everything,
-    /// Each block of `bytes` bytes survives with `probability`. The file has either its old or its new length.
+    /// Each block of `bytes` bytes survives with `probability`. The file has either its old or its
+    /// new length.
     Parts { bytes: usize, probability: f64 },
 }
 
@@ -67,7 +70,8 @@ impl Contents {
     /// Reads up to `len` bytes at `offset`, stopping at the end of the file.
     pub(super) fn read(&self, offset: u64, len: usize) -> Vec<u8> {
         let end = offset.saturating_add(len as u64).min(self.current.len);
-        let mut bytes = Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
+        let mut bytes =
+            Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
         let mut at = offset;
         while at < end {
             let (begin, chunk_len) = page_span(at, end);
@@ -80,7 +84,8 @@ impl Contents {
         bytes
     }
 
-    /// Writes `bytes` at `offset`. Returns whether this allocated new space, which also changes the file's metadata.
+    /// Writes `bytes` at `offset`. Returns whether this allocated new space, which also changes the
+    /// file's metadata.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
         let end = offset + bytes.len() as u64;
         let mut allocated = end > self.current.len;
@@ -93,7 +98,8 @@ impl Contents {
             let (chunk, after) = rest.split_at(len);
             let page = &mut self.current.pages[page_of(at)];
             allocated |= page.is_none();
-            Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])))[begin..begin + len]
+            Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])))
+                [begin..begin + len]
                 .copy_from_slice(chunk);
             self.dirty.insert(page_of(at));
             (at, rest) = (at + len as u64, after);
@@ -167,7 +173,12 @@ impl Contents {
                 DataSurvival::Parts { bytes, probability } => {
                     for part in 0..PAGE_BYTES / bytes {
                         if random.random_bool(probability) {
-                            copy_part(&self.current, &mut self.durable, number, part * bytes..(part + 1) * bytes);
+                            copy_part(
+                                &self.current,
+                                &mut self.durable,
+                                number,
+                                part * bytes..(part + 1) * bytes,
+                            );
                         }
                     }
                 }
@@ -187,7 +198,9 @@ fn copy(from: &PagedBytes, to: &mut PagedBytes, number: usize) {
 }
 
 fn copy_part(from: &PagedBytes, to: &mut PagedBytes, number: usize, part: std::ops::Range<usize>) {
-    let Some(page) = to.pages.get_mut(number) else { return };
+    let Some(page) = to.pages.get_mut(number) else {
+        return;
+    };
     let page = Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])));
     match from.pages.get(number) {
         Some(Some(new)) => page[part.clone()].copy_from_slice(&new[part]),
@@ -204,10 +217,16 @@ fn offset_in_page(offset: u64) -> usize {
     usize::try_from(offset % PAGE_BYTES as u64).unwrap_or(0)
 }
 
-/// Returns the offset of `at` within its page, and the number of bytes from there to `end` or the page boundary, whichever comes first.
+/// Returns the offset of `at` within its page, and the number of bytes from there to `end` or the
+/// page boundary, whichever comes first.
 fn page_span(at: u64, end: u64) -> (usize, usize) {
     let begin = offset_in_page(at);
-    (begin, usize::try_from(end - at).unwrap_or(usize::MAX).min(PAGE_BYTES - begin))
+    (
+        begin,
+        usize::try_from(end - at)
+            .unwrap_or(usize::MAX)
+            .min(PAGE_BYTES - begin),
+    )
 }
 
 #[cfg(test)]
@@ -269,11 +288,22 @@ mod tests {
             let mut file = file_with(&[1; 64 * PAGE_BYTES]);
             file.sync();
             file.write(0, &[2; 64 * PAGE_BYTES]);
-            file.lose_power(DataSurvival::Parts { bytes, probability: 0.5 }, &mut StdRng::seed_from_u64(seed));
+            file.lose_power(
+                DataSurvival::Parts {
+                    bytes,
+                    probability: 0.5,
+                },
+                &mut StdRng::seed_from_u64(seed),
+            );
             let data = read_all(&file);
-            assert!(data.chunks(bytes).all(|part| part.iter().all(|byte| *byte == part[0])));
+            assert!(
+                data.chunks(bytes)
+                    .all(|part| part.iter().all(|byte| *byte == part[0]))
+            );
             assert!(data.contains(&1) && data.contains(&2));
-            let mixed = data.chunks(PAGE_BYTES).any(|page| page.contains(&1) && page.contains(&2));
+            let mixed = data
+                .chunks(PAGE_BYTES)
+                .any(|page| page.contains(&1) && page.contains(&2));
             assert_eq!(mixed, bytes == SECTOR_BYTES);
         }
     }
@@ -286,7 +316,10 @@ mod tests {
         file.write(PAGE_BYTES as u64, b"b");
         file.sync_written(PAGE_BYTES as u64, 1);
         file.lose_power(DataSurvival::Nothing, &mut StdRng::seed_from_u64(1));
-        assert_eq!((file.read(0, 1), file.read(PAGE_BYTES as u64, 1)), (vec![1], b"b".to_vec()));
+        assert_eq!(
+            (file.read(0, 1), file.read(PAGE_BYTES as u64, 1)),
+            (vec![1], b"b".to_vec())
+        );
     }
 
     #[test]
@@ -296,7 +329,11 @@ mod tests {
         file.write(0, b"new");
         file.fail_sync();
         file.sync();
-        assert_eq!(read_all(&file), b"new", "readers must still see the unsynced data");
+        assert_eq!(
+            read_all(&file),
+            b"new",
+            "readers must still see the unsynced data"
+        );
         file.lose_power(DataSurvival::Everything, &mut StdRng::seed_from_u64(1));
         assert_eq!(read_all(&file), b"old");
     }

@@ -1,6 +1,7 @@
 //! The disk image: files and directories, both as visible to processes and as durable on disk.
 //!
-//! Each directory has a current and a durable set of entries. A directory change stays in `unsynced` until it becomes durable under the rules of [`Names`].
+//! Each directory has a current and a durable set of entries. A directory change stays in
+//! `unsynced` until it becomes durable under the rules of [`Names`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -13,7 +14,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::contents::{Contents, DataSurvival, PAGE_BYTES, SECTOR_BYTES};
-use super::rules::{Loss, DirectorySemantics};
+use super::rules::{DirectorySemantics, Loss};
 
 /// An inode number.
 pub(super) type InodeNumber = u64;
@@ -33,7 +34,10 @@ pub(super) enum FsError {
 #[derive(Clone, Debug)]
 pub(super) enum InodeKind {
     File(Contents),
-    Directory { current: BTreeMap<OsString, InodeNumber>, durable: BTreeMap<OsString, InodeNumber> },
+    Directory {
+        current: BTreeMap<OsString, InodeNumber>,
+        durable: BTreeMap<OsString, InodeNumber>,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -45,7 +49,8 @@ pub(super) struct Inode {
     open_handles: u32,
     /// The ext4 journal transaction that contains the inode's last size or block allocation change.
     resized_in: u64,
-    /// The ext4 journal transaction that contains the inode's last change of any kind, including timestamps and names.
+    /// The ext4 journal transaction that contains the inode's last change of any kind, including
+    /// timestamps and names.
     changed_in: u64,
 }
 
@@ -58,7 +63,8 @@ pub(super) enum SyncMode {
     All,
 }
 
-/// An atomic set of directory entry updates, each a `(directory, name, inode)` tuple. A rename removes one entry and adds another.
+/// An atomic set of directory entry updates, each a `(directory, name, inode)` tuple. A rename
+/// removes one entry and adds another.
 type DirectoryChange = Vec<(InodeNumber, OsString, Option<InodeNumber>)>;
 
 #[derive(Clone, Debug)]
@@ -112,7 +118,9 @@ impl Image {
     ) -> Result<(), FsError> {
         let commit = self.commit;
         let inode = self.inode_mut(number)?;
-        let InodeKind::File(contents) = &mut inode.kind else { return Err(FsError::IsDirectory) };
+        let InodeKind::File(contents) = &mut inode.kind else {
+            return Err(FsError::IsDirectory);
+        };
         if change(contents) {
             inode.resized_in = commit;
         }
@@ -122,15 +130,25 @@ impl Image {
     }
 
     /// Returns the entries of a directory.
-    pub(super) fn entries(&self, directory: InodeNumber) -> Result<&BTreeMap<OsString, InodeNumber>, FsError> {
+    pub(super) fn entries(
+        &self,
+        directory: InodeNumber,
+    ) -> Result<&BTreeMap<OsString, InodeNumber>, FsError> {
         match &self.inode(directory)?.kind {
             InodeKind::Directory { current: now, .. } => Ok(now),
             InodeKind::File(_) => Err(FsError::NotDirectory),
         }
     }
 
-    pub(super) fn lookup(&self, directory: InodeNumber, name: &OsStr) -> Result<InodeNumber, FsError> {
-        self.entries(directory)?.get(name).copied().ok_or(FsError::NotFound)
+    pub(super) fn lookup(
+        &self,
+        directory: InodeNumber,
+        name: &OsStr,
+    ) -> Result<InodeNumber, FsError> {
+        self.entries(directory)?
+            .get(name)
+            .copied()
+            .ok_or(FsError::NotFound)
     }
 
     pub(super) fn create_file(
@@ -161,7 +179,11 @@ impl Image {
     }
 
     /// Renames an entry, replacing any existing entry at the destination.
-    pub(super) fn rename(&mut self, from: (InodeNumber, &OsStr), to: (InodeNumber, &OsStr)) -> Result<(), FsError> {
+    pub(super) fn rename(
+        &mut self,
+        from: (InodeNumber, &OsStr),
+        to: (InodeNumber, &OsStr),
+    ) -> Result<(), FsError> {
         let number = self.lookup(from.0, from.1)?;
         let replaced = match self.lookup(to.0, to.1) {
             Err(FsError::NotFound) => None,
@@ -174,14 +196,18 @@ impl Image {
             if matches!(self.entries(replaced), Ok(entries) if !entries.is_empty()) {
                 return Err(FsError::NotEmpty);
             }
-            // `auto_da_alloc`: a file that replaces another is flushed before the rename can become durable.
+            // `auto_da_alloc`: a file that replaces another is flushed before the rename can become
+            // durable.
             if self.semantics == DirectorySemantics::Ext4
                 && let InodeKind::File(contents) = &mut self.inode_mut(number)?.kind
             {
                 contents.sync();
             }
         }
-        self.apply_directory_change(vec![(from.0, from.1.to_owned(), None), (to.0, to.1.to_owned(), Some(number))]);
+        self.apply_directory_change(vec![
+            (from.0, from.1.to_owned(), None),
+            (to.0, to.1.to_owned(), Some(number)),
+        ]);
         Ok(())
     }
 
@@ -223,7 +249,9 @@ impl Image {
 
     /// Returns whether any directory links to the inode under `name`.
     pub(super) fn is_named(&self, number: InodeNumber, name: &OsStr) -> bool {
-        self.inodes.keys().any(|directory| self.lookup(*directory, name) == Ok(number))
+        self.inodes
+            .keys()
+            .any(|directory| self.lookup(*directory, name) == Ok(number))
     }
 
     /// Simulates an fsync of a directory.
@@ -265,7 +293,10 @@ impl Image {
             inode.open_handles = 0;
             match &mut inode.kind {
                 InodeKind::File(contents) => contents.lose_power(data, random),
-                InodeKind::Directory { current: now, durable } => now.clone_from(durable),
+                InodeKind::Directory {
+                    current: now,
+                    durable,
+                } => now.clone_from(durable),
             }
         }
         self.commit += 1;
@@ -279,8 +310,9 @@ impl Image {
         for (name, number) in entries {
             let path = path.join(name);
             match self.file(*number) {
-                Ok(contents) => File::create(&path)?
-                    .write_all(&contents.read(0, usize::try_from(contents.len()).unwrap_or(usize::MAX)))?,
+                Ok(contents) => File::create(&path)?.write_all(
+                    &contents.read(0, usize::try_from(contents.len()).unwrap_or(usize::MAX)),
+                )?,
                 Err(_) => self.save(*number, &path)?,
             }
         }
@@ -302,7 +334,13 @@ impl Image {
         number
     }
 
-    fn create(&mut self, parent: InodeNumber, name: &OsStr, mode: u16, kind: InodeKind) -> Result<InodeNumber, FsError> {
+    fn create(
+        &mut self,
+        parent: InodeNumber,
+        name: &OsStr,
+        mode: u16,
+        kind: InodeKind,
+    ) -> Result<InodeNumber, FsError> {
         match self.lookup(parent, name) {
             Err(FsError::NotFound) => {}
             Ok(_) => return Err(FsError::Exists),
@@ -318,8 +356,11 @@ impl Image {
             if let Some(named) = number.and_then(|number| self.inodes.get_mut(&number)) {
                 named.changed_in = self.commit;
             }
-            if let Some(Inode { kind: InodeKind::Directory { current: now, .. }, modified, .. }) =
-                self.inodes.get_mut(directory)
+            if let Some(Inode {
+                kind: InodeKind::Directory { current: now, .. },
+                modified,
+                ..
+            }) = self.inodes.get_mut(directory)
             {
                 let before = assign(now, name, *number);
                 self.needs_gc |= before.is_some();
@@ -329,7 +370,8 @@ impl Image {
         self.unsynced.push_back(change);
     }
 
-    /// Commits the ext4 journal, which makes all earlier directory changes durable, regardless of the file being synced.
+    /// Commits the ext4 journal, which makes all earlier directory changes durable, regardless of
+    /// the file being synced.
     fn commit_journal(&mut self) {
         self.commit += 1;
         let unsynced = std::mem::take(&mut self.unsynced);
@@ -339,7 +381,10 @@ impl Image {
     /// Makes `changes` durable, in order.
     fn persist(&mut self, changes: VecDeque<DirectoryChange>) {
         for (directory, name, number) in changes.into_iter().flatten() {
-            if let Some(Inode { kind: InodeKind::Directory { durable, .. }, .. }) = self.inodes.get_mut(&directory)
+            if let Some(Inode {
+                kind: InodeKind::Directory { durable, .. },
+                ..
+            }) = self.inodes.get_mut(&directory)
             {
                 assign(durable, &name, number);
             }
@@ -352,9 +397,18 @@ impl Image {
     /// Drops inodes that are neither open nor linked in either image.
     fn drop_unused_inodes(&mut self) {
         let mut used = BTreeSet::from([ROOT]);
-        used.extend(self.unsynced.iter().flatten().filter_map(|(.., number)| *number));
+        used.extend(
+            self.unsynced
+                .iter()
+                .flatten()
+                .filter_map(|(.., number)| *number),
+        );
         for inode in self.inodes.values() {
-            if let InodeKind::Directory { current: now, durable } = &inode.kind {
+            if let InodeKind::Directory {
+                current: now,
+                durable,
+            } = &inode.kind
+            {
                 used.extend(now.values().chain(durable.values()));
             }
         }
@@ -380,10 +434,17 @@ impl Image {
 }
 
 fn empty_directory() -> InodeKind {
-    InodeKind::Directory { current: BTreeMap::new(), durable: BTreeMap::new() }
+    InodeKind::Directory {
+        current: BTreeMap::new(),
+        durable: BTreeMap::new(),
+    }
 }
 
-fn assign(names: &mut BTreeMap<OsString, InodeNumber>, name: &OsStr, number: Option<InodeNumber>) -> Option<InodeNumber> {
+fn assign(
+    names: &mut BTreeMap<OsString, InodeNumber>,
+    name: &OsStr,
+    number: Option<InodeNumber>,
+) -> Option<InodeNumber> {
     match number {
         Some(number) => names.insert(name.to_owned(), number),
         None => names.remove(name),

@@ -1,6 +1,12 @@
-//! A simulated disk for power loss tests. Synced data always survives a power loss, and unsynced data may or may not.
+//! A simulated disk for power loss tests. Synced data always survives a power loss, and unsynced
+//! data may or may not.
 //!
-//! **Design.** An in-memory file system, mounted through `/dev/fuse`, keeps two images: the state visible to processes and the durable state. Only fsync, fdatasync and writes with `O_SYNC` or `O_DSYNC` make data durable. `sync_file_range`, kernel writeback of mapped pages, closing a file and the passage of time do not, because none of them guarantees durability. A test calls [`Disk::cut_power`] to freeze the disk, kills the processes that use it, and calls [`Disk::restore`] to remount the data that survives a given [`Loss`].
+//! **Design.** An in-memory file system, mounted through `/dev/fuse`, keeps two images: the state
+//! visible to processes and the durable state. Only fsync, fdatasync and writes with `O_SYNC` or
+//! `O_DSYNC` make data durable. `sync_file_range`, kernel writeback of mapped pages, closing a file
+//! and the passage of time do not, because none of them guarantees durability. A test calls
+//! [`Disk::cut_power`] to freeze the disk, kills the processes that use it, and calls
+//! [`Disk::restore`] to remount the data that survives a given [`Loss`].
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -9,7 +15,10 @@
 //! | `image` | Inodes and directory entries in both images |
 //! | `requests` | FUSE request handlers |
 //!
-//! **Known limitations.** Linux only, and requires root and `/dev/fuse`. A page written several times since its last sync is either lost or keeps its latest contents, never an intermediate version. The disk never fills up. Hard links, symbolic links and extended attributes are not supported.
+//! **Known limitations.** Linux only, and requires root and `/dev/fuse`. A page written several
+//! times since its last sync is either lost or keeps its latest contents, never an intermediate
+//! version. The disk never fills up. Hard links, symbolic links and extended attributes are not
+//! supported.
 
 mod contents;
 mod image;
@@ -26,7 +35,7 @@ use rand::rngs::StdRng;
 
 use self::image::{Image, ROOT};
 use self::requests::{Power, SharedDisk};
-use self::rules::{Loss, DirectorySemantics};
+use self::rules::{DirectorySemantics, Loss};
 
 /// A disk that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
@@ -46,7 +55,12 @@ impl Disk {
     pub fn mount(path: &Path, semantics: DirectorySemantics) -> Result<Self> {
         std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
         let shared = SharedDisk::new(Image::new(semantics));
-        let mut disk = Self { path: path.to_owned(), shared, session: None, crash_image: None };
+        let mut disk = Self {
+            path: path.to_owned(),
+            shared,
+            session: None,
+            crash_image: None,
+        };
         disk.attach()?;
         Ok(disk)
     }
@@ -57,7 +71,8 @@ impl Disk {
         &self.path
     }
 
-    /// Cuts the power. Subsequent requests block and have no effect. The caller should then kill the processes that use the disk, without waiting for them to exit.
+    /// Cuts the power. Subsequent requests block and have no effect. The caller should then kill
+    /// the processes that use the disk, without waiting for them to exit.
     pub fn cut_power(&self) {
         self.shared.set_power(Power::Failing);
     }
@@ -67,7 +82,8 @@ impl Disk {
         self.shared.set_power(Power::Off);
     }
 
-    /// Restores power and remounts the data that survives `loss`. No process may still be using the disk.
+    /// Restores power and remounts the data that survives `loss`. No process may still be using the
+    /// disk.
     ///
     /// # Errors
     /// The disk is still in use, or cannot be remounted.
@@ -82,17 +98,20 @@ impl Disk {
         self.attach()
     }
 
-    /// Makes the next fsync of a file named `name` fail with EIO. As on Linux, the unsynced data remains readable but is marked clean and is never written.
+    /// Makes the next fsync of a file named `name` fail with EIO. As on Linux, the unsynced data
+    /// remains readable but is marked clean and is never written.
     pub fn fail_next_sync(&self, name: &str) {
         self.shared.fail_next_sync(name);
     }
 
-    /// Cancels a pending [`Disk::fail_next_sync`]. Returns whether the failure had already been triggered.
+    /// Cancels a pending [`Disk::fail_next_sync`]. Returns whether the failure had already been
+    /// triggered.
     pub fn clear_sync_failure(&self) -> bool {
         self.shared.clear_sync_failure()
     }
 
-    /// Adds `delay` to every subsequent fsync. All other requests to the disk wait during the delay.
+    /// Adds `delay` to every subsequent fsync. All other requests to the disk wait during the
+    /// delay.
     pub fn set_sync_delay(&self, delay: Duration) {
         self.shared.set_sync_delay(delay);
     }
@@ -113,7 +132,9 @@ impl Disk {
     /// # Errors
     /// Writing to `directory` fails.
     pub fn save(&self, directory: &Path) -> io::Result<()> {
-        self.crash_image.as_ref().map_or(Ok(()), |image| image.save(ROOT, directory))
+        self.crash_image
+            .as_ref()
+            .map_or(Ok(()), |image| image.save(ROOT, directory))
     }
 
     fn attach(&mut self) -> Result<()> {
@@ -122,13 +143,20 @@ impl Disk {
         config.mount_options = vec![MountOption::FSName("hearth-power-loss".to_owned())];
         let session = fuser::spawn_mount(self.shared.clone(), &self.path, &config);
         self.session = Some(session.with_context(|| {
-            format!("{}: cannot mount the simulated power-loss disk. Run as root and make sure that /dev/fuse exists (load the fuse kernel module)", self.path.display())
+            format!(
+                "{}: cannot mount the simulated power-loss disk. Run as root and make sure that \
+                 /dev/fuse exists (load the fuse kernel module)",
+                self.path.display()
+            )
         })?);
         Ok(())
     }
 
     fn detach(&mut self) -> Result<()> {
-        let result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
+        let result = self
+            .session
+            .take()
+            .map_or(Ok(()), BackgroundSession::umount_and_join);
         result.with_context(|| format!("unmount {}", self.path.display()))
     }
 }

@@ -6,14 +6,16 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    WriteFlags,
 };
 
-use super::image::{Image, Inode, InodeKind, InodeNumber, FsError, SyncMode};
+use super::image::{FsError, Image, Inode, InodeKind, InodeNumber, SyncMode};
 
-/// TTL of the kernel's entry and attribute caches. It can be long because all changes go through the kernel.
+/// TTL of the kernel's entry and attribute caches. It can be long because all changes go through
+/// the kernel.
 const CACHE_TTL: Duration = Duration::from_secs(3600);
 /// The block size for space accounting.
 const BLOCK_BYTES: u32 = 4096;
@@ -31,7 +33,8 @@ const FALLOC_FL_ZERO_RANGE: i32 = 0x10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Power {
     On,
-    /// Requests block. A real power loss produces no I/O errors, so a live process must not see any.
+    /// Requests block. A real power loss produces no I/O errors, so a live process must not see
+    /// any.
     Failing,
     /// Requests fail.
     Off,
@@ -55,7 +58,13 @@ pub(super) struct SharedDisk(Arc<(Mutex<State>, Condvar)>);
 
 impl SharedDisk {
     pub(super) fn new(image: Image) -> Self {
-        let state = State { image, power: Power::On, fail_sync_of: None, sync_delay: Duration::ZERO, delayed_requests: 0 };
+        let state = State {
+            image,
+            power: Power::On,
+            fail_sync_of: None,
+            sync_delay: Duration::ZERO,
+            delayed_requests: 0,
+        };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 
@@ -92,16 +101,29 @@ impl SharedDisk {
     fn lock_powered(&self) -> Result<MutexGuard<'_, State>, Errno> {
         let mut state = self.lock();
         state.delayed_requests += u64::from(state.power == Power::Failing);
-        let state = self.0.1.wait_while(state, |state| state.power == Power::Failing);
+        let state = self
+            .0
+            .1
+            .wait_while(state, |state| state.power == Power::Failing);
         let state = state.unwrap_or_else(PoisonError::into_inner);
-        if state.power == Power::On { Ok(state) } else { Err(Errno::EIO) }
+        if state.power == Power::On {
+            Ok(state)
+        } else {
+            Err(Errno::EIO)
+        }
     }
 
-    fn with_image<T>(&self, operation: impl FnOnce(&mut Image) -> Result<T, FsError>) -> Result<T, Errno> {
+    fn with_image<T>(
+        &self,
+        operation: impl FnOnce(&mut Image) -> Result<T, FsError>,
+    ) -> Result<T, Errno> {
         Ok(operation(&mut self.lock_powered()?.image)?)
     }
 
-    fn entry(&self, operation: impl FnOnce(&mut Image) -> Result<InodeNumber, FsError>) -> Result<FileAttr, Errno> {
+    fn entry(
+        &self,
+        operation: impl FnOnce(&mut Image) -> Result<InodeNumber, FsError>,
+    ) -> Result<FileAttr, Errno> {
         self.with_image(|image| {
             let number = operation(image)?;
             Ok(attributes(number, image.inode(number)?))
@@ -123,8 +145,18 @@ impl From<FsError> for Errno {
 
 fn attributes(number: InodeNumber, inode: &Inode) -> FileAttr {
     let (kind, size, allocated, nlink) = match &inode.kind {
-        InodeKind::File(contents) => (FileType::RegularFile, contents.len(), contents.allocated_bytes(), 1),
-        InodeKind::Directory { .. } => (FileType::Directory, BLOCK_BYTES.into(), BLOCK_BYTES.into(), 2),
+        InodeKind::File(contents) => (
+            FileType::RegularFile,
+            contents.len(),
+            contents.allocated_bytes(),
+            1,
+        ),
+        InodeKind::Directory { .. } => (
+            FileType::Directory,
+            BLOCK_BYTES.into(),
+            BLOCK_BYTES.into(),
+            2,
+        ),
     };
     FileAttr {
         ino: INodeNo(number),
@@ -225,7 +257,10 @@ impl Filesystem for SharedDisk {
         _: Owner,
         reply: ReplyEntry,
     ) {
-        reply_entry(self.entry(|image| image.create_directory(parent.0, name, permissions(mode, umask))), reply);
+        reply_entry(
+            self.entry(|image| image.create_directory(parent.0, name, permissions(mode, umask))),
+            reply,
+        );
     }
 
     fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, _: Owner, reply: ReplyEntry) {
@@ -254,7 +289,10 @@ impl Filesystem for SharedDisk {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        reply_empty(self.with_image(|image| image.rename((parent.0, name), (new_parent.0, new_name))), reply);
+        reply_empty(
+            self.with_image(|image| image.rename((parent.0, name), (new_parent.0, new_name))),
+            reply,
+        );
     }
 
     fn create(
@@ -276,7 +314,13 @@ impl Filesystem for SharedDisk {
         });
         match created {
             Ok(attributes) => {
-                reply.created(&CACHE_TTL, &attributes, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+                reply.created(
+                    &CACHE_TTL,
+                    &attributes,
+                    Generation(0),
+                    FileHandle(0),
+                    FopenFlags::FOPEN_KEEP_CACHE,
+                );
             }
             Err(error) => reply.error(error),
         }
@@ -395,7 +439,14 @@ impl Filesystem for SharedDisk {
         reply_empty(allocated, reply);
     }
 
-    fn fsync(&self, _: &Request, number: INodeNo, _: FileHandle, data_only: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        _: &Request,
+        number: INodeNo,
+        _: FileHandle,
+        data_only: bool,
+        reply: ReplyEmpty,
+    ) {
         let delay = {
             let mut state = self.lock();
             state.delayed_requests += u64::from(!state.sync_delay.is_zero());
@@ -404,20 +455,42 @@ impl Filesystem for SharedDisk {
         // All other requests also wait during the delay, as if the device queue were full.
         std::thread::sleep(delay);
         let synced = self.lock_powered().and_then(|mut state| {
-            let State { image, fail_sync_of: failing, .. } = &mut *state;
-            if failing.as_deref().is_some_and(|name| image.is_named(number.0, name.as_ref())) {
+            let State {
+                image,
+                fail_sync_of: failing,
+                ..
+            } = &mut *state;
+            if failing
+                .as_deref()
+                .is_some_and(|name| image.is_named(number.0, name.as_ref()))
+            {
                 *failing = None;
                 image.fail_sync(number.0)?;
                 return Err(Errno::EIO);
             }
-            Ok(image.sync_file(number.0, if data_only { SyncMode::Data } else { SyncMode::All })?)
+            Ok(image.sync_file(
+                number.0,
+                if data_only {
+                    SyncMode::Data
+                } else {
+                    SyncMode::All
+                },
+            )?)
         });
         reply_empty(synced, reply);
     }
 
-    fn readdir(&self, _: &Request, number: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        number: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let listed = self.with_image(|image| {
-            // The kernel resumes after the offset of the last entry. Using inode numbers as offsets ensures that concurrent removals do not cause other entries to be skipped.
+            // The kernel resumes after the offset of the last entry. Using inode numbers as offsets
+            // ensures that concurrent removals do not cause other entries to be skipped.
             let mut entries: Vec<_> = image.entries(number.0)?.iter().collect();
             entries.sort_unstable_by_key(|(_, number)| **number);
             for (name, number) in entries.into_iter().filter(|(_, number)| **number > offset) {
@@ -438,12 +511,24 @@ impl Filesystem for SharedDisk {
     }
 
     fn fsyncdir(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        reply_empty(self.with_image(|image| image.sync_directory(number.0)), reply);
+        reply_empty(
+            self.with_image(|image| image.sync_directory(number.0)),
+            reply,
+        );
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let blocks = DISK_BYTES / u64::from(BLOCK_BYTES);
         let files = 1 << 20;
-        reply.statfs(blocks, blocks, blocks, files, files, BLOCK_BYTES, 255, BLOCK_BYTES);
+        reply.statfs(
+            blocks,
+            blocks,
+            blocks,
+            files,
+            files,
+            BLOCK_BYTES,
+            255,
+            BLOCK_BYTES,
+        );
     }
 }

@@ -17,22 +17,31 @@ pub(crate) use super::memory::flip_memory;
 /// Clock ticks per second in `/proc`. Linux reports 100 to user space on every architecture.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Returns 127.x.y.z, where x.y.z is the process ID (22 bits) with the highest bit set to avoid 127.0.0.1.
+/// Returns 127.x.y.z, where x.y.z is the process ID (22 bits) with the highest bit set to avoid
+/// 127.0.0.1.
 pub(crate) fn loopback() -> Ipv4Addr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high | 0x80, middle, low)
 }
 
 /// Spawns a child that is killed when the calling *thread* exits, for whatever reason.
-#[allow(unsafe_code, reason = "the parent-death signal can only be set between fork and exec")]
+#[allow(
+    unsafe_code,
+    reason = "the parent-death signal can only be set between fork and exec"
+)]
 pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
     let parent = getpid();
     let prepare = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         // The kernel sends no signal if the parent exited before the call above.
-        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+        if getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
     };
-    // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor locks.
+    // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor
+    // locks.
     unsafe { command.pre_exec(prepare) }.spawn()
 }
 
@@ -41,8 +50,13 @@ pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
 /// # Errors
 /// Fails if the process has exited.
 pub fn limit_file_size(pid: Pid, bytes: u64) -> Result<()> {
-    let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
-    prlimit(Some(pid), Resource::Fsize, limit).map(drop).context("set RLIMIT_FSIZE")
+    let limit = Rlimit {
+        current: Some(bytes),
+        maximum: Some(bytes),
+    };
+    prlimit(Some(pid), Resource::Fsize, limit)
+        .map(drop)
+        .context("set RLIMIT_FSIZE")
 }
 
 /// Restricts the calling thread to CPU time that no other thread needs.
@@ -53,9 +67,19 @@ pub fn set_idle_priority() -> Result<()> {
     let priority: libc::c_int = 0;
     #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
     // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
-    let result =
-        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority) };
-    ensure!(result == 0, "cannot set SCHED_IDLE: {}", io::Error::last_os_error());
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_sched_setscheduler,
+            0,
+            libc::SCHED_IDLE,
+            &raw const priority,
+        )
+    };
+    ensure!(
+        result == 0,
+        "cannot set SCHED_IDLE: {}",
+        io::Error::last_os_error()
+    );
     Ok(())
 }
 
@@ -63,9 +87,14 @@ pub fn set_idle_priority() -> Result<()> {
 pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid()))? {
         // A thread can exit during the scan.
-        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };
+        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else {
+            continue;
+        };
         // The format is "pid (name) state ...", and the name can contain any character.
-        if stat.rsplit_once(") ").is_none_or(|(_, fields)| !fields.starts_with('T')) {
+        if stat
+            .rsplit_once(") ")
+            .is_none_or(|(_, fields)| !fields.starts_with('T'))
+        {
             return Ok(false);
         }
     }
@@ -90,7 +119,10 @@ fn status_bytes(pid: Pid, field: &str) -> Result<u64> {
     let path = format!("/proc/{}/status", pid.as_raw_pid());
     let status = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
-    Ok(proc_number(line.with_context(|| format!("no {field} in the process status"))?, 0)? * 1024)
+    Ok(proc_number(
+        line.with_context(|| format!("no {field} in the process status"))?,
+        0,
+    )? * 1024)
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
@@ -111,7 +143,8 @@ pub fn machine_cpu_time() -> Result<Duration> {
     Ok(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
-/// Sums user, nice, system and steal time. Interrupts are excluded, as they are in `/proc/PID/stat`.
+/// Sums user, nice, system and steal time. Interrupts are excluded, as they are in
+/// `/proc/PID/stat`.
 fn machine_ticks(stat: &str) -> Option<u64> {
     let fields: Vec<u64> = stat
         .lines()
@@ -120,12 +153,15 @@ fn machine_ticks(stat: &str) -> Option<u64> {
         .split_whitespace()
         .map_while(|field| field.parse().ok())
         .collect();
-    [0, 1, 2, 7].iter().try_fold(0_u64, |sum, index| sum.checked_add(*fields.get(*index)?))
+    [0, 1, 2, 7]
+        .iter()
+        .try_fold(0_u64, |sum, index| sum.checked_add(*fields.get(*index)?))
 }
 
 /// Parses the sum of user and system time from `/proc/PID/stat`.
 fn ticks(stat: &str) -> Result<u64> {
-    // The second field is the command name in parentheses, which may itself contain spaces and parentheses.
+    // The second field is the command name in parentheses, which may itself contain spaces and
+    // parentheses.
     let (_, fields) = stat.rsplit_once(')').context("no command name")?;
     Ok(proc_number(fields, 11)? + proc_number(fields, 12)?)
 }
@@ -143,7 +179,8 @@ pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
     Ok(file_system(&mounts, path).unwrap_or_else(|| "an unknown file system".to_owned()))
 }
 
-/// Finds the type and device of the file system that contains `path` in the text of `/proc/self/mountinfo`.
+/// Finds the type and device of the file system that contains `path` in the text of
+/// `/proc/self/mountinfo`.
 fn file_system(mounts: &str, path: &Path) -> Option<String> {
     let mounts = mounts.lines().filter_map(|line| {
         let (mount, kind) = line.split_once(" - ")?;
@@ -151,8 +188,11 @@ fn file_system(mounts: &str, path: &Path) -> Option<String> {
         let mut kind = kind.split(' ');
         Some((point, kind.next()?, kind.next()?))
     });
-    // Take the longest match, and the last among equals, because a mount hides earlier mounts at the same point.
-    let holding = mounts.filter(|(point, ..)| path.starts_with(point)).max_by_key(|(point, ..)| point.len());
+    // Take the longest match, and the last among equals, because a mount hides earlier mounts at
+    // the same point.
+    let holding = mounts
+        .filter(|(point, ..)| path.starts_with(point))
+        .max_by_key(|(point, ..)| point.len());
     holding.map(|(_, kind, device)| format!("{kind} ({device})"))
 }
 
@@ -183,10 +223,16 @@ mod tests {
 23 22 0:5 / /tmp rw - tmpfs tmpfs rw
 24 22 0:6 / /tmpfile rw - xfs /dev/vdb rw
 ";
-        for (path, expected) in
-            [("/home/x", "ext4 (/dev/vda)"), ("/tmp/x", "tmpfs (tmpfs)"), ("/tmpfile/x", "xfs (/dev/vdb)")]
-        {
-            assert_eq!(file_system(mounts, Path::new(path)).as_deref(), Some(expected), "{path}");
+        for (path, expected) in [
+            ("/home/x", "ext4 (/dev/vda)"),
+            ("/tmp/x", "tmpfs (tmpfs)"),
+            ("/tmpfile/x", "xfs (/dev/vdb)"),
+        ] {
+            assert_eq!(
+                file_system(mounts, Path::new(path)).as_deref(),
+                Some(expected),
+                "{path}"
+            );
         }
     }
 }

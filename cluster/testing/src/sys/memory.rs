@@ -8,24 +8,37 @@ use anyhow::{Context, Result, ensure};
 /// Number of bytes to read and search at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Flips the lowest bit of the first byte of every occurrence of `pattern` in the writable memory of process `pid`. Returns the number of occurrences. The process must not modify them concurrently.
+/// Flips the lowest bit of the first byte of every occurrence of `pattern` in the writable memory
+/// of process `pid`. Returns the number of occurrences. The process must not modify them
+/// concurrently.
 ///
 /// # Errors
-/// The pattern is not found, or the kernel denies access. The process must be a child of this process.
+/// The pattern is not found, or the kernel denies access. The process must be a child of this
+/// process.
 pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
-    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).context("read the process memory map")?;
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))
+        .context("read the process memory map")?;
     let path = format!("/proc/{pid}/mem");
-    let memory = OpenOptions::new().read(true).write(true).open(&path).context(path)?;
+    let memory = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(&path)
+        .context(path)?;
     let mut flipped = 0;
     for (start, end) in maps.lines().filter_map(writable) {
         for from in (start..end).step_by(CHUNK_BYTES) {
             for at in find(&memory, from, end, pattern) {
-                memory.write_all_at(&[pattern[0] ^ 1], at).context("write to the process memory")?;
+                memory
+                    .write_all_at(&[pattern[0] ^ 1], at)
+                    .context("write to the process memory")?;
                 flipped += 1;
             }
         }
     }
-    ensure!(flipped > 0, "pattern not found in the memory of process {pid}");
+    ensure!(
+        flipped > 0,
+        "pattern not found in the memory of process {pid}"
+    );
     Ok(flipped)
 }
 
@@ -34,7 +47,8 @@ fn writable(line: &str) -> Option<(u64, u64)> {
     let (range, rest) = line.split_once(' ')?;
     let (start, end) = range.split_once('-')?;
     let address = |text| u64::from_str_radix(text, 16).ok();
-    rest.starts_with("rw").then_some((address(start)?, address(end)?))
+    rest.starts_with("rw")
+        .then_some((address(start)?, address(end)?))
 }
 
 /// Returns the addresses of all matches that start within one chunk after `from`.
@@ -42,10 +56,14 @@ fn find(memory: &File, from: u64, end: u64, pattern: &[u8]) -> Vec<u64> {
     static ZEROS: [u8; 2 * CHUNK_BYTES] = [0; 2 * CHUNK_BYTES];
     let wanted = CHUNK_BYTES + pattern.len() - 1;
     let mut chunk = vec![0; wanted.min(usize::try_from(end - from).unwrap_or(wanted))];
-    // Some regions, such as device mappings, cannot be read. Most other memory was never written, and comparing it with zeros is much faster than searching it.
+    // Some regions, such as device mappings, cannot be read. Most other memory was never written,
+    // and comparing it with zeros is much faster than searching it.
     if memory.read_exact_at(&mut chunk, from).is_err() || chunk == ZEROS[..chunk.len()] {
         return Vec::new();
     }
     let places = chunk.windows(pattern.len()).enumerate();
-    places.filter(|(_, window)| *window == pattern).map(|(at, _)| from + at as u64).collect()
+    places
+        .filter(|(_, window)| *window == pattern)
+        .map(|(at, _)| from + at as u64)
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! `/age` treats any name as plain data on every node, and reports why an invalid body was rejected.
+//! `/age` treats any name as plain data on every node, and reports why an invalid body was
+//! rejected.
 
 use anyhow::{Result, ensure};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
@@ -9,7 +10,12 @@ use serde_json::json;
 #[tokio::test]
 async fn names_are_plain_data_on_every_node() {
     let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let longest = "n".repeat(256);
     let longest_multibyte = "🦀".repeat(64);
     let names = [
@@ -27,7 +33,10 @@ async fn names_are_plain_data_on_every_node() {
         &longest_multibyte,
     ];
     for (i, name) in names.into_iter().enumerate() {
-        let (writer, reader) = (&cluster.node(i % 3).client, &cluster.node((i + 1) % 3).client);
+        let (writer, reader) = (
+            &cluster.node(i % 3).client,
+            &cluster.node((i + 1) % 3).client,
+        );
         for age in [json!(36), json!("37"), json!(0), json!(150)] {
             let body = json!({ "name": name, "age": age }).to_string();
             let reply = writer.put_age_body(body.into_bytes()).await.unwrap();
@@ -36,33 +45,58 @@ async fn names_are_plain_data_on_every_node() {
             assert_eq!(response["name"], name);
             assert!(response["revision"].as_u64().is_some(), "{response}");
         }
-        assert_eq!(reader.ages(name).await.unwrap(), [36, 37, 0, 150], "{name:?}");
+        assert_eq!(
+            reader.ages(name).await.unwrap(),
+            [36, 37, 0, 150],
+            "{name:?}"
+        );
     }
     for name in ["nobody", "ada", "Ada ", "a/b//c", "%"] {
-        assert!(cluster.node(0).client.ages(name).await.unwrap().is_empty(), "{name:?}");
+        assert!(
+            cluster.node(0).client.ages(name).await.unwrap().is_empty(),
+            "{name:?}"
+        );
     }
 }
 
 /// Checks that `body` is rejected with a 400 problem response whose detail contains `word`.
 async fn expect_bad_request(client: &Client, body: &str, word: &str) -> Result<()> {
     let reply = client.put_age_body(body.as_bytes().to_vec()).await?;
-    ensure!(reply.status == 400, "{body}: {} {}", reply.status, reply.text());
     ensure!(
-        reply.header("content-type").starts_with("application/problem+json"),
+        reply.status == 400,
+        "{body}: {} {}",
+        reply.status,
+        reply.text()
+    );
+    ensure!(
+        reply
+            .header("content-type")
+            .starts_with("application/problem+json"),
         "{body}: {:?}",
         reply.headers
     );
     let problem = reply.json()?;
     let detail = problem["detail"].as_str().unwrap_or_default();
     ensure!(detail.contains(word), "{body}: no {word:?} in {detail:?}");
-    ensure!(problem["status"] == 400 && problem["outcome"] == "not_applied", "{problem}");
-    ensure!(problem["retryable"] == false && problem["code"].is_string(), "{problem}");
+    ensure!(
+        problem["status"] == 400 && problem["outcome"] == "not_applied",
+        "{problem}"
+    );
+    ensure!(
+        problem["retryable"] == false && problem["code"].is_string(),
+        "{problem}"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn rejects_invalid_bodies_and_names_the_field() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let client = &cluster.node(0).client;
     let too_long = json!({ "name": "n".repeat(257), "age": 1 }).to_string();
     for (body, word) in [
@@ -89,12 +123,20 @@ async fn rejects_invalid_bodies_and_names_the_field() {
     ] {
         expect_bad_request(client, body, word).await.unwrap();
     }
-    expect_bad_request(client, "{\"name\": \"\u{fffd}", "").await.unwrap();
-    let invalid_utf8 = client.put_age_body(b"{\"name\": \"\xff\xfe\", \"age\": 36}".to_vec()).await.unwrap();
+    expect_bad_request(client, "{\"name\": \"\u{fffd}", "")
+        .await
+        .unwrap();
+    let invalid_utf8 = client
+        .put_age_body(b"{\"name\": \"\xff\xfe\", \"age\": 36}".to_vec())
+        .await
+        .unwrap();
     assert_eq!(invalid_utf8.status, 400, "{}", invalid_utf8.text());
     assert!(client.ages("Eve").await.unwrap().is_empty());
 
-    let long_path = client.get(&format!("age/{}", "n".repeat(257))).await.unwrap();
+    let long_path = client
+        .get(&format!("age/{}", "n".repeat(257)))
+        .await
+        .unwrap();
     assert_eq!(long_path.status, 400, "{}", long_path.text());
     let bad_escape = client.get("age/%ff%fe").await.unwrap();
     assert_eq!(bad_escape.status, 400, "{}", bad_escape.text());

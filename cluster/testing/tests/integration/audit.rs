@@ -15,25 +15,44 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
     app.ok("DELETE /v1/kv?prefix=a/", "").await;
     assert_eq!(app.send("GET /v1/backup", &[], "").await.status, 403);
     assert_eq!(admin.send("GET /v1/backup", &[], "").await.status, 200);
-    assert_eq!(admin.send(&format!("DELETE /v1/tokens/{secret}"), &[], "").await.status, 404);
+    assert_eq!(
+        admin
+            .send(&format!("DELETE /v1/tokens/{secret}"), &[], "")
+            .await
+            .status,
+        404
+    );
     admin.ok("DELETE /v1/tokens/app", "").await;
-    assert_eq!(app.send("PUT /v1/kv/confidential", &[], "confidential").await.status, 401);
+    assert_eq!(
+        app.send("PUT /v1/kv/confidential", &[], "confidential")
+            .await
+            .status,
+        401
+    );
 
     let expected = [
         "admin POST /v1/tokens: token app, role write: success",
         "app DELETE /v1/kv: /v1/kv?prefix=a/: success",
         "app GET /v1/backup: : denied",
         "admin GET /v1/backup: /v1/backup: success",
-        &format!("admin DELETE /v1/tokens/{{token}}: /v1/tokens/{}REDACTED: failure", &secret[..24]),
+        &format!(
+            "admin DELETE /v1/tokens/{{token}}: /v1/tokens/{}REDACTED: failure",
+            &secret[..24]
+        ),
         "admin DELETE /v1/tokens/{token}: /v1/tokens/app: success",
         "(anonymous) PUT /v1/kv/{*key}: : denied",
     ];
     let log = wait::until(READY_TIMEOUT, "the audit lines", async || {
         let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let lines = log
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let found: Vec<String> = lines
             .filter(|line| {
-                line["target"] == "audit" && line["address"].as_str().is_some_and(|ip| ip.starts_with("127."))
+                line["target"] == "audit"
+                    && line["address"]
+                        .as_str()
+                        .is_some_and(|ip| ip.starts_with("127."))
             })
             .map(|line| {
                 let field = |name| line[name].as_str().unwrap_or_default();
@@ -46,8 +65,15 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
                 )
             })
             .collect();
-        if found == expected { Ok(log) } else { Err(format!("{found:#?}")) }
+        if found == expected {
+            Ok(log)
+        } else {
+            Err(format!("{found:#?}"))
+        }
     });
     let log = log.await.unwrap();
-    assert!(!log.contains(&secret[24..]) && !log.contains("confidential"), "{log}");
+    assert!(
+        !log.contains(&secret[24..]) && !log.contains("confidential"),
+        "{log}"
+    );
 }

@@ -16,7 +16,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs `hearth ARGS` in `dir` against the nodes of `cluster`.
 fn hearth(cluster: &Cluster, dir: &Path, args: &[&str]) -> Output {
-    cli::command(&cluster.endpoints(), args).unwrap().current_dir(dir).output().unwrap()
+    cli::command(&cluster.endpoints(), args)
+        .unwrap()
+        .current_dir(dir)
+        .output()
+        .unwrap()
 }
 
 /// Asserts that the command succeeded, and returns its stdout.
@@ -29,40 +33,73 @@ fn expect_success(output: &Output) -> String {
 /// Asserts that the command failed with a one-line error, and returns that line.
 fn expect_failure(output: &Output) -> String {
     let stderr = String::from_utf8(output.stderr.clone()).unwrap();
-    assert_eq!((output.status.code(), stderr.lines().count()), (Some(1), 1), "{stderr}");
+    assert_eq!(
+        (output.status.code(), stderr.lines().count()),
+        (Some(1), 1),
+        "{stderr}"
+    );
     stderr
 }
 
-/// Restores a backup into the data directory of the first node of `cluster`, which must not have been started.
+/// Restores a backup into the data directory of the first node of `cluster`, which must not have
+/// been started.
 fn restore(cluster: &Cluster, file: &Path) -> Output {
     let node = cluster.node(0);
     let (dir, file) = (node.data_dir.to_str().unwrap(), file.to_str().unwrap());
     hearth(
         cluster,
         cluster.directory(),
-        &["backup", "restore", file, "--data-dir", dir, "--name", &node.name],
+        &[
+            "backup",
+            "restore",
+            file,
+            "--data-dir",
+            dir,
+            "--name",
+            &node.name,
+        ],
     )
 }
 
 fn prepare_single_node() -> Cluster {
-    Cluster::prepare(Options { nodes: 1, ..Options::default() }).unwrap()
+    Cluster::prepare(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let before = Workload::start_with(WriteMix::Varied, &clients, 2, "before");
-    before.wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT).await.unwrap();
+    before
+        .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let before = before.stop().await.unwrap();
-    assert_eq!(clients[0].put_key_once("once", "first", "a-key").await, Outcome::Acknowledged);
+    assert_eq!(
+        clients[0].put_key_once("once", "first", "a-key").await,
+        Outcome::Acknowledged
+    );
 
     let during = Workload::start_with(WriteMix::Varied, &clients, 2, "during");
-    during.wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT).await.unwrap();
+    during
+        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let dir = cluster.directory().to_owned();
     let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
     let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
-    during.wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT).await.unwrap();
+    during
+        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
     let last = cluster.wait_converged().await.unwrap();
@@ -74,48 +111,99 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
     let (applied, hash) = client.state().await.unwrap();
-    assert_eq!(hash, header["state_hash"], "the restored state differs from the backup");
-    assert!(applied > last, "the restored cluster reuses revisions of the old cluster");
+    assert_eq!(
+        hash, header["state_hash"],
+        "the restored state differs from the backup"
+    );
+    assert!(
+        applied > last,
+        "the restored cluster reuses revisions of the old cluster"
+    );
     before.check(client).await.unwrap();
     // The retry returns the old cluster's cached response instead of writing again.
-    assert_eq!(client.put_key_once("once", "first", "a-key").await, Outcome::Acknowledged);
+    assert_eq!(
+        client.put_key_once("once", "first", "a-key").await,
+        Outcome::Acknowledged
+    );
     assert_eq!(client.state().await.unwrap().1, hash, "applied twice");
-    assert_eq!(client.put_key("after", "value").await, Outcome::Acknowledged);
+    assert_eq!(
+        client.put_key("after", "value").await,
+        Outcome::Acknowledged
+    );
 
     // The restored node is durable and restarts normally.
     restored.kill(0).unwrap();
     restored.restart(0).await.unwrap();
-    assert_eq!(restored.node(0).client.key("after").await.unwrap().as_deref(), Some("value"));
+    assert_eq!(
+        restored
+            .node(0)
+            .client
+            .key("after")
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("value")
+    );
     let (id, old_id) = (cluster_id(&restored).await, cluster_id(&cluster).await);
-    assert!(id != old_id && header["cluster_id"] == old_id, "{id}, {old_id}");
+    assert!(
+        id != old_id && header["cluster_id"] == old_id,
+        "{id}, {old_id}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_backup_into_five_node_cluster() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let writes = Workload::start_with(WriteMix::Varied, &clients, 2, "w");
-    writes.wait_acknowledged(&[0, 1, 2], 30, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 30, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let dir = cluster.directory().to_owned();
     let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
     writes.stop().await.unwrap();
     let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
 
-    let mut restored = Cluster::prepare(Options { nodes: 5, ..Options::default() }).unwrap();
+    let mut restored = Cluster::prepare(Options {
+        nodes: 5,
+        ..Options::default()
+    })
+    .unwrap();
     expect_success(&restore(&restored, &dir.join("b")));
     let first = restored.node(0).peer;
     (1..5).for_each(|i| restored.add_flag(i, format!("--join={first}")));
     restored.restart_all().await.unwrap();
     let voters = async || {
-        let status =
-            restored.node(0).client.get_json("v1/cluster").await.map_err(|error| error.to_string())?;
+        let status = restored
+            .node(0)
+            .client
+            .get_json("v1/cluster")
+            .await
+            .map_err(|error| error.to_string())?;
         let members = status["members"].as_array().cloned().unwrap_or_default();
-        let voters = members.iter().filter(|member| member["role"] == "voter").count();
-        if voters == 5 { Ok(()) } else { Err(format!("{voters} voters")) }
+        let voters = members
+            .iter()
+            .filter(|member| member["role"] == "voter")
+            .count();
+        if voters == 5 {
+            Ok(())
+        } else {
+            Err(format!("{voters} voters"))
+        }
     };
-    wait::until(WAIT_TIMEOUT, "five voters", voters).await.unwrap();
+    wait::until(WAIT_TIMEOUT, "five voters", voters)
+        .await
+        .unwrap();
     let (revision, hash) = restored.wait_equal().await.unwrap();
-    println!("backup revision {} was restored at revision {revision}", header["revision"]);
+    println!(
+        "backup revision {} was restored at revision {revision}",
+        header["revision"]
+    );
     assert_eq!(hash, header["state_hash"]);
 }
 
@@ -125,9 +213,18 @@ async fn cluster_id(cluster: &Cluster) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_backup_without_side_effects() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     for number in 0..50 {
-        let outcome = cluster.node(0).client.put_key(&format!("k{number}"), "value").await;
+        let outcome = cluster
+            .node(0)
+            .client
+            .put_key(&format!("k{number}"), "value")
+            .await;
         assert_eq!(outcome, Outcome::Acknowledged);
     }
     let dir = cluster.directory();
@@ -135,7 +232,9 @@ async fn rejects_invalid_backup_without_side_effects() {
     let good = std::fs::read(dir.join("good")).unwrap();
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 0x10;
-    let newer = String::from_utf8_lossy(&good[..16]).replace('1', "2").into_bytes();
+    let newer = String::from_utf8_lossy(&good[..16])
+        .replace('1', "2")
+        .into_bytes();
     let restored = prepare_single_node();
     for (name, bytes, part) in [
         ("flipped", &flipped, "is damaged"),
@@ -146,9 +245,15 @@ async fn rejects_invalid_backup_without_side_effects() {
         let file = dir.join(name);
         std::fs::write(&file, bytes).unwrap();
         let inspected = expect_failure(&hearth(&cluster, dir, &["backup", "inspect", name]));
-        assert!(inspected.contains(name) && inspected.contains(part), "{inspected}");
+        assert!(
+            inspected.contains(name) && inspected.contains(part),
+            "{inspected}"
+        );
         let restore_error = expect_failure(&restore(&restored, &file));
-        assert!(restore_error.contains(name) && restore_error.contains(part), "{restore_error}");
+        assert!(
+            restore_error.contains(name) && restore_error.contains(part),
+            "{restore_error}"
+        );
         assert!(!restored.node(0).data_dir.exists());
     }
 
@@ -157,7 +262,10 @@ async fn rejects_invalid_backup_without_side_effects() {
     std::fs::create_dir(data_dir).unwrap();
     std::fs::write(data_dir.join("mine"), "text").unwrap();
     let message = expect_failure(&restore(&restored, &dir.join("good")));
-    assert!(message.contains("is not empty: it contains \"mine\""), "{message}");
+    assert!(
+        message.contains("is not empty: it contains \"mine\""),
+        "{message}"
+    );
     std::fs::remove_file(data_dir.join("mine")).unwrap();
     expect_success(&restore(&restored, &dir.join("good")));
     let message = expect_failure(&restore(&restored, &dir.join("good")));
@@ -166,25 +274,48 @@ async fn rejects_invalid_backup_without_side_effects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_restore_does_not_leave_partial_node() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let value = "v".repeat(500_000);
     for number in 0..40 {
-        let outcome = cluster.node(0).client.put_key(&format!("k{number}"), &value).await;
+        let outcome = cluster
+            .node(0)
+            .client
+            .put_key(&format!("k{number}"), &value)
+            .await;
         assert_eq!(outcome, Outcome::Acknowledged);
     }
-    expect_success(&hearth(&cluster, cluster.directory(), &["backup", "save", "b"]));
+    expect_success(&hearth(
+        &cluster,
+        cluster.directory(),
+        &["backup", "save", "b"],
+    ));
     let file = cluster.directory().join("b");
     let mut restored = prepare_single_node();
     let data_dir = restored.node(0).data_dir.clone();
     // Retry, because the restore may finish before it is killed.
     let killed = wait::retry(10, async |_| {
         let mut restoring = Command::new(binary::hearthd().unwrap());
-        let mut restoring =
-            restoring.arg("restore").arg(&file).arg("--data-dir").arg(&data_dir).spawn().unwrap();
+        let mut restoring = restoring
+            .arg("restore")
+            .arg(&file)
+            .arg("--data-dir")
+            .arg(&data_dir)
+            .spawn()
+            .unwrap();
         let started_writing = wait::until(WAIT_TIMEOUT, "the restore starts writing", async || {
-            let has_files =
-                ["new.part/state", "identity.json"].iter().any(|name| data_dir.join(name).exists());
-            if has_files { Ok(()) } else { Err("no files yet".to_owned()) }
+            let has_files = ["new.part/state", "identity.json"]
+                .iter()
+                .any(|name| data_dir.join(name).exists());
+            if has_files {
+                Ok(())
+            } else {
+                Err("no files yet".to_owned())
+            }
         });
         started_writing.await.unwrap();
         restoring.kill().unwrap();
@@ -202,16 +333,24 @@ async fn killed_restore_does_not_leave_partial_node() {
     restored.spawn(0).unwrap();
     assert_eq!(restored.wait_stopped(0).await.unwrap().code(), Some(1));
     let log = std::fs::read_to_string(&restored.node(0).log).unwrap();
-    assert!(log.contains("was not completed. Run the restore again"), "{log}");
+    assert!(
+        log.contains("was not completed. Run the restore again"),
+        "{log}"
+    );
     expect_success(&restore(&restored, &file));
     restored.restart_all().await.unwrap();
-    assert_eq!(restored.node(0).client.key("k39").await.unwrap(), Some(value));
+    assert_eq!(
+        restored.node(0).client.key("k39").await.unwrap(),
+        Some(value)
+    );
 }
 
 /// Returns the file names in a directory.
 fn names(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name().into_string().unwrap()).collect()
+    entries
+        .map(|entry| entry.file_name().into_string().unwrap())
+        .collect()
 }
 
 /// Returns the names of the backups in `dir` that belong to the cluster under test.
@@ -223,41 +362,90 @@ fn backups(dir: &Path) -> BTreeSet<String> {
 /// Starts three nodes that write a backup to `dir` every second and retain two backups.
 async fn start_scheduled(dir: &Path) -> Cluster {
     let directory = format!("--backup-directory={}", dir.display());
-    let schedule = ["--backup-interval=1s", directory.as_str(), "--backup-keep=2"];
-    let flags = schedule.into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
-    Cluster::start(Options { flags, ..Options::default() }).await.unwrap()
+    let schedule = [
+        "--backup-interval=1s",
+        directory.as_str(),
+        "--backup-keep=2",
+    ];
+    let flags = schedule
+        .into_iter()
+        .chain(STABLE_LEADER_FLAGS)
+        .map(str::to_owned)
+        .collect();
+    Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = start_scheduled(shared.path()).await;
-    assert_eq!(cluster.node(0).client.put_key("k", "v").await, Outcome::Acknowledged);
+    assert_eq!(
+        cluster.node(0).client.put_key("k", "v").await,
+        Outcome::Acknowledged
+    );
     // A backup from another cluster, and an unrelated file.
     let foreign = ["hearth-00000000-20200101T000000Z-n1.backup", "notes"];
-    foreign.iter().for_each(|name| std::fs::write(shared.path().join(name), "x").unwrap());
+    foreign
+        .iter()
+        .for_each(|name| std::fs::write(shared.path().join(name), "x").unwrap());
 
     let mut seen = BTreeSet::new();
     wait_for_new_backups(shared.path(), &mut seen, 5).await;
     let now = names(shared.path());
     assert!(foreign.iter().all(|name| now.contains(*name)), "{now:?}");
-    // Poll, because another node takes over while the first follower is unresponsive, and the file may be rotated out before it is read.
-    let written = wait::until(WAIT_TIMEOUT, "a complete backup from the first follower", async || {
-        let leader = cluster.leader().await.map_err(|error| format!("{error:#}"))?;
-        let writer = if leader == 0 { 1 } else { 0 };
-        let newest = backups(shared.path()).pop_last().unwrap_or_default();
-        if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
-            return Err(format!("the newest backup is {newest:?}, and the leader has index {leader}"));
-        }
-        let inspected = hearth(&cluster, shared.path(), &["backup", "inspect", &newest]);
-        let is_complete = inspected.status.success();
-        if is_complete { Ok(writer) } else { Err(String::from_utf8_lossy(&inspected.stderr).into_owned()) }
-    });
+    // Poll, because another node takes over while the first follower is unresponsive, and the file
+    // may be rotated out before it is read.
+    let written = wait::until(
+        WAIT_TIMEOUT,
+        "a complete backup from the first follower",
+        async || {
+            let leader = cluster
+                .leader()
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            let writer = if leader == 0 { 1 } else { 0 };
+            let newest = backups(shared.path()).pop_last().unwrap_or_default();
+            if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
+                return Err(format!(
+                    "the newest backup is {newest:?}, and the leader has index {leader}"
+                ));
+            }
+            let inspected = hearth(&cluster, shared.path(), &["backup", "inspect", &newest]);
+            let is_complete = inspected.status.success();
+            if is_complete {
+                Ok(writer)
+            } else {
+                Err(String::from_utf8_lossy(&inspected.stderr).into_owned())
+            }
+        },
+    );
     let writer = written.await.unwrap();
-    assert!(cluster.node(writer).client.metric("hearth_backup_age_seconds").await.unwrap() < 10);
-    assert!(cluster.node(writer).client.metric("hearth_backup_bytes").await.unwrap() > 100);
+    assert!(
+        cluster
+            .node(writer)
+            .client
+            .metric("hearth_backup_age_seconds")
+            .await
+            .unwrap()
+            < 10
+    );
+    assert!(
+        cluster
+            .node(writer)
+            .client
+            .metric("hearth_backup_bytes")
+            .await
+            .unwrap()
+            > 100
+    );
 
-    // Another node takes over. Any backup that appears after the kill cannot be from the killed node.
+    // Another node takes over. Any backup that appears after the kill cannot be from the killed
+    // node.
     cluster.kill(writer).unwrap();
     wait_for_new_backups(shared.path(), &mut backups(shared.path()), 2).await;
 }
@@ -269,24 +457,48 @@ async fn scheduled_backups_skip_quarantined_follower() {
     const VALUE: &str = "a value of which a single bit will change in the memory of one node";
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = start_scheduled(shared.path()).await;
-    assert_eq!(cluster.node(0).client.put_key("damaged", VALUE).await, Outcome::Acknowledged);
+    assert_eq!(
+        cluster.node(0).client.put_key("damaged", VALUE).await,
+        Outcome::Acknowledged
+    );
     cluster.wait_converged().await.unwrap();
-    let writer = if cluster.leader().await.unwrap() == 0 { 1 } else { 0 };
+    let writer = if cluster.leader().await.unwrap() == 0 {
+        1
+    } else {
+        0
+    };
     wait_for_new_backups(shared.path(), &mut BTreeSet::new(), 1).await;
 
     let damaged = cluster.node(writer);
-    damaged.process().unwrap().corrupt_memory(VALUE.as_bytes()).unwrap();
+    damaged
+        .process()
+        .unwrap()
+        .corrupt_memory(VALUE.as_bytes())
+        .unwrap();
     let verify = damaged.client.url(&["v1", "cluster", "verify"]);
-    let response = damaged.client.send(hyper::Method::POST, verify).await.unwrap();
-    assert!(response.text().contains("\"differs\""), "{}", response.text());
+    let response = damaged
+        .client
+        .send(hyper::Method::POST, verify)
+        .await
+        .unwrap();
+    assert!(
+        response.text().contains("\"differs\""),
+        "{}",
+        response.text()
+    );
     // One backup may already have been in progress.
     let mut seen = backups(shared.path());
     wait_for_new_backups(shared.path(), &mut seen, 3).await;
     let newest = seen.last().unwrap();
-    assert!(!newest.ends_with(&format!("-{}.backup", damaged.name)), "{newest}");
+    assert!(
+        !newest.ends_with(&format!("-{}.backup", damaged.name)),
+        "{newest}"
+    );
 }
 
-/// Waits for `count` backups that are not in `seen`, and until `dir` holds at most the retained backups plus a new one. There can briefly be more while two nodes disagree about which of them writes backups.
+/// Waits for `count` backups that are not in `seen`, and until `dir` holds at most the retained
+/// backups plus a new one. There can briefly be more while two nodes disagree about which of them
+/// writes backups.
 async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: usize) {
     let expected = seen.len() + count;
     wait::until(WAIT_TIMEOUT, "more backups", async || {
@@ -296,7 +508,10 @@ async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: us
         if seen.len() >= expected && is_rotated {
             return Ok(());
         }
-        Err(format!("saw {} of {expected} backups; current files: {now:?}", seen.len()))
+        Err(format!(
+            "saw {} of {expected} backups; current files: {now:?}",
+            seen.len()
+        ))
     })
     .await
     .unwrap();

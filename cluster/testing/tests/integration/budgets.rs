@@ -39,11 +39,23 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
     let (_cluster, admin) = one_node(&[]).await;
     admin.ok("PUT /v1/kv/large", "x".repeat(16_000)).await;
     let adds = vec![json!({ "op": "add", "key": "large", "by": 1, "exists": false }); 10];
-    let reply =
-        admin.send("POST /v1/batch", &[("idempotency-key", "adds")], json!({ "operations": adds })).await;
-    assert_eq!(reply.json().unwrap()["results"][9]["status"], 412, "{}", reply.text());
-    until("the responses are cached", async || admin.metric("hearth_store_idempotency_answers").await >= 10)
+    let reply = admin
+        .send(
+            "POST /v1/batch",
+            &[("idempotency-key", "adds")],
+            json!({ "operations": adds }),
+        )
         .await;
+    assert_eq!(
+        reply.json().unwrap()["results"][9]["status"],
+        412,
+        "{}",
+        reply.text()
+    );
+    until("the responses are cached", async || {
+        admin.metric("hearth_store_idempotency_answers").await >= 10
+    })
+    .await;
     let bytes = admin.metric("hearth_store_idempotency_bytes").await;
     assert!(bytes < 16_000, "ten cached responses take {bytes} bytes");
 }
@@ -59,8 +71,11 @@ async fn an_election_stream_does_not_retain_deleted_values() {
 }
 
 async fn deleted_values_are_freed_during<T>(open: impl AsyncFnOnce(&Api) -> T) {
-    let (_cluster, admin) =
-        one_node(&["--watch-history-bytes=64KiB", "--watch-heartbeat-interval=10m"]).await;
+    let (_cluster, admin) = one_node(&[
+        "--watch-history-bytes=64KiB",
+        "--watch-heartbeat-interval=10m",
+    ])
+    .await;
     admin.acquire("job").await;
     admin.put_megabytes("large/", 16).await;
     let _request = open(&admin).await;
@@ -71,63 +86,102 @@ async fn deleted_values_are_freed_during<T>(open: impl AsyncFnOnce(&Api) -> T) {
         admin.metric(ALLOCATED).await + 10_000_000 < before
     })
     .await;
-    assert_eq!(admin.metric("hearth_watch_streams").await, 1, "the request has ended");
+    assert_eq!(
+        admin.metric("hearth_watch_streams").await,
+        1,
+        "the request has ended"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_lists_do_not_block_writes() {
     // With these timeouts, a write that queues behind a list fails the test instead of being slow.
-    let flags = ["--http-buffer-bytes-max=16MiB", "--http-waiting-timeout=10m", "--http-write-timeout=10m"];
+    let flags = [
+        "--http-buffer-bytes-max=16MiB",
+        "--http-waiting-timeout=10m",
+        "--http-write-timeout=10m",
+    ];
     let (_cluster, admin) = one_node(&flags).await;
     let app = admin.tenant("app").await;
     admin.put_megabytes("app/", 4).await;
-    let _lists: Vec<_> = (0..6).map(|_| app.send_unread("GET /v1/kv?prefix=app/&values=true")).collect();
-    until("a response is buffered", async || admin.metric(BUFFERED).await > 4_000_000).await;
+    let _lists: Vec<_> = (0..6)
+        .map(|_| app.send_unread("GET /v1/kv?prefix=app/&values=true"))
+        .collect();
+    until("a response is buffered", async || {
+        admin.metric(BUFFERED).await > 4_000_000
+    })
+    .await;
     for _ in 0..20 {
         admin.ok("PUT /v1/kv/other", "x").await;
         let buffered = admin.metric(BUFFERED).await;
-        assert!(buffered <= 8 << 20, "reads hold {buffered} bytes, more than half of the budget");
+        assert!(
+            buffered <= 8 << 20,
+            "reads hold {buffered} bytes, more than half of the budget"
+        );
     }
 }
 
-/// A follower receives a copy of the values for each response, whereas the leader shares them with its state.
+/// A follower receives a copy of the values for each response, whereas the leader shares them with
+/// its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_transaction_responses_count_against_the_buffer_budget() {
     let flags = [&STABLE_LEADER_FLAGS[..], &["--http-buffer-bytes-max=16MiB"]].concat();
-    let ThreeNodes { cluster: _cluster, leader, follower, .. } = ThreeNodes::start(&flags).await;
+    let ThreeNodes {
+        cluster: _cluster,
+        leader,
+        follower,
+        ..
+    } = ThreeNodes::start(&flags).await;
     leader.put_megabytes("large/", 1).await;
     let body = json!({ "then": vec![json!({ "op": "get", "key": "large/0" }); 4] });
-    let prepared: Vec<_> =
-        (0..40).map(|_| follower.withhold_body("POST /v1/txn", body.to_string())).collect();
+    let prepared: Vec<_> = (0..40)
+        .map(|_| follower.withhold_body("POST /v1/txn", body.to_string()))
+        .collect();
     let before = follower.metric(ALLOCATED).await;
     let mut unread = Vec::new();
     for send_body in prepared {
         unread.push(send_body());
         sleep(Duration::from_millis(100)).await;
         let growth = follower.metric(ALLOCATED).await.saturating_sub(before);
-        assert!(growth < 48 << 20, "{} unread responses take {growth} bytes", unread.len());
+        assert!(
+            growth < 48 << 20,
+            "{} unread responses take {growth} bytes",
+            unread.len()
+        );
     }
     drop(unread);
-    until("the budget is released", async || follower.metric(BUFFERED).await == 0).await;
+    until("the budget is released", async || {
+        follower.metric(BUFFERED).await == 0
+    })
+    .await;
     assert_eq!(follower.send("POST /v1/txn", &[], body).await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_principal_cannot_open_all_streams() {
     // A node notices a closed stream when it sends a heartbeat.
-    let (_cluster, admin) = one_node(&["--watch-streams-max=8", "--watch-heartbeat-interval=200ms"]).await;
+    let (_cluster, admin) =
+        one_node(&["--watch-streams-max=8", "--watch-heartbeat-interval=200ms"]).await;
     let (greedy, other) = (admin.tenant("greedy").await, admin.tenant("other").await);
     let mut streams = Vec::new();
     for _ in 0..6 {
         streams.push(greedy.client.watch("greedy/", "").await.unwrap());
     }
     assert_eq!(
-        greedy.client.watch("greedy/", "").await.unwrap_err().to_string(),
+        greedy
+            .client
+            .watch("greedy/", "")
+            .await
+            .unwrap_err()
+            .to_string(),
         "status 429 Too Many Requests"
     );
     other.client.watch("other/", "").await.unwrap();
     streams.pop();
-    until("the share is released", async || greedy.client.watch("greedy/", "").await.is_ok()).await;
+    until("the share is released", async || {
+        greedy.client.watch("greedy/", "").await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,7 +190,13 @@ async fn one_principal_cannot_fill_the_idempotency_table() {
         let (_cluster, admin) = one_node(&[limit]).await;
         let (greedy, other) = (admin.tenant("greedy").await, admin.tenant("other").await);
         for i in 0.. {
-            let reply = greedy.send("PUT /v1/kv/greedy/k", &[("idempotency-key", &i.to_string())], "").await;
+            let reply = greedy
+                .send(
+                    "PUT /v1/kv/greedy/k",
+                    &[("idempotency-key", &i.to_string())],
+                    "",
+                )
+                .await;
             if reply.status >= 300 || i == 200 {
                 assert_error(&reply, 429, "idempotency_full");
                 break;
@@ -144,7 +204,13 @@ async fn one_principal_cannot_fill_the_idempotency_table() {
         }
         // The first principal has used the key "0", but keys are scoped per principal.
         for key in ["new", "0"] {
-            let reply = other.send(&format!("PUT /v1/kv/other/{key}"), &[("idempotency-key", key)], "").await;
+            let reply = other
+                .send(
+                    &format!("PUT /v1/kv/other/{key}"),
+                    &[("idempotency-key", key)],
+                    "",
+                )
+                .await;
             assert_eq!(reply.status, 201, "{limit}: {}", reply.text());
         }
     }

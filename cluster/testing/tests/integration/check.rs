@@ -1,4 +1,5 @@
-//! End-to-end tests of `hearth check` and `hearth bench`: they accept correct behaviour, detect violations and clean up their keys.
+//! End-to-end tests of `hearth check` and `hearth bench`: they accept correct behaviour, detect
+//! violations and clean up their keys.
 
 use anyhow::{Context, Result, ensure};
 use hearth_cli::endpoint::Endpoint;
@@ -7,9 +8,15 @@ use serde_json::Value;
 
 /// Runs `hearth ARGS -o json` and returns its exit code and parsed output.
 fn hearth(endpoints: &[Endpoint], args: &str) -> Result<(Option<i32>, Value)> {
-    let output = cli::command(endpoints, &["-o", "json"])?.args(args.split(' ')).output()?;
-    let (text, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let json = serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}{stderr}"))?;
+    let output = cli::command(endpoints, &["-o", "json"])?
+        .args(args.split(' '))
+        .output()?;
+    let (text, stderr) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
+    let json =
+        serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}{stderr}"))?;
     Ok((output.status.code(), json))
 }
 
@@ -21,15 +28,31 @@ fn cluster_stays_linearizable_under_kills_and_pauses() {
         &format!("check --faults --duration 30s --seed {}", seed::seed()),
     )
     .unwrap();
-    assert_eq!((code, &verdict["linearizable"]), (Some(0), &Value::Bool(true)), "{verdict:#}");
-    assert_eq!(verdict["faults"].as_array().unwrap().len(), 4, "{verdict:#}");
+    assert_eq!(
+        (code, &verdict["linearizable"]),
+        (Some(0), &Value::Bool(true)),
+        "{verdict:#}"
+    );
+    assert_eq!(
+        verdict["faults"].as_array().unwrap().len(),
+        4,
+        "{verdict:#}"
+    );
 }
 
 /// The run is too short for any fault to be injected.
 #[test]
 fn fault_check_fails_if_no_fault_was_injected() {
-    let (code, verdict) = hearth(&["127.0.0.1:1".parse().unwrap()], "check --faults --duration 2s").unwrap();
-    assert_eq!((code, &verdict["linearizable"]), (Some(1), &Value::Bool(false)), "{verdict:#}");
+    let (code, verdict) = hearth(
+        &["127.0.0.1:1".parse().unwrap()],
+        "check --faults --duration 2s",
+    )
+    .unwrap();
+    assert_eq!(
+        (code, &verdict["linearizable"]),
+        (Some(1), &Value::Bool(false)),
+        "{verdict:#}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,16 +61,30 @@ async fn detects_stale_reads_and_cleans_up_keys() {
     let endpoints = cluster.endpoints();
 
     let (code, verdict) = hearth(&endpoints, "check --consistency local --duration 10s").unwrap();
-    assert_eq!((code, &verdict["linearizable"]), (Some(1), &Value::Bool(false)), "{verdict:#}");
+    assert_eq!(
+        (code, &verdict["linearizable"]),
+        (Some(1), &Value::Bool(false)),
+        "{verdict:#}"
+    );
     let first = verdict["violations"][0]["what"].as_str().unwrap();
     assert!(first.starts_with("stale: "), "{verdict:#}");
 
-    for workload in ["put", "mixed --reads 50", "txn", "age", "watch", "ping --rate 100"] {
+    for workload in [
+        "put",
+        "mixed --reads 50",
+        "txn",
+        "age",
+        "watch",
+        "ping --rate 100",
+    ] {
         // An election, or a disk that stalls, can take most of a second.
         let measured = wait::retry(wait::ROUNDS, async |_| {
             let (code, report) = hearth(&endpoints, &format!("bench {workload} --duration 1s"))?;
             let requests = report["requests"].as_array().context("requests")?;
-            let successes: u64 = requests.iter().filter_map(|it| it["answers"].as_u64()).sum();
+            let successes: u64 = requests
+                .iter()
+                .filter_map(|it| it["answers"].as_u64())
+                .sum();
             ensure!(code == Some(0) && successes >= 50, "{report:#}");
             Ok(())
         });
@@ -55,5 +92,9 @@ async fn detects_stale_reads_and_cleans_up_keys() {
     }
     let remaining = cluster.node(0).client.get("v1/kv").await.unwrap();
     let remaining: Value = serde_json::from_slice(&remaining.body).unwrap();
-    assert_eq!(remaining["items"].as_array().map(Vec::len), Some(0), "{remaining:#}");
+    assert_eq!(
+        remaining["items"].as_array().map(Vec::len),
+        Some(0),
+        "{remaining:#}"
+    );
 }

@@ -27,26 +27,40 @@ struct CapturedOutput {
 impl Hearth {
     fn new(endpoints: &[Endpoint]) -> Self {
         let endpoints: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-        Self { endpoints: endpoints.join(",") }
+        Self {
+            endpoints: endpoints.join(","),
+        }
     }
 
     /// Runs `hearth ARGS`, splitting `ARGS` at spaces.
     async fn run(&self, args: &str) -> (CapturedOutput, Result<(), Failure>) {
-        let args = ["hearth", "--endpoints", &self.endpoints].into_iter().chain(args.split(' '));
+        let args = ["hearth", "--endpoints", &self.endpoints]
+            .into_iter()
+            .chain(args.split(' '));
         let cli = Cli::try_parse_from(args).unwrap();
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
         let result = commands::run(cli, &mut output).await;
         drop(output);
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        (CapturedOutput { stdout: text(stdout), stderr: text(stderr) }, result)
+        (
+            CapturedOutput {
+                stdout: text(stdout),
+                stderr: text(stderr),
+            },
+            result,
+        )
     }
 
     /// Runs a command that must succeed, and returns its stdout.
     async fn ok(&self, args: &str) -> Result<String> {
         let (printed, result) = self.run(args).await;
         result.with_context(|| format!("hearth {args}"))?;
-        ensure!(printed.stderr.is_empty(), "hearth {args}: {}", printed.stderr);
+        ensure!(
+            printed.stderr.is_empty(),
+            "hearth {args}: {}",
+            printed.stderr
+        );
         Ok(printed.stdout)
     }
 
@@ -68,41 +82,88 @@ impl Hearth {
 #[tokio::test]
 async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let [first, second, third] = &cluster.endpoints()[..] else { panic!() };
-    let [a, b, c] = [first, second, third].map(|endpoint| Hearth::new(std::slice::from_ref(endpoint)));
+    let [first, second, third] = &cluster.endpoints()[..] else {
+        panic!()
+    };
+    let [a, b, c] =
+        [first, second, third].map(|endpoint| Hearth::new(std::slice::from_ref(endpoint)));
 
     let created = a.json("kv put k one --if-absent").await.unwrap();
     assert_eq!(created["created"], true);
     assert_eq!(b.ok("kv get k").await.unwrap(), "one");
     let already_exists = b.expect_failure("kv put k two --if-absent").await.unwrap();
-    assert_eq!(already_exists, format!("key \"k\" already exists (revision {})", created["revision"]));
-    let mismatch = c.expect_failure(&format!("kv put k two --if-match {}", 999_999)).await.unwrap();
+    assert_eq!(
+        already_exists,
+        format!(
+            "key \"k\" already exists (revision {})",
+            created["revision"]
+        )
+    );
+    let mismatch = c
+        .expect_failure(&format!("kv put k two --if-match {}", 999_999))
+        .await
+        .unwrap();
     assert!(mismatch.contains("precondition_failed"), "{mismatch}");
     let matching_put = format!("kv put k two --if-match {}", created["revision"]);
-    assert!(c.ok(&matching_put).await.unwrap().starts_with("updated, revision "));
-    assert!(a.expect_failure("kv delete none --if-match *").await.unwrap().contains("precondition_failed"));
+    assert!(
+        c.ok(&matching_put)
+            .await
+            .unwrap()
+            .starts_with("updated, revision ")
+    );
+    assert!(
+        a.expect_failure("kv delete none --if-match *")
+            .await
+            .unwrap()
+            .contains("precondition_failed")
+    );
 
-    a.ok("kv put t x --ttl 1h --content-type x/y").await.unwrap();
+    a.ok("kv put t x --ttl 1h --content-type x/y")
+        .await
+        .unwrap();
     let found = b.json("kv get t").await.unwrap();
-    assert_eq!((&found["content_type"], &found["value"]), (&"x/y".into(), &"x".into()));
+    assert_eq!(
+        (&found["content_type"], &found["value"]),
+        (&"x/y".into(), &"x".into())
+    );
     let remaining_ms = found["expires_in_ms"].as_u64().unwrap();
-    // Allow one extra millisecond: clocks are truncated to milliseconds, and a key must never expire early because of that.
+    // Allow one extra millisecond: clocks are truncated to milliseconds, and a key must never
+    // expire early because of that.
     assert!((3_500_000..=3_600_001).contains(&remaining_ms), "{found}");
-    for freshness in ["--consistency local", "--max-staleness 10s", "--consistency linearizable"] {
+    for freshness in [
+        "--consistency local",
+        "--max-staleness 10s",
+        "--consistency linearizable",
+    ] {
         assert_eq!(a.ok(&format!("kv get t {freshness}")).await.unwrap(), "x");
     }
 
     // A retry with the same idempotency key returns the same result through any node.
     let first = a.ok("kv put once v --idempotency-key p-1").await.unwrap();
     for hearth in [&a, &b, &c] {
-        assert_eq!(hearth.ok("kv put once v --idempotency-key p-1").await.unwrap(), first);
+        assert_eq!(
+            hearth
+                .ok("kv put once v --idempotency-key p-1")
+                .await
+                .unwrap(),
+            first
+        );
     }
-    let reused = b.expect_failure("kv put once w --idempotency-key p-1").await.unwrap();
+    let reused = b
+        .expect_failure("kv put once w --idempotency-key p-1")
+        .await
+        .unwrap();
     assert!(reused.contains("idempotency_key_reused"), "{reused}");
 
     assert_eq!(a.ok("kv delete k").await.unwrap(), "deleted\n");
-    assert_eq!(b.expect_failure("kv delete k").await.unwrap(), "key \"k\" not found");
-    assert_eq!(c.expect_failure("kv get k").await.unwrap(), "key \"k\" not found");
+    assert_eq!(
+        b.expect_failure("kv delete k").await.unwrap(),
+        "key \"k\" not found"
+    );
+    assert_eq!(
+        c.expect_failure("kv get k").await.unwrap(),
+        "key \"k\" not found"
+    );
 }
 
 #[tokio::test]
@@ -113,19 +174,33 @@ async fn list_txn_age_and_compute_commands_work() {
         hearth.ok(&format!("kv put list/{n} v{n}")).await.unwrap();
     }
     let keys = |text: &str| -> Vec<String> {
-        let key = |line| serde_json::from_str::<Value>(line).unwrap()["key"].as_str().unwrap().to_owned();
+        let key = |line| {
+            serde_json::from_str::<Value>(line).unwrap()["key"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        };
         text.lines().map(key).collect()
     };
     let listed = keys(&hearth.ok("kv list list/ --all -o json").await.unwrap());
     assert_eq!(listed, ["list/0", "list/1", "list/2", "list/3", "list/4"]);
-    let backwards = hearth.ok("kv list list/ --reverse --after list/3 --values -o json").await.unwrap();
+    let backwards = hearth
+        .ok("kv list list/ --reverse --after list/3 --values -o json")
+        .await
+        .unwrap();
     assert_eq!(keys(&backwards), ["list/2", "list/1", "list/0"]);
     assert!(backwards.contains(r#""value":"v2""#), "{backwards}");
     let (page, result) = hearth.run("kv list list/ --limit 2").await;
     result.unwrap();
     assert_eq!(page.stdout.lines().count(), 3, "{}", page.stdout);
-    assert_eq!(page.stderr, "hearth: more keys are available: continue with --after \"list/1\", or use --all\n");
-    assert_eq!(hearth.ok("kv delete --prefix list/ --yes").await.unwrap(), "deleted 5 keys\n");
+    assert_eq!(
+        page.stderr,
+        "hearth: more keys are available: continue with --after \"list/1\", or use --all\n"
+    );
+    assert_eq!(
+        hearth.ok("kv delete --prefix list/ --yes").await.unwrap(),
+        "deleted 5 keys\n"
+    );
     assert_eq!(hearth.ok("kv list list/ -o json").await.unwrap(), "");
 
     let directory = tempfile::tempdir().unwrap();
@@ -136,31 +211,61 @@ async fn list_txn_age_and_compute_commands_work() {
     std::fs::write(&file, txn).unwrap();
     let command = format!("kv txn {}", file.display());
     let taken = hearth.json(&command).await.unwrap();
-    assert_eq!((&taken["succeeded"], &taken["results"][1]["result"]), (&true.into(), &1.into()));
+    assert_eq!(
+        (&taken["succeeded"], &taken["results"][1]["result"]),
+        (&true.into(), &1.into())
+    );
     let text = hearth.ok(&command).await.unwrap();
-    assert!(text.starts_with("conditions not met: applied `else`, revision "), "{text}");
+    assert!(
+        text.starts_with("conditions not met: applied `else`, revision "),
+        "{text}"
+    );
     assert!(text.contains("get  lock  revision "), "{text}");
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"lock"}]}"#).unwrap();
     let error = hearth.expect_failure(&command).await.unwrap();
-    assert!(error.contains("then[0]: add: the value is not a decimal 64-bit integer"), "{error}");
+    assert!(
+        error.contains("then[0]: add: the value is not a decimal 64-bit integer"),
+        "{error}"
+    );
 
     for _ in 0..2 {
-        let added = hearth.json("age put Ann 41 --idempotency-key a-1").await.unwrap();
+        let added = hearth
+            .json("age put Ann 41 --idempotency-key a-1")
+            .await
+            .unwrap();
         assert_eq!(added["age"], 41);
     }
     hearth.ok("age put Ann 42").await.unwrap();
-    assert_eq!(hearth.ok("age get Ann").await.unwrap(), "NAME  AGE\nAnn   41\nAnn   42\n");
+    assert_eq!(
+        hearth.ok("age get Ann").await.unwrap(),
+        "NAME  AGE\nAnn   41\nAnn   42\n"
+    );
     assert_eq!(hearth.ok("age delete Ann").await.unwrap(), "deleted\n");
     assert_eq!(hearth.ok("age get Ann -o json").await.unwrap(), "[]\n");
 
     let sums = hearth.ok("cpu --count 3").await.unwrap();
     let near = |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
-    assert!(sums.lines().count() == 3 && sums.lines().all(near), "{sums}");
+    assert!(
+        sums.lines().count() == 3 && sums.lines().all(near),
+        "{sums}"
+    );
     assert!(near(hearth.ok("cpu").await.unwrap().trim()));
-    let status: u8 = hearth.ok("local-program").await.unwrap().trim().parse().unwrap();
+    let status: u8 = hearth
+        .ok("local-program")
+        .await
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
     assert!(status <= 99);
     assert_eq!(hearth.ok("health").await.unwrap().lines().count(), 3);
-    assert_eq!(hearth.json("status").await.unwrap()["members"].as_array().unwrap().len(), 3);
+    assert_eq!(
+        hearth.json("status").await.unwrap()["members"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,15 +285,45 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
             cluster.kill(leader).unwrap()
         }
         let started = Instant::now();
-        hearth.ok(&format!("age put n {round} --timeout 30s")).await.unwrap();
-        println!("{}: {:?}", if hangs { "leader hangs" } else { "leader killed" }, started.elapsed());
-        hearth.ok(&format!("kv put k {round} --timeout 30s")).await.unwrap();
+        hearth
+            .ok(&format!("age put n {round} --timeout 30s"))
+            .await
+            .unwrap();
+        println!(
+            "{}: {:?}",
+            if hangs {
+                "leader hangs"
+            } else {
+                "leader killed"
+            },
+            started.elapsed()
+        );
+        hearth
+            .ok(&format!("kv put k {round} --timeout 30s"))
+            .await
+            .unwrap();
         expected.push_str(&format!("n     {round}\n"));
-        assert_eq!(hearth.ok("age get n --timeout 30s").await.unwrap(), expected);
-        assert_eq!(hearth.ok("kv list k --values --timeout 30s").await.unwrap().lines().count(), 2);
-        if hangs { cluster.resume(leader).unwrap() } else { cluster.restart(leader).await.unwrap() }
+        assert_eq!(
+            hearth.ok("age get n --timeout 30s").await.unwrap(),
+            expected
+        );
+        assert_eq!(
+            hearth
+                .ok("kv list k --values --timeout 30s")
+                .await
+                .unwrap()
+                .lines()
+                .count(),
+            2
+        );
+        if hangs {
+            cluster.resume(leader).unwrap()
+        } else {
+            cluster.restart(leader).await.unwrap()
+        }
     }
-    // By now the resumed nodes have received the requests sent while they were paused. Those must not be applied twice.
+    // By now the resumed nodes have received the requests sent while they were paused. Those must
+    // not be applied twice.
     cluster.wait_converged().await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     assert_eq!(hearth.ok("age get n").await.unwrap(), expected);
@@ -203,15 +338,33 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     cluster.kill(0).unwrap();
     cluster.kill(1).unwrap();
     let started = Instant::now();
-    let error = hearth.expect_failure("kv put k w --timeout 3s").await.unwrap();
+    let error = hearth
+        .expect_failure("kv put k w --timeout 3s")
+        .await
+        .unwrap();
     // Without the flag it would take 10 s.
-    assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(9),
+        "{:?}",
+        started.elapsed()
+    );
     println!("without a quorum: {error}");
-    assert_eq!(hearth.ok("kv get k --consistency local").await.unwrap(), "v");
+    assert_eq!(
+        hearth.ok("kv get k --consistency local").await.unwrap(),
+        "v"
+    );
     let (status, result) = hearth.run("status").await;
-    assert!(result.is_err() && status.stdout.contains("QUORUM LOST"), "{}", status.stdout);
+    assert!(
+        result.is_err() && status.stdout.contains("QUORUM LOST"),
+        "{}",
+        status.stdout
+    );
     let (health, result) = hearth.run("health").await;
-    assert!(matches!(result, Err(Failure::Reported)), "{}", health.stdout);
+    assert!(
+        matches!(result, Err(Failure::Reported)),
+        "{}",
+        health.stdout
+    );
     hearth.ok("cpu").await.unwrap();
 
     cluster.restart_all().await.unwrap();
@@ -228,15 +381,23 @@ async fn watch_resumes_on_another_node() {
     let watch = tokio::time::timeout(WAIT_TIMEOUT, hearth.run(&args));
     let (watch_result, put) = tokio::join!(watch, async {
         let put = hearth.json("kv put w/1 one --ttl 1h").await.unwrap();
-        let watched = wait::until(WAIT_TIMEOUT, "exactly one node serves the stream", async || {
-            let mut streams = Vec::new();
-            for node in cluster.nodes() {
-                let open = node.client.metric("hearth_watch_streams").await;
-                streams.push(open.map_err(|error| format!("{error:#}"))?);
-            }
-            let senders: Vec<usize> = (0..streams.len()).filter(|i| streams[*i] > 0).collect();
-            if let [node] = senders[..] { Ok(node) } else { Err(format!("{streams:?} streams")) }
-        });
+        let watched = wait::until(
+            WAIT_TIMEOUT,
+            "exactly one node serves the stream",
+            async || {
+                let mut streams = Vec::new();
+                for node in cluster.nodes() {
+                    let open = node.client.metric("hearth_watch_streams").await;
+                    streams.push(open.map_err(|error| format!("{error:#}"))?);
+                }
+                let senders: Vec<usize> = (0..streams.len()).filter(|i| streams[*i] > 0).collect();
+                if let [node] = senders[..] {
+                    Ok(node)
+                } else {
+                    Err(format!("{streams:?} streams"))
+                }
+            },
+        );
         let watched = watched.await.unwrap();
         cluster.kill(watched).unwrap();
         hearth.ok("kv put w/2 two --timeout 30s").await.unwrap();
@@ -246,13 +407,25 @@ async fn watch_resumes_on_another_node() {
     });
     let (printed, result) = watch_result.unwrap();
     result.unwrap();
-    let events: Vec<Value> = printed.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<Value> = printed
+        .stdout
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     let summary: Vec<(&str, &str)> = events
         .iter()
-        .map(|event| (event["event"].as_str().unwrap(), event["key"].as_str().unwrap()))
+        .map(|event| {
+            (
+                event["event"].as_str().unwrap(),
+                event["key"].as_str().unwrap(),
+            )
+        })
         .collect();
     assert_eq!(summary, [("put", "w/1"), ("put", "w/2"), ("delete", "w/1")]);
-    assert_eq!((&events[0]["revision"], &events[0]["value"]), (&put["revision"], &"one".into()));
+    assert_eq!(
+        (&events[0]["revision"], &events[0]["value"]),
+        (&put["revision"], &"one".into())
+    );
     println!("{}", printed.stderr);
     assert!(printed.stderr.contains("resuming after") && printed.stderr.contains("reconnected to"));
 }

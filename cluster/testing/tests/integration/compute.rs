@@ -20,9 +20,17 @@ fn source(reply: &Reply) -> &str {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compute_needs_no_quorum() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
+    let lock = format!(
+        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+        lock.path().display()
+    );
     let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let leader = cluster.leader().await.unwrap();
     let survivor = (leader + 1) % 3;
     cluster.kill(leader).unwrap();
@@ -30,27 +38,52 @@ async fn compute_needs_no_quorum() {
     let client = cluster.node(survivor).client.clone();
     // Quorum is lost, so writes are not acknowledged.
     assert_ne!(client.put_key("k", "v").await, Outcome::Acknowledged);
-    wait::until(WAIT_TIMEOUT, "a node without a majority is not ready", async || match client.get("readyz").await {
-        Ok(reply) if reply.status == 503 && reply.text().contains("[-]leader failed") => Ok(()),
-        other => Err(format!("{other:?}")),
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "a node without a majority is not ready",
+        async || match client.get("readyz").await {
+            Ok(reply) if reply.status == 503 && reply.text().contains("[-]leader failed") => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    )
     .await
     .unwrap();
 
     let near = |sum: u64| sum.abs_diff(5_000_000) < 92_200;
     let one = client.get("cpu").await.unwrap();
     assert!(matches!(source(&one), "pool" | "live"));
-    assert!(near(one.json().unwrap().as_u64().unwrap()), "{}", one.text());
+    assert!(
+        near(one.json().unwrap().as_u64().unwrap()),
+        "{}",
+        one.text()
+    );
     let three = client.get("cpu?count=3").await.unwrap();
     assert_eq!(source(&three), "live");
     let sums = three.json().unwrap();
-    let sums: Vec<u64> = sums.as_array().unwrap().iter().map(|sum| sum.as_u64().unwrap()).collect();
-    assert!(sums.len() == 3 && sums.iter().all(|sum| near(*sum)), "{sums:?}");
+    let sums: Vec<u64> = sums
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|sum| sum.as_u64().unwrap())
+        .collect();
+    assert!(
+        sums.len() == 3 && sums.iter().all(|sum| near(*sum)),
+        "{sums:?}"
+    );
     let status = client.get("local_program").await.unwrap();
     assert_eq!(source(&status), "live");
-    assert!(status.json().unwrap().as_u64().unwrap() < 100, "{}", status.text());
+    assert!(
+        status.json().unwrap().as_u64().unwrap() < 100,
+        "{}",
+        status.text()
+    );
 
-    for invalid_path in ["cpu?count=0", "cpu?count=1001", "cpu?x=1", "local_program?count=2"] {
+    for invalid_path in [
+        "cpu?count=0",
+        "cpu?count=1001",
+        "cpu?x=1",
+        "local_program?count=2",
+    ] {
         let reply = client.get(invalid_path).await.unwrap();
         assert_eq!(
             (reply.status, &reply.json().unwrap()["code"]),
@@ -59,23 +92,39 @@ async fn compute_needs_no_quorum() {
         );
     }
     // Precomputed results are served once they are available.
-    wait::until(WAIT_TIMEOUT, "a response from the pool", async || {
-        match client.get("cpu").await.map(|reply| reply.header("hearth-source").to_owned()) {
+    wait::until(
+        WAIT_TIMEOUT,
+        "a response from the pool",
+        async || match client
+            .get("cpu")
+            .await
+            .map(|reply| reply.header("hearth-source").to_owned())
+        {
             Ok(source) if source == "pool" => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    })
+        },
+    )
     .await
     .unwrap();
 }
 
-/// Between fork and exec, a child holds all of the node's file descriptors, including its listening sockets and its lock. This must not prevent the node from restarting.
+/// Between fork and exec, a child holds all of the node's file descriptors, including its listening
+/// sockets and its lock. This must not prevent the node from restarting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_after_kill_while_spawning_programs() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
+    let lock = format!(
+        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+        lock.path().display()
+    );
     let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
-    let mut cluster = Cluster::start(Options { nodes: 1, flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        nodes: 1,
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     for _ in 0..KILLS {
         let responses = Arc::new(AtomicUsize::new(0));
         let mut load = JoinSet::new();
@@ -87,9 +136,11 @@ async fn restarts_after_kill_while_spawning_programs() {
                 }
             });
         }
-        wait::until(WAIT_TIMEOUT, "enough responses", async || match responses.load(Ordering::Relaxed) {
-            50.. => Ok(()),
-            few => Err(format!("{few} of 50")),
+        wait::until(WAIT_TIMEOUT, "enough responses", async || {
+            match responses.load(Ordering::Relaxed) {
+                50.. => Ok(()),
+                few => Err(format!("{few} of 50")),
+            }
         })
         .await
         .unwrap();

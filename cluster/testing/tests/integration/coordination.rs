@@ -1,4 +1,5 @@
-//! Sessions and locks while nodes crash and hang: a live session never expires, and a lock never has two holders.
+//! Sessions and locks while nodes crash and hang: a live session never expires, and a lock never
+//! has two holders.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use hearth_cli::client::Client;
 use hearth_cli::locks::{HeldLock, LockRequest};
 use hearth_cli::options::Options as ClientOptions;
 use hearth_cli::sessions::{NewSession, Session};
-use hearth_testing::contention::{TTL, contend, check_holds};
+use hearth_testing::contention::{TTL, check_holds, contend};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use hyper::Method;
 use tokio::task::JoinSet;
@@ -47,7 +48,8 @@ async fn disrupt_leaders(cluster: &mut Cluster, rounds: usize) {
             }
             _ => {
                 cluster.pause(leader).unwrap();
-                // Pause for longer than the session TTL. The old leader must not expire sessions when it resumes.
+                // Pause for longer than the session TTL. The old leader must not expire sessions
+                // when it resumes.
                 sleep(TTL + Duration::from_secs(1)).await;
                 cluster.resume(leader).unwrap();
             }
@@ -57,17 +59,36 @@ async fn disrupt_leaders(cluster: &mut Cluster, rounds: usize) {
     }
 }
 
-/// Runs contenders that repeatedly acquire a lock with `permits` permits while leaders crash and hang. Returns the number of acquisitions and the maximum number of concurrent holders.
-async fn run_contention(cluster: &mut Cluster, lock: &str, permits: u32, rounds: usize) -> (usize, usize) {
-    let contenders = std::env::var("HEARTH_CONTENDERS").map_or(CONTENDERS, |count| count.parse().unwrap());
-    let (client, lock, done) = (client(cluster), lock.to_owned(), Arc::new(AtomicBool::new(false)));
+/// Runs contenders that repeatedly acquire a lock with `permits` permits while leaders crash and
+/// hang. Returns the number of acquisitions and the maximum number of concurrent holders.
+async fn run_contention(
+    cluster: &mut Cluster,
+    lock: &str,
+    permits: u32,
+    rounds: usize,
+) -> (usize, usize) {
+    let contenders =
+        std::env::var("HEARTH_CONTENDERS").map_or(CONTENDERS, |count| count.parse().unwrap());
+    let (client, lock, done) = (
+        client(cluster),
+        lock.to_owned(),
+        Arc::new(AtomicBool::new(false)),
+    );
     let until = Arc::clone(&done);
-    let contending = tokio::spawn(async move { contend(&client, &lock, permits, contenders, until).await });
+    let contending =
+        tokio::spawn(async move { contend(&client, &lock, permits, contenders, until).await });
     disrupt_leaders(cluster, rounds).await;
     done.store(true, Ordering::Relaxed);
     // A timeout here means that a contender is starved.
-    let holds = tokio::time::timeout(WAIT_TIMEOUT * 3, contending).await.unwrap().unwrap().unwrap();
-    assert!(holds.iter().all(|held| !held.is_empty()), "a contender never acquired the lock");
+    let holds = tokio::time::timeout(WAIT_TIMEOUT * 3, contending)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert!(
+        holds.iter().all(|held| !held.is_empty()),
+        "a contender never acquired the lock"
+    );
     check_holds(&holds, permits).unwrap()
 }
 
@@ -83,7 +104,10 @@ async fn semaphore_respects_permit_limit_under_leader_faults() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let (acquisitions, max_holders) = run_contention(&mut cluster, "slots", 3, 2).await;
     println!("{acquisitions} acquisitions, at most {max_holders} concurrent holders");
-    assert!(max_holders > 1, "the semaphore never had concurrent holders");
+    assert!(
+        max_holders > 1,
+        "the semaphore never had concurrent holders"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,7 +141,11 @@ async fn assert_all_live(client: &Client, sessions: &[Session]) {
 async fn live_sessions_survive_leader_disk_stall() {
     const DISK_BYTES: u64 = 128 << 20;
     let flags = vec!["--storage-disk-free-min=8MiB".to_owned()];
-    let options = Options { flags, disk_bytes: Some(DISK_BYTES), ..Options::default() };
+    let options = Options {
+        flags,
+        disk_bytes: Some(DISK_BYTES),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = client(&cluster);
     let mut sessions = Vec::new();
@@ -125,7 +153,13 @@ async fn live_sessions_survive_leader_disk_stall() {
         sessions.push(open_renewed_session(&client, format!("n{number}")).await);
     }
     let leader = cluster.leader().await.unwrap();
-    let frozen = cluster.node(leader).volume.as_ref().unwrap().freeze(WAIT_TIMEOUT).unwrap();
+    let frozen = cluster
+        .node(leader)
+        .volume
+        .as_ref()
+        .unwrap()
+        .freeze(WAIT_TIMEOUT)
+        .unwrap();
     // Stall for longer than the session TTL.
     sleep(TTL + Duration::from_secs(1)).await;
     drop(frozen);
@@ -138,14 +172,25 @@ async fn live_sessions_survive_leader_disk_stall() {
 async fn rejects_fenced_write_after_lock_is_lost() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let (client, node) = (client(&cluster), &cluster.node(0).client);
-    let (first, second) = (open_renewed_session(&client, "first".to_owned()).await, open_renewed_session(&client, "second".to_owned()).await);
+    let (first, second) = (
+        open_renewed_session(&client, "first".to_owned()).await,
+        open_renewed_session(&client, "second".to_owned()).await,
+    );
     let lock_request = LockRequest::default();
-    let lock = async |session: &Session| session.lock("jobs", &lock_request, None).await.unwrap().unwrap();
+    let lock = async |session: &Session| {
+        session
+            .lock("jobs", &lock_request, None)
+            .await
+            .unwrap()
+            .unwrap()
+    };
     let old = lock(&first).await;
     let put = async |path: &str, fence: &HeldLock| {
         let fence = fence.fence();
         let headers = [("if-fence", fence.as_str())];
-        node.request(Method::PUT, path, &headers, "v".to_owned()).await.unwrap()
+        node.request(Method::PUT, path, &headers, "v".to_owned())
+            .await
+            .unwrap()
     };
     assert_eq!(put("v1/kv/k", &old).await.status, 201);
     // Simulate a hung holder by no longer renewing its session.
@@ -157,9 +202,17 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     println!("the next holder waited {waited:?} with a session TTL of {TTL:?}");
     assert!(new.token > old.token);
     let rejected = put("v1/kv/k", &old).await;
-    assert_eq!((rejected.status, rejected.json().unwrap()["code"].as_str()), (412, Some("lock_lost")));
+    assert_eq!(
+        (rejected.status, rejected.json().unwrap()["code"].as_str()),
+        (412, Some("lock_lost"))
+    );
     assert_eq!(put("v1/kv/k", &new).await.status, 200);
-    assert!(!client.renew_session(id, Instant::now() + TTL).await.unwrap());
+    assert!(
+        !client
+            .renew_session(id, Instant::now() + TTL)
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,7 +223,13 @@ async fn closing_session_deletes_its_keys_in_one_revision() {
     let mut events = node.watch("services/", "").await.unwrap();
     for key in ["services/a", "services/b"] {
         let path = format!("v1/kv/{key}?session={}", session.id());
-        assert_eq!(node.request(Method::PUT, &path, &[], "here".to_owned()).await.unwrap().status, 201);
+        assert_eq!(
+            node.request(Method::PUT, &path, &[], "here".to_owned())
+                .await
+                .unwrap()
+                .status,
+            201
+        );
     }
     session.close().await.unwrap();
     let mut delete_revisions = Vec::new();
@@ -180,10 +239,14 @@ async fn closing_session_deletes_its_keys_in_one_revision() {
             delete_revisions.push(event.data["revision"].clone());
         }
     }
-    assert_eq!(delete_revisions[0], delete_revisions[1], "the keys were deleted at different revisions");
+    assert_eq!(
+        delete_revisions[0], delete_revisions[1],
+        "the keys were deleted at different revisions"
+    );
 }
 
-/// A dead holder's session expires after its TTL, never earlier, and the next waiter acquires the lock promptly.
+/// A dead holder's session expires after its TTL, never earlier, and the next waiter acquires the
+/// lock promptly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_waiter_acquires_lock_when_holder_expires() {
     const MAX_HANDOFF_DELAY: Duration = Duration::from_secs(1);
@@ -194,19 +257,35 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
         let next = open_renewed_session(&client, "next".to_owned()).await;
         let died = Instant::now();
         // This session is never renewed.
-        let holder = client.open_session(&NewSession { ttl: TTL, name: "dies".to_owned() }).await?;
-        let held = client.acquire_lock(&lock, holder, &LockRequest::default(), Duration::ZERO).await?;
+        let holder = client
+            .open_session(&NewSession {
+                ttl: TTL,
+                name: "dies".to_owned(),
+            })
+            .await?;
+        let held = client
+            .acquire_lock(&lock, holder, &LockRequest::default(), Duration::ZERO)
+            .await?;
         ensure!(held.is_some(), "a new lock is already held");
-        ensure!(next.lock(&lock, &LockRequest::default(), None).await?.is_some(), "the waiter did not acquire the lock");
+        ensure!(
+            next.lock(&lock, &LockRequest::default(), None)
+                .await?
+                .is_some(),
+            "the waiter did not acquire the lock"
+        );
         let elapsed = died.elapsed();
-        assert!(elapsed >= TTL, "{elapsed:?}: the lock was granted before the holder's TTL expired");
+        assert!(
+            elapsed >= TTL,
+            "{elapsed:?}: the lock was granted before the holder's TTL expired"
+        );
         ensure!(elapsed < TTL + MAX_HANDOFF_DELAY, "{elapsed:?}");
         Ok(())
     });
     served.await.unwrap();
 }
 
-/// A lock queue entry outlives the request that created it, so clients retry the request. This covers clients of every node, including the one that is killed.
+/// A lock queue entry outlives the request that created it, so clients retry the request. This
+/// covers clients of every node, including the one that is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_waiters_survive_leader_crash() {
     const WAITERS: usize = 12;
@@ -214,9 +293,18 @@ async fn lock_waiters_survive_leader_crash() {
     let client = client(&cluster);
     for round in 0..3 {
         let lock = format!("jobs{round}");
-        let lock_request = LockRequest { value: Some("here".to_owned()), ..LockRequest::default() };
+        let lock_request = LockRequest {
+            value: Some("here".to_owned()),
+            ..LockRequest::default()
+        };
         let holder = open_renewed_session(&client, "holder".to_owned()).await;
-        assert!(holder.lock(&lock, &lock_request, None).await.unwrap().is_some());
+        assert!(
+            holder
+                .lock(&lock, &lock_request, None)
+                .await
+                .unwrap()
+                .is_some()
+        );
         let mut waiting = JoinSet::new();
         for number in 0..WAITERS {
             let mut endpoints = cluster.endpoints();
@@ -253,20 +341,44 @@ async fn command_runs_only_while_lock_is_held() {
         command.kill_on_drop(true);
         command
     };
-    let output =
-        hearth(&["lock", "a/b", "--", "sh", "-c", "echo $HEARTH_FENCE; exit 7"]).output().await.unwrap();
-    let (stdout, stderr) =
-        (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let output = hearth(&[
+        "lock",
+        "a/b",
+        "--",
+        "sh",
+        "-c",
+        "echo $HEARTH_FENCE; exit 7",
+    ])
+    .output()
+    .await
+    .unwrap();
+    let (stdout, stderr) = (
+        String::from_utf8(output.stdout).unwrap(),
+        String::from_utf8(output.stderr).unwrap(),
+    );
     assert_eq!(output.status.code(), Some(7), "{stderr}");
-    assert!(stdout.starts_with("a%2Fb/") && stderr.contains("acquired lock 'a/b'"), "{stdout}{stderr}");
-    let mut taken = hearth(&["lock", "x", "--", "sh", "-c", "\"$0\" lock x --wait 1ms -- true"]);
+    assert!(
+        stdout.starts_with("a%2Fb/") && stderr.contains("acquired lock 'a/b'"),
+        "{stdout}{stderr}"
+    );
+    let mut taken = hearth(&[
+        "lock",
+        "x",
+        "--",
+        "sh",
+        "-c",
+        "\"$0\" lock x --wait 1ms -- true",
+    ]);
     taken.arg(binary::hearth().unwrap());
     let output = taken.output().await.unwrap();
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("lock 'x' is held by another session"),
         "{output:?}"
     );
-    let output = hearth(&["lock", "x", "--", "/nowhere/x"]).output().await.unwrap();
+    let output = hearth(&["lock", "x", "--", "/nowhere/x"])
+        .output()
+        .await
+        .unwrap();
     assert_eq!(output.status.code(), Some(127), "{output:?}");
 
     let child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sleep", "600"])
@@ -278,13 +390,20 @@ async fn command_runs_only_while_lock_is_held() {
         sleep(Duration::from_millis(20)).await;
     }
     cluster.kill_all().unwrap();
-    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
+    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
+        .await
+        .unwrap()
+        .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(75), "{stderr}");
-    assert!(stderr.contains("lost lock 'jobs' and terminated the command"), "{stderr}");
+    assert!(
+        stderr.contains("lost lock 'jobs' and terminated the command"),
+        "{stderr}"
+    );
     cluster.restart_all().await.unwrap();
 
-    // The command's exit status is returned even if the cluster is down and the lock cannot be released.
+    // The command's exit status is returned even if the cluster is down and the lock cannot be
+    // released.
     let script = "read line; exit 7";
     let mut child = hearth(&["lock", "last", "--ttl", "30s", "--", "sh", "-c", script])
         .stdin(Stdio::piped())
@@ -296,8 +415,14 @@ async fn command_runs_only_while_lock_is_held() {
     }
     cluster.kill_all().unwrap();
     drop(child.stdin.take());
-    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
+    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
+        .await
+        .unwrap()
+        .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(7), "{stderr}");
-    assert!(stderr.contains("'last', which expires within 30s"), "{stderr}");
+    assert!(
+        stderr.contains("'last', which expires within 30s"),
+        "{stderr}"
+    );
 }

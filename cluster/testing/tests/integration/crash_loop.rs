@@ -1,6 +1,9 @@
-//! Repeatedly kills the leader, a follower or all nodes with SIGKILL, at a random moment under load.
+//! Repeatedly kills the leader, a follower or all nodes with SIGKILL, at a random moment under
+//! load.
 //!
-//! After each round, all replicas must have the same log index and state hash. At the end, every acknowledged write must be present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of rounds.
+//! After each round, all replicas must have the same log index and state hash. At the end, every
+//! acknowledged write must be present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of
+//! rounds.
 
 use std::time::Duration;
 
@@ -23,15 +26,28 @@ fn rounds() -> Result<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_kills_cause_no_data_loss_or_divergence() {
     // Use small limits, so that checkpoints, purges and snapshots happen within a round.
-    let flags = ["--storage-checkpoint-entries=200", "--raft-log-keep-entries=100"];
-    let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
+    let flags = [
+        "--storage-checkpoint-entries=200",
+        "--raft-log-keep-entries=100",
+    ];
+    let options = Options {
+        flags: flags.map(String::from).to_vec(),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let mut random = seed::random(0);
     let mut ledgers = Vec::new();
     for round in 1..=rounds().unwrap() {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
-        writes.wait_acknowledged(&[0, 1, 2], random.random_range(1..60), WRITES_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&[0, 1, 2], random.random_range(1..60), WRITES_TIMEOUT)
+            .await
+            .unwrap();
         let leader = cluster.leader().await.unwrap();
         let victim = match random.random_range(0..3) {
             0 => {
@@ -39,7 +55,9 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
                 "the leader"
             }
             1 => {
-                cluster.kill((leader + random.random_range(1..3)) % 3).unwrap();
+                cluster
+                    .kill((leader + random.random_range(1..3)) % 3)
+                    .unwrap();
                 "a follower"
             }
             _ => {
@@ -52,9 +70,13 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         let (index, hash) = cluster.wait_equal().await.unwrap();
         let acknowledged = ledger.count(Outcome::Acknowledged);
         println!(
-            "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index {index}, hash {hash}"
+            "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index \
+             {index}, hash {hash}"
         );
-        ledger.check(&clients[random.random_range(0..3)]).await.unwrap();
+        ledger
+            .check(&clients[random.random_range(0..3)])
+            .await
+            .unwrap();
         ledgers.push(ledger);
     }
     for ledger in &ledgers {

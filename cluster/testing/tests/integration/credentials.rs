@@ -17,21 +17,35 @@ const FILES: [(&str, &str); 4] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
-    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() }).unwrap();
-    let (dir, http) = (cluster.directory().join("hearth-security"), cluster.node(0).http);
+    let mut cluster = Cluster::prepare(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .unwrap();
+    let (dir, http) = (
+        cluster.directory().join("hearth-security"),
+        cluster.node(0).http,
+    );
     let node = format!("n1={}", http.ip());
-    credentials::generate(std::slice::from_ref(&node), &dir).await.unwrap();
-    let flags = FILES.map(|(key, file)| format!("--security-{key}={}", dir.join("n1").join(file).display()));
+    credentials::generate(std::slice::from_ref(&node), &dir)
+        .await
+        .unwrap();
+    let flags = FILES
+        .map(|(key, file)| format!("--security-{key}={}", dir.join("n1").join(file).display()));
     flags.iter().for_each(|flag| cluster.add_flag(0, flag));
     cluster.spawn(0).unwrap();
 
     let hearth = |line: &str| -> Output {
         let mut command = cli::command(&[], &line.split(' ').collect::<Vec<_>>()).unwrap();
-        command.env("HEARTH_ENDPOINTS", format!("https://{http}")).env("HEARTH_CA", "ca.crt");
+        command
+            .env("HEARTH_ENDPOINTS", format!("https://{http}"))
+            .env("HEARTH_CA", "ca.crt");
         command.current_dir(&dir).output().unwrap()
     };
-    let (by_token, by_certificate) =
-        ("token list --token-file admin.token", "token list --cert admin.crt --key admin.key");
+    let (by_token, by_certificate) = (
+        "token list --token-file admin.token",
+        "token list --cert admin.crt --key admin.key",
+    );
     let until = async |line: &str, succeeds: bool| {
         let attempt = async || match hearth(line) {
             output if output.status.success() == succeeds => {
@@ -42,33 +56,68 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
         wait::until(READY_TIMEOUT, line, attempt).await.unwrap()
     };
     let listed = until(by_certificate, true).await;
-    assert!(listed.contains("certificate") && listed.contains("configuration"), "{listed}");
+    assert!(
+        listed.contains("certificate") && listed.contains("configuration"),
+        "{listed}"
+    );
 
-    // A certificate that has expired by the time it is installed, a client certificate, and an empty token file.
-    assert!(hearth(&format!("security issue --dir . --valid-for 1s old={}", http.ip())).status.success());
+    // A certificate that has expired by the time it is installed, a client certificate, and an
+    // empty token file.
+    assert!(
+        hearth(&format!(
+            "security issue --dir . --valid-for 1s old={}",
+            http.ip()
+        ))
+        .status
+        .success()
+    );
     tokio::time::sleep(Duration::from_secs(2)).await;
     let read = |file: &str| fs::read(dir.join(file)).unwrap();
     for (files, expected) in [
         (
-            vec![("server.crt", read("old/server.crt")), ("server.key", read("old/server.key"))],
+            vec![
+                ("server.crt", read("old/server.crt")),
+                ("server.key", read("old/server.key")),
+            ],
             "is valid only from",
         ),
-        (vec![("server.crt", read("admin.crt")), ("server.key", read("admin.key"))], "key usage"),
+        (
+            vec![
+                ("server.crt", read("admin.crt")),
+                ("server.key", read("admin.key")),
+            ],
+            "key usage",
+        ),
         (vec![("tokens.toml", Vec::new())], "lists no token"),
     ] {
-        let good: Vec<_> = files.iter().map(|(name, _)| (*name, read(&format!("n1/{name}")))).collect();
+        let good: Vec<_> = files
+            .iter()
+            .map(|(name, _)| (*name, read(&format!("n1/{name}"))))
+            .collect();
         let install = |files: &[(&str, Vec<u8>)]| {
-            files.iter().for_each(|(name, content)| fs::write(dir.join("n1").join(name), content).unwrap());
+            files
+                .iter()
+                .for_each(|(name, content)| fs::write(dir.join("n1").join(name), content).unwrap());
         };
         install(&files);
         let rejected = async || {
             let log = fs::read_to_string(&cluster.node(0).log).unwrap();
-            if log.contains(expected) { Ok(()) } else { Err(log) }
+            if log.contains(expected) {
+                Ok(())
+            } else {
+                Err(log)
+            }
         };
-        wait::until(READY_TIMEOUT, expected, rejected).await.unwrap();
+        wait::until(READY_TIMEOUT, expected, rejected)
+            .await
+            .unwrap();
         assert!(hearth(by_token).status.success(), "{expected}");
-        let check =
-            run_to_exit(&[&flags[..], &["--check-config".to_owned()]].concat(), READY_TIMEOUT).await.unwrap();
+        let check = run_to_exit(
+            &[&flags[..], &["--check-config".to_owned()]].concat(),
+            READY_TIMEOUT,
+        )
+        .await
+        .unwrap();
         assert!(
             !check.status.success() && String::from_utf8_lossy(&check.stderr).contains(expected),
             "{check:?}"
@@ -77,7 +126,15 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     }
 
     assert!(hearth("security revoke --dir . admin").status.success());
-    assert!(hearth(&format!("security issue --dir . {node}")).status.success());
-    assert!(until(by_certificate, false).await.contains("certificate was revoked"));
+    assert!(
+        hearth(&format!("security issue --dir . {node}"))
+            .status
+            .success()
+    );
+    assert!(
+        until(by_certificate, false)
+            .await
+            .contains("certificate was revoked")
+    );
     assert!(until(by_token, false).await.contains("401"));
 }

@@ -1,4 +1,5 @@
-//! Recovery never splits a cluster, evicts a healthy member, repeats a revision or undoes a revocation.
+//! Recovery never splits a cluster, evicts a healthy member, repeats a revision or undoes a
+//! revocation.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -15,7 +16,13 @@ use crate::fixture::{assert_error, one_node};
 
 fn hearth(cluster: &Cluster, arguments: &[&str]) -> Output {
     let mut command = cli::command(&cluster.endpoints(), arguments).unwrap();
-    command.envs(cluster.node(0).client.token().map(|token| ("HEARTH_TOKEN", token)));
+    command.envs(
+        cluster
+            .node(0)
+            .client
+            .token()
+            .map(|token| ("HEARTH_TOKEN", token)),
+    );
     command.current_dir(cluster.directory()).output().unwrap()
 }
 
@@ -28,7 +35,14 @@ fn expect_exit_code(code: i32, output: Output) -> String {
 
 /// Runs `hearth ARGUMENTS --data-dir DIR` for node `i`.
 fn hearth_on_data_dir(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
-    hearth(cluster, &[arguments, &["--data-dir", cluster.node(i).data_dir.to_str().unwrap()]].concat())
+    hearth(
+        cluster,
+        &[
+            arguments,
+            &["--data-dir", cluster.node(i).data_dir.to_str().unwrap()],
+        ]
+        .concat(),
+    )
 }
 
 fn lose_disk(cluster: &mut Cluster, i: usize) {
@@ -51,19 +65,33 @@ async fn await_log(cluster: &Cluster, i: usize, text: &str) {
 }
 
 async fn put(cluster: &Cluster, key: &str) {
-    put_until_acknowledged(&cluster.node(0).client, key, "v", READY_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, key, "v", READY_TIMEOUT)
+        .await
+        .unwrap();
 }
 
 async fn assert_three_voters_have(cluster: &mut Cluster, key: &str) {
-    wait_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT).await.unwrap();
+    wait_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
     for node in cluster.running() {
-        assert_eq!(node.client.key(key).await.unwrap().as_deref(), Some("v"), "{}", node.name);
+        assert_eq!(
+            node.client.key(key).await.unwrap().as_deref(),
+            Some("v"),
+            "{}",
+            node.name
+        );
     }
 }
 
 /// Starts a cluster of n1 alone, adds n2 and n3, and writes the key `old`.
 async fn start_cluster_grown_from_one_node() -> Cluster {
-    let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     for name in ["n2", "n3"] {
         cluster.add_node(name, &[]).unwrap();
     }
@@ -84,11 +112,15 @@ async fn rejoin_first_node(cluster: &mut Cluster) {
 async fn first_node_does_not_bootstrap_while_members_connect_to_it() {
     let mut cluster = start_cluster_grown_from_one_node().await;
     lose_disk(&mut cluster, 0);
-    // Manual bootstrap waits for peer connections without a timeout, so a slow machine cannot change the result.
+    // Manual bootstrap waits for peer connections without a timeout, so a slow machine cannot
+    // change the result.
     cluster.add_flag(0, "--bootstrap=manual");
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert!(log.contains("has a member at this address") && log.contains("--rejoin"), "{log}");
+    assert!(
+        log.contains("has a member at this address") && log.contains("--rejoin"),
+        "{log}"
+    );
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     rejoin_first_node(&mut cluster).await;
 }
@@ -107,7 +139,10 @@ async fn cluster_from_leftover_bootstrap_backup_stops_when_members_return() {
 }
 
 fn backup_flag(cluster: &Cluster) -> String {
-    format!("--bootstrap-backup={}", cluster.directory().join("b").display())
+    format!(
+        "--bootstrap-backup={}",
+        cluster.directory().join("b").display()
+    )
 }
 
 /// Restarts n1 with an empty disk while the others are down, and then starts them.
@@ -115,31 +150,54 @@ async fn assert_superseded(mut cluster: Cluster) {
     cluster.kill_all().unwrap();
     cluster.wipe(0).unwrap();
     cluster.restart(0).await.unwrap();
-    // Their join setting names n1, and a node refuses to start if only another cluster responds there.
+    // Their join setting names n1, and a node refuses to start if only another cluster responds
+    // there.
     cluster.pause(0).unwrap();
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
     }
-    put_until_acknowledged(&cluster.node(1).client, "new", "v", READY_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&cluster.node(1).client, "new", "v", READY_TIMEOUT)
+        .await
+        .unwrap();
     cluster.resume(0).unwrap();
-    assert!(wait_for_failure(&mut cluster, 0).await.contains("bootstrapped a cluster of its own"));
+    assert!(
+        wait_for_failure(&mut cluster, 0)
+            .await
+            .contains("bootstrapped a cluster of its own")
+    );
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert!(log.lines().last().unwrap().contains("bootstrapped a cluster of its own"), "{log}");
+    assert!(
+        log.lines()
+            .last()
+            .unwrap()
+            .contains("bootstrapped a cluster of its own"),
+        "{log}"
+    );
     cluster.remove_flag(0, &backup_flag(&cluster));
     rejoin_first_node(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_bootstrap_happens_only_once() {
-    let mut cluster =
-        Cluster::prepare(Options { flags: vec!["--bootstrap=manual".into()], ..Options::default() }).unwrap();
+    let mut cluster = Cluster::prepare(Options {
+        flags: vec!["--bootstrap=manual".into()],
+        ..Options::default()
+    })
+    .unwrap();
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     await_log(&cluster, 0, "hearth cluster bootstrap").await;
-    expect_exit_code(0, hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]));
+    expect_exit_code(
+        0,
+        hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]),
+    );
     cluster.wait_ready().await.unwrap();
     assert!(
-        expect_exit_code(1, hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"])).contains("already belongs to cluster")
+        expect_exit_code(
+            1,
+            hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"])
+        )
+        .contains("already belongs to cluster")
     );
 
     for i in 0..3 {
@@ -147,7 +205,8 @@ async fn manual_bootstrap_happens_only_once() {
         fs::remove_file(&cluster.node(i).log).unwrap();
     }
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
-    // This message is logged after all three nodes have been running with empty data directories for ten seconds.
+    // This message is logged after all three nodes have been running with empty data directories
+    // for ten seconds.
     await_log(&cluster, 1, "hearth cluster bootstrap").await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
 }
@@ -158,7 +217,10 @@ async fn rejoin_never_evicts_a_running_member() {
     let impostor = cluster.add_node("n1", &["--rejoin"]).unwrap();
     cluster.spawn(impostor).unwrap();
     let log = wait_for_failure(&mut cluster, impostor).await;
-    assert!(log.contains("member n1 is running at") && !log.contains("cluster recover"), "{log}");
+    assert!(
+        log.contains("member n1 is running at") && !log.contains("cluster recover"),
+        "{log}"
+    );
     cluster.retire(impostor).unwrap();
     put(&cluster, "k").await;
     assert_three_voters_have(&mut cluster, "k").await;
@@ -171,17 +233,30 @@ async fn rejoin_works_while_replace_is_still_configured() {
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
     lose_disk(&mut cluster, n4);
     cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
 
     let spare = cluster.add_node("n5", &[]).unwrap();
     cluster.restart(spare).await.unwrap();
     let peer = cluster.node(spare).peer.to_string();
-    let advice = expect_exit_code(1, hearth(&cluster, &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"]));
-    assert!(advice.contains("hearth cluster promote n5") && advice.contains("remove n2"), "{advice}");
+    let advice = expect_exit_code(
+        1,
+        hearth(
+            &cluster,
+            &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"],
+        ),
+    );
+    assert!(
+        advice.contains("hearth cluster promote n5") && advice.contains("remove n2"),
+        "{advice}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,7 +265,10 @@ async fn health_and_status_report_two_clusters() {
     cluster.wait_converged().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.wait_released(2).unwrap();
-    expect_exit_code(0, hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]));
+    expect_exit_code(
+        0,
+        hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
+    );
     cluster.restart(2).await.unwrap();
     cluster.restart_all().await.unwrap();
     for command in ["health", "status"] {
@@ -199,14 +277,21 @@ async fn health_and_status_report_two_clusters() {
     }
 }
 
-/// Returns a cluster whose nodes have all lost their disks, and a directory with a backup that has the key `old`.
+/// Returns a cluster whose nodes have all lost their disks, and a directory with a backup that has
+/// the key `old`.
 async fn lost_cluster_with_backup() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let backups = cluster.directory().join("backups");
     fs::create_dir(&backups).unwrap();
-    expect_exit_code(0, hearth(&cluster, &["backup", "save", "backups/hearth-1.backup"]));
+    expect_exit_code(
+        0,
+        hearth(&cluster, &["backup", "save", "backups/hearth-1.backup"]),
+    );
     put(&cluster, "old").await;
-    expect_exit_code(0, hearth(&cluster, &["backup", "save", "backups/hearth-2.backup"]));
+    expect_exit_code(
+        0,
+        hearth(&cluster, &["backup", "save", "backups/hearth-2.backup"]),
+    );
     (0..3).for_each(|i| lose_disk(&mut cluster, i));
     (cluster, backups)
 }
@@ -219,8 +304,14 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     await_log(&cluster, 1, "data_dir is empty").await;
     cluster.kill(1).unwrap();
     cluster.wait_released(1).unwrap();
-    let mut restore = cli::command(&[], &["backup", "restore", "-", "--name", "n2", "--data-dir"]).unwrap();
-    restore.arg(&cluster.node(1).data_dir).stdin(File::open(backups.join("hearth-2.backup")).unwrap());
+    let mut restore = cli::command(
+        &[],
+        &["backup", "restore", "-", "--name", "n2", "--data-dir"],
+    )
+    .unwrap();
+    restore
+        .arg(&cluster.node(1).data_dir)
+        .stdin(File::open(backups.join("hearth-2.backup")).unwrap());
     expect_exit_code(0, restore.output().unwrap());
     cluster.restart_all().await.unwrap();
     assert_three_voters_have(&mut cluster, "old").await;
@@ -238,7 +329,11 @@ async fn bootstraps_from_newest_backup_only_once() {
     assert_three_voters_have(&mut cluster, "new").await;
     lose_disk(&mut cluster, 0);
     cluster.spawn(0).unwrap();
-    assert!(wait_for_failure(&mut cluster, 0).await.contains("lost its disk"));
+    assert!(
+        wait_for_failure(&mut cluster, 0)
+            .await
+            .contains("lost its disk")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,9 +341,17 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
     let (mut cluster, admin) = one_node(&[]).await;
     let app = admin.token(json!({ "name": "app", "role": "write" })).await;
     let session = admin.session().await;
-    let (acquire, idempotency_header) = (format!("PUT /v1/locks/job?session={session}"), [("idempotency-key", "first")]);
-    assert_eq!(admin.send(&acquire, &idempotency_header, "").await.status, 200);
-    admin.ok(&format!("PUT /v1/kv/owner?session={session}"), "x").await;
+    let (acquire, idempotency_header) = (
+        format!("PUT /v1/locks/job?session={session}"),
+        [("idempotency-key", "first")],
+    );
+    assert_eq!(
+        admin.send(&acquire, &idempotency_header, "").await.status,
+        200
+    );
+    admin
+        .ok(&format!("PUT /v1/kv/owner?session={session}"), "x")
+        .await;
     admin.ok("PUT /v1/kv/kept", "x").await;
     expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     admin.ok("DELETE /v1/tokens/app", "").await;
@@ -257,16 +360,36 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
     for keeps_tokens in [false, true, false] {
         lose_disk(&mut cluster, 0);
         let arguments = ["backup", "restore", "b", "--name", "n1", "--keep-tokens"];
-        let report = expect_exit_code(0, hearth_on_data_dir(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]));
+        let report = expect_exit_code(
+            0,
+            hearth_on_data_dir(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]),
+        );
         assert!(
-            report.contains("Kept: keys 1,") && report.contains("sessions 1, locks 1, session keys 1"),
+            report.contains("Kept: keys 1,")
+                && report.contains("sessions 1, locks 1, session keys 1"),
             "{report}"
         );
-        assert_eq!(report.contains("warning: tokens that were revoked"), keeps_tokens, "{report}");
+        assert_eq!(
+            report.contains("warning: tokens that were revoked"),
+            keeps_tokens,
+            "{report}"
+        );
         cluster.restart(0).await.unwrap();
-        assert_eq!(app.send("GET /v1/kv/kept", &[], "").await.status, if keeps_tokens { 200 } else { 401 });
-        assert_error(&admin.send(&acquire, &idempotency_header, "").await, 404, "session_not_found");
-        let lock = admin.ok(&format!("PUT /v1/locks/job?session={}", admin.session().await), "").await;
+        assert_eq!(
+            app.send("GET /v1/kv/kept", &[], "").await.status,
+            if keeps_tokens { 200 } else { 401 }
+        );
+        assert_error(
+            &admin.send(&acquire, &idempotency_header, "").await,
+            404,
+            "session_not_found",
+        );
+        let lock = admin
+            .ok(
+                &format!("PUT /v1/locks/job?session={}", admin.session().await),
+                "",
+            )
+            .await;
         let token = lock["token"].as_u64().unwrap();
         assert!(token > newest, "{token} after {newest}");
         newest = admin.revision().await;
@@ -275,24 +398,36 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
-    let mut cluster = Cluster::start(Options { authentication: true, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        authentication: true,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let created = hearth(&cluster, &["token", "create", "app", "--role", "write"]);
     let token = String::from_utf8(created.stdout).unwrap();
     let app = cluster.node(2).client.with_token(Some(token.trim()));
-    put_until_acknowledged(&app, "k", "v", READY_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&app, "k", "v", READY_TIMEOUT)
+        .await
+        .unwrap();
     cluster.wait_converged().await.unwrap();
     cluster.terminate(2).await.unwrap();
     expect_exit_code(0, hearth(&cluster, &["token", "revoke", "app"]));
     cluster.kill_all().unwrap();
-    let report = expect_exit_code(0, hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]));
+    let report = expect_exit_code(
+        0,
+        hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
+    );
     assert!(report.contains("expired keys 0, API tokens 1."), "{report}");
     cluster.restart(2).await.unwrap();
     assert_error(&app.get("v1/kv/k").await.unwrap(), 401, "unauthenticated");
 }
 
 fn all_files(path: &Path) -> Vec<PathBuf> {
-    let children =
-        fs::read_dir(path).into_iter().flatten().flat_map(|entry| all_files(&entry.unwrap().path()));
+    let children = fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flat_map(|entry| all_files(&entry.unwrap().path()));
     children.chain([path.to_owned()]).collect()
 }
 
@@ -307,9 +442,12 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     cluster.wipe(1).unwrap();
     fs::create_dir_all(&cluster.node(1).data_dir).unwrap();
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
-    for (i, command) in [&["cluster", "recover", "--yes"][..], &["backup", "restore", "b", "--name", "n2"]]
-        .into_iter()
-        .enumerate()
+    for (i, command) in [
+        &["cluster", "recover", "--yes"][..],
+        &["backup", "restore", "b", "--name", "n2"],
+    ]
+    .into_iter()
+    .enumerate()
     {
         let data_dir = &cluster.node(i).data_dir;
         for path in all_files(data_dir) {
@@ -318,7 +456,12 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
         expect_exit_code(0, hearth_on_data_dir(&cluster, i, command));
         for path in all_files(data_dir) {
             let file = path.metadata().unwrap();
-            assert_eq!((file.uid(), file.gid()), (NOBODY, NOBODY), "{}", path.display());
+            assert_eq!(
+                (file.uid(), file.gid()),
+                (NOBODY, NOBODY),
+                "{}",
+                path.display()
+            );
         }
     }
 }

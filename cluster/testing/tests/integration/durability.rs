@@ -16,7 +16,8 @@ const MAX_FAILOVER_TIME: Duration = Duration::from_secs(2);
 
 fn report(round: &str, ledger: &Ledger) {
     let [acknowledged, not_applied, unknown] =
-        [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown].map(|outcome| ledger.count(outcome));
+        [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
+            .map(|outcome| ledger.count(outcome));
     println!("{round}: {acknowledged} acknowledged, {not_applied} not applied, {unknown} unknown");
 }
 
@@ -24,23 +25,43 @@ fn report(round: &str, ledger: &Ledger) {
 async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
     let mut random = seed::random(u64::MAX);
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
 
-    // Kill the leader while clients write through every node. The machine may be busy, so only the fastest of several elections must meet the limit.
+    // Kill the leader while clients write through every node. The machine may be busy, so only the
+    // fastest of several elections must meet the limit.
     let mut ledgers = Vec::new();
     let killed = wait::retry(wait::ROUNDS, async |round| {
         let leader = cluster.leader().await.unwrap();
         let survivors: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
         let writes = Workload::start(&clients, WRITERS_PER_NODE, &format!("leader-{round}"));
-        writes.wait_acknowledged(&[0, 1, 2], random.random_range(50..200), WRITES_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&[0, 1, 2], random.random_range(50..200), WRITES_TIMEOUT)
+            .await
+            .unwrap();
         cluster.kill(leader).unwrap();
         let killed = Instant::now();
         cluster.leader_among(&survivors).await.unwrap();
         let elected = killed.elapsed();
-        println!("a new leader responded {} ms after the kill", elected.as_millis());
-        writes.wait_acknowledged(&survivors, 1, WRITES_TIMEOUT).await.unwrap();
-        println!("both survivors acknowledged writes {} ms after the kill", killed.elapsed().as_millis());
-        writes.wait_acknowledged(&survivors, 100, WRITES_TIMEOUT).await.unwrap();
+        println!(
+            "a new leader responded {} ms after the kill",
+            elected.as_millis()
+        );
+        writes
+            .wait_acknowledged(&survivors, 1, WRITES_TIMEOUT)
+            .await
+            .unwrap();
+        println!(
+            "both survivors acknowledged writes {} ms after the kill",
+            killed.elapsed().as_millis()
+        );
+        writes
+            .wait_acknowledged(&survivors, 100, WRITES_TIMEOUT)
+            .await
+            .unwrap();
         let ledger = writes.stop().await.unwrap();
         report("leader killed", &ledger);
         for survivor in &survivors {
@@ -52,23 +73,32 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
         cluster.wait_converged().await.unwrap();
         ledger.check(&clients[leader]).await.unwrap();
         ledgers.push(ledger);
-        ensure!(elected < MAX_FAILOVER_TIME, "electing a new leader took {elected:?}");
+        ensure!(
+            elected < MAX_FAILOVER_TIME,
+            "electing a new leader took {elected:?}"
+        );
         Ok(())
     });
     killed.await.unwrap();
 
-    // Kill all nodes at once under load, several times. If followers persisted entries that the leader had not, the restarted leader must not continue leading from the end of its own shorter log.
+    // Kill all nodes at once under load, several times. If followers persisted entries that the
+    // leader had not, the restarted leader must not continue leading from the end of its own
+    // shorter log.
     for round in 1..=ALL_KILLED_ROUNDS {
         let writes = Workload::start(&clients, WRITERS_PER_NODE, &format!("all-{round}"));
-        writes.wait_acknowledged(&[0, 1, 2], random.random_range(20..100), WRITES_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&[0, 1, 2], random.random_range(20..100), WRITES_TIMEOUT)
+            .await
+            .unwrap();
         cluster.kill_all().unwrap();
         let ledger = writes.stop().await.unwrap();
         report("all killed", &ledger);
         ledgers.push(ledger);
         cluster.restart_all().await.unwrap();
         cluster.wait_converged().await.unwrap();
-        for (client, ledger) in
-            clients.iter().flat_map(|client| ledgers.iter().map(move |ledger| (client, ledger)))
+        for (client, ledger) in clients
+            .iter()
+            .flat_map(|client| ledgers.iter().map(move |ledger| (client, ledger)))
         {
             ledger.check(client).await.unwrap();
         }
@@ -78,19 +108,35 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_leader_is_replaced_and_resumes_without_data_loss() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let leader = cluster.leader().await.unwrap();
     let survivors: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     let writes = Workload::start(&clients, WRITERS_PER_NODE, "paused");
-    writes.wait_acknowledged(&[0, 1, 2], 20, WRITES_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 20, WRITES_TIMEOUT)
+        .await
+        .unwrap();
 
     cluster.pause(leader).unwrap();
     let paused = Instant::now();
     cluster.leader_among(&survivors).await.unwrap();
-    println!("a new leader responded {} ms after the pause", paused.elapsed().as_millis());
-    writes.wait_acknowledged(&survivors, 20, WRITES_TIMEOUT).await.unwrap();
+    println!(
+        "a new leader responded {} ms after the pause",
+        paused.elapsed().as_millis()
+    );
+    writes
+        .wait_acknowledged(&survivors, 20, WRITES_TIMEOUT)
+        .await
+        .unwrap();
     cluster.resume(leader).unwrap();
-    writes.wait_acknowledged(&[0, 1, 2], 20, WRITES_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 20, WRITES_TIMEOUT)
+        .await
+        .unwrap();
 
     let ledger = writes.stop().await.unwrap();
     report("leader paused", &ledger);

@@ -1,4 +1,6 @@
-//! Exactly-once writes. Clients retry with an idempotency key on any available node while leaders are killed. Each age must appear in its list exactly once, regardless of the outcome of individual attempts.
+//! Exactly-once writes. Clients retry with an idempotency key on any available node while leaders
+//! are killed. Each age must appear in its list exactly once, regardless of the outcome of
+//! individual attempts.
 //!
 //! The typed client performs the retries. `HEARTH_ONCE_AGES` sets the number of ages.
 
@@ -50,8 +52,14 @@ fn clients(cluster: &Cluster) -> Result<Vec<Client>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_append_is_applied_once_while_leaders_are_killed() {
     // Use small limits, so that cached responses are also restored from checkpoints and snapshots.
-    let flags = ["--storage-checkpoint-entries=200", "--raft-log-keep-entries=50"];
-    let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
+    let flags = [
+        "--storage-checkpoint-entries=200",
+        "--raft-log-keep-entries=50",
+    ];
+    let options = Options {
+        flags: flags.map(String::from).to_vec(),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let clients = clients(&cluster).unwrap();
     let (total, done) = (ages().unwrap(), Arc::new(AtomicUsize::new(0)));
@@ -65,7 +73,11 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
         let target = total * part / 5;
         wait::until(WAIT_TIMEOUT, "ages appended", async || {
             let done = done.load(Ordering::Relaxed);
-            if done >= target { Ok(()) } else { Err(format!("{done} of {target}")) }
+            if done >= target {
+                Ok(())
+            } else {
+                Err(format!("{done} of {target}"))
+            }
         })
         .await
         .unwrap();
@@ -81,26 +93,41 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
         replayed += writer_replayed;
     }
     println!(
-        "{total} ages, {kills} leaders killed, {resent} sent twice; {replayed} replayed responses, {} of them caused by the client's automatic retries",
+        "{total} ages, {kills} leaders killed, {resent} sent twice; {replayed} replayed \
+         responses, {} of them caused by the client's automatic retries",
         replayed - resent
     );
     cluster.wait_converged().await.unwrap();
     for writer in 0..WRITERS {
         let count = total / WRITERS + usize::from(writer < total % WRITERS);
-        check(&clients[writer % clients.len()], writer, count).await.unwrap();
+        check(&clients[writer % clients.len()], writer, count)
+            .await
+            .unwrap();
     }
 }
 
-/// A client that gets no response retries its write on another node. If the first node was paused, the original request is still in its socket buffer, either on an open connection or on one in the accept queue. That request must not be applied after the cached response to the retry has expired.
+/// A client that gets no response retries its write on another node. If the first node was paused,
+/// the original request is still in its socket buffer, either on an open connection or on one in
+/// the accept queue. That request must not be applied after the cached response to the retry has
+/// expired.
 #[tokio::test]
 async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
     // Half of the window covers the time for which a leader may delay a write.
     const WINDOW: Duration = Duration::from_secs(6);
     let window = format!("--idempotency-window={}s", WINDOW.as_secs());
-    let flags =
-        [window.as_str(), "--request-timeout=3s"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    // Unless the retries succeed promptly, there is no cached response to expire and the round is inconclusive.
+    let flags = [window.as_str(), "--request-timeout=3s"]
+        .into_iter()
+        .chain(STABLE_LEADER_FLAGS)
+        .map(str::to_owned)
+        .collect();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    // Unless the retries succeed promptly, there is no cached response to expire and the round is
+    // inconclusive.
     let repeated = wait::retry(wait::ROUNDS, async |round| {
         let name = format!("stopped-{round}");
         let leader = cluster.leader().await?;
@@ -123,10 +150,16 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         ensure!(outcomes == [Outcome::Acknowledged; 2], "{outcomes:?}");
         for connection in [&mut open, &mut queued] {
             let response = raw::read_until(connection, "}").unwrap();
-            assert!(response.contains("outcome_unknown") && response.contains("was first sent"), "{response}");
+            assert!(
+                response.contains("outcome_unknown") && response.contains("was first sent"),
+                "{response}"
+            );
         }
         let ages = wait::until(WAIT_TIMEOUT, "the ages", async || {
-            client.ages(&name).await.map_err(|error| format!("{error:#}"))
+            client
+                .ages(&name)
+                .await
+                .map_err(|error| format!("{error:#}"))
         });
         assert_eq!(ages.await.unwrap(), [1, 2, 3]);
         // Requests that arrive after the pause are fresh, and are applied normally.
@@ -143,14 +176,23 @@ fn key(name: &str, age: u8) -> String {
 }
 
 fn put_age(name: &str, age: u8) -> String {
-    let (key, body) = (key(name, age), format!(r#"{{"name":"{name}","age":{age}}}"#));
+    let (key, body) = (
+        key(name, age),
+        format!(r#"{{"name":"{name}","age":{age}}}"#),
+    );
     let length = body.len();
     format!(
-        "PUT /age HTTP/1.1\r\nHost: x\r\nIdempotency-Key: {key}\r\nContent-Length: {length}\r\n\r\n{body}"
+        "PUT /age HTTP/1.1\r\n\
+         Host: x\r\n\
+         Idempotency-Key: {key}\r\n\
+         Content-Length: {length}\r\n\
+         \r\n\
+         {body}"
     )
 }
 
-/// Appends `count` ages sequentially. Returns the number of requests that were deliberately resent after succeeding, and the number of replayed responses.
+/// Appends `count` ages sequentially. Returns the number of requests that were deliberately resent
+/// after succeeding, and the number of replayed responses.
 async fn append(
     clients: Vec<Client>,
     writer: usize,
@@ -161,11 +203,17 @@ async fn append(
     let (mut resent, mut replayed) = (0, 0);
     for number in 0..count {
         let key: IdempotencyKey = format!("w{writer}-{number}").parse()?;
-        let (name, age) = (name(writer, number / (AGE_MAX + 1)), u8::try_from(number % (AGE_MAX + 1))?);
+        let (name, age) = (
+            name(writer, number / (AGE_MAX + 1)),
+            u8::try_from(number % (AGE_MAX + 1))?,
+        );
         let mut append = async || {
             let client = &clients[random.random_range(0..clients.len())];
             let written = client.age_put(&name, age, Some(&key)).await;
-            (written.with_context(|| format!("{key}")), random.random_ratio(1, 10))
+            (
+                written.with_context(|| format!("{key}")),
+                random.random_ratio(1, 10),
+            )
         };
         let (first, should_resend) = append().await;
         let first = first?;
@@ -173,8 +221,8 @@ async fn append(
         // Simulate a client that crashed before it saw the response.
         if should_resend {
             let second = append().await.0?;
-            let same =
-                (&second.name, second.age, second.revision) == (&first.name, first.age, first.revision);
+            let same = (&second.name, second.age, second.revision)
+                == (&first.name, first.age, first.revision);
             ensure!(same && second.replayed, "{key}: {first:?}, then {second:?}");
             (resent, replayed) = (resent + 1, replayed + 1);
         }
@@ -189,7 +237,8 @@ fn name(writer: usize, list: usize) -> String {
 
 async fn check(client: &Client, writer: usize, count: usize) -> Result<()> {
     for list in 0..=count / (AGE_MAX + 1) {
-        let expected: Vec<usize> = (0..count.saturating_sub(list * (AGE_MAX + 1)).min(AGE_MAX + 1)).collect();
+        let expected: Vec<usize> =
+            (0..count.saturating_sub(list * (AGE_MAX + 1)).min(AGE_MAX + 1)).collect();
         let name = name(writer, list);
         let found = client.age_get(&name, Consistency::Linearizable).await?;
         let found: Vec<usize> = found.into_iter().map(|(_, age)| usize::from(age)).collect();

@@ -1,4 +1,5 @@
-//! Clusters with authentication and long timeouts, and a terse client that panics on transport errors.
+//! Clusters with authentication and long timeouts, and a terse client that panics on transport
+//! errors.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -17,14 +18,23 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(nodes: usize, flags: &[&str]) -> Cluster {
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    let options =
-        Options { nodes, flags, links: Links::Simulated, authentication: true, ..Options::default() };
+    let options = Options {
+        nodes,
+        flags,
+        links: Links::Simulated,
+        authentication: true,
+        ..Options::default()
+    };
     Cluster::start(options).await.unwrap()
 }
 
 /// Starts one node, and returns it with an admin client.
 pub async fn one_node(flags: &[&str]) -> (Cluster, Api) {
-    let cluster = start(1, &[flags, &STABLE_LEADER_FLAGS, &["--request-timeout=50s"]].concat()).await;
+    let cluster = start(
+        1,
+        &[flags, &STABLE_LEADER_FLAGS, &["--request-timeout=50s"]].concat(),
+    )
+    .await;
     let admin = Api::admin(cluster.node(0));
     (cluster, admin)
 }
@@ -40,11 +50,18 @@ pub struct ThreeNodes {
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
         let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
-        wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT).await.unwrap();
+        wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
+            .await
+            .unwrap();
         let leader = cluster.leader().await.unwrap();
         let follower_index = (leader + 1) % 3;
         let [leader, follower] = [leader, follower_index].map(|i| Api::admin(cluster.node(i)));
-        Self { cluster, leader, follower, follower_index }
+        Self {
+            cluster,
+            leader,
+            follower,
+            follower_index,
+        }
     }
 }
 
@@ -57,31 +74,52 @@ pub struct Api {
 
 impl Api {
     fn admin(node: &Node) -> Self {
-        let client = Client::with_timeout(node.http, WAIT_TIMEOUT).unwrap().with_token(node.client.token());
-        Self { client, address: node.http }
+        let client = Client::with_timeout(node.http, WAIT_TIMEOUT)
+            .unwrap()
+            .with_token(node.client.token());
+        Self {
+            client,
+            address: node.http,
+        }
     }
 
     /// Creates a token, and returns a client that uses it.
     pub async fn token(&self, token: Value) -> Self {
         let created = self.ok("POST /v1/tokens", token).await;
-        Self { client: self.client.with_token(created["token"].as_str()), address: self.address }
+        Self {
+            client: self.client.with_token(created["token"].as_str()),
+            address: self.address,
+        }
     }
 
     /// Creates a token that may write below `name/`, and returns a client that uses it.
     pub async fn tenant(&self, name: &str) -> Self {
-        self.token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] })).await
+        self.token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }))
+            .await
     }
 
     pub async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl ToString) -> Reply {
         let (method, path) = line.split_once(' ').unwrap();
-        self.client.request(method.parse().unwrap(), path, headers, body.to_string()).await.unwrap()
+        self.client
+            .request(method.parse().unwrap(), path, headers, body.to_string())
+            .await
+            .unwrap()
     }
 
     /// Sends a request that must succeed, and returns its JSON body or null.
     pub async fn ok(&self, line: &str, body: impl ToString) -> Value {
         let reply = self.send(line, &[], body).await;
-        assert!(reply.status < 300, "{line}: {} {}", reply.status, reply.text());
-        if reply.body.is_empty() { Value::Null } else { reply.json().unwrap() }
+        assert!(
+            reply.status < 300,
+            "{line}: {} {}",
+            reply.status,
+            reply.text()
+        );
+        if reply.body.is_empty() {
+            Value::Null
+        } else {
+            reply.json().unwrap()
+        }
     }
 
     /// Sends a request in the background.
@@ -92,12 +130,21 @@ impl Api {
 
     /// Sends a request and leaves the response unread.
     pub fn send_unread(&self, line: &str) -> TcpStream {
-        raw::send(self.address, raw::request(line, &[&self.authorization()], "")).unwrap()
+        raw::send(
+            self.address,
+            raw::request(line, &[&self.authorization()], ""),
+        )
+        .unwrap()
     }
 
-    /// Sends the headers and waits until the handler requests the body. The returned function sends the body.
+    /// Sends the headers and waits until the handler requests the body. The returned function sends
+    /// the body.
     pub fn withhold_body(&self, line: &str, body: String) -> impl FnOnce() -> TcpStream + use<> {
-        let request = raw::request(line, &[&self.authorization(), "expect: 100-continue"], &body);
+        let request = raw::request(
+            line,
+            &[&self.authorization(), "expect: 100-continue"],
+            &body,
+        );
         let mut stream = raw::send(self.address, request.strip_suffix(&body).unwrap()).unwrap();
         let response = raw::read_until(&mut stream, "\r\n\r\n").unwrap();
         assert_eq!(raw::status(&response).unwrap(), 100, "{response}");
@@ -114,36 +161,52 @@ impl Api {
     /// Writes `count` values of one million bytes each.
     pub async fn put_megabytes(&self, prefix: &str, count: usize) {
         for i in 0..count {
-            self.ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000)).await;
+            self.ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000))
+                .await;
         }
     }
 
     /// Returns the current revision, from a linearizable read.
     pub async fn revision(&self) -> u64 {
-        self.ok("GET /v1/kv?limit=1", "").await["revision"].as_u64().unwrap()
+        self.ok("GET /v1/kv?limit=1", "").await["revision"]
+            .as_u64()
+            .unwrap()
     }
 
     /// Opens a session that outlives the test.
     pub async fn session(&self) -> u64 {
-        self.ok("POST /v1/sessions?ttl=1h", "").await["session"].as_u64().unwrap()
+        self.ok("POST /v1/sessions?ttl=1h", "").await["session"]
+            .as_u64()
+            .unwrap()
     }
 
     /// Acquires `lock` with a new session, and returns that session.
     pub async fn acquire(&self, lock: &str) -> u64 {
         let session = self.session().await;
-        self.ok(&format!("PUT /v1/locks/{lock}?session={session}"), "").await;
+        self.ok(&format!("PUT /v1/locks/{lock}?session={session}"), "")
+            .await;
         session
     }
 
-    /// Starts a wait with a new session. Returns both once the session is queued or the wait has ended.
+    /// Starts a wait with a new session. Returns both once the session is queued or the wait has
+    /// ended.
     pub async fn enqueue(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
         let session = self.session().await;
-        let request =
-            self.spawn(&format!("PUT /v1/locks/{lock}?session={session}&wait={}s", wait.as_secs()), "");
+        let request = self.spawn(
+            &format!(
+                "PUT /v1/locks/{lock}?session={session}&wait={}s",
+                wait.as_secs()
+            ),
+            "",
+        );
         until("the session is queued", async || {
             let lock = self.ok(&format!("GET /v1/locks/{lock}"), "").await;
             request.is_finished()
-                || lock["waiting"].as_array().unwrap().iter().any(|entry| entry["session"] == session)
+                || lock["waiting"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .any(|entry| entry["session"] == session)
         })
         .await;
         (session, request)
@@ -156,8 +219,11 @@ impl Api {
 
     /// Opens the stream of an election that has a leader, and consumes the initial event.
     pub async fn observe(&self, election: &str) -> Events {
-        let mut events =
-            self.client.stream(&format!("v1/elections/{election}?watch=true"), &[]).await.unwrap();
+        let mut events = self
+            .client
+            .stream(&format!("v1/elections/{election}?watch=true"), &[])
+            .await
+            .unwrap();
         assert_eq!(next_event(&mut events).await.kind, "leader");
         events
     }
@@ -171,7 +237,12 @@ impl Api {
 pub const FOREVER: Duration = Duration::from_secs(3600);
 
 pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let poll = async || condition().await.then_some(()).ok_or_else(|| "still false".to_owned());
+    let poll = async || {
+        condition()
+            .await
+            .then_some(())
+            .ok_or_else(|| "still false".to_owned())
+    };
     wait::until(WAIT_TIMEOUT, description, poll).await.unwrap();
 }
 

@@ -12,22 +12,49 @@ const MIB: u64 = 1 << 20;
 
 /// Waits until `GET /{path}` returns `status`.
 async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
-    wait::until(WAIT_TIMEOUT, &format!("{path} returns {status}"), async || {
-        let reply = client.get(path).await.map_err(|error| format!("{error:#}"))?;
-        if reply.status == status { Ok(()) } else { Err(format!("{} {}", reply.status, reply.text())) }
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        &format!("{path} returns {status}"),
+        async || {
+            let reply = client
+                .get(path)
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            if reply.status == status {
+                Ok(())
+            } else {
+                Err(format!("{} {}", reply.status, reply.text()))
+            }
+        },
+    )
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn full_disk_blocks_only_growth_and_recovers_automatically() {
-    let flags = ["--storage-disk-free-min=24MiB"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
-    let mut cluster =
-        Cluster::start(Options { flags, volume_bytes: Some(96 * MIB), ..Options::default() }).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let flags = ["--storage-disk-free-min=24MiB"]
+        .into_iter()
+        .chain(STABLE_LEADER_FLAGS)
+        .map(str::to_owned)
+        .collect();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        volume_bytes: Some(96 * MIB),
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     for key in ["a", "b"] {
-        assert_eq!(clients[0].put_key(key, "value").await, Outcome::Acknowledged);
+        assert_eq!(
+            clients[0].put_key(key, "value").await,
+            Outcome::Acknowledged
+        );
     }
 
     for node in cluster.nodes() {
@@ -46,7 +73,11 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
         });
         let rejected = rejected.await.unwrap();
         assert_eq!(rejected.json().unwrap()["code"], "storage_full");
-        assert!(rejected.text().contains("storage.disk_free_min"), "{}", rejected.text());
+        assert!(
+            rejected.text().contains("storage.disk_free_min"),
+            "{}",
+            rejected.text()
+        );
     }
 
     // All other operations keep working on every node.
@@ -55,7 +86,9 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
         // Each node checks its own disk a few times per second.
         wait_status(client, "readyz", 503).await.unwrap();
-        wait_status(client, "readyz?exclude=disk", 200).await.unwrap();
+        wait_status(client, "readyz?exclude=disk", 200)
+            .await
+            .unwrap();
     }
     assert_eq!(
         clients[1].put_key("a", "less").await,
@@ -68,18 +101,31 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
     cluster.kill(follower).unwrap();
-    cluster.node(follower).volume.as_ref().unwrap().fill(0).unwrap();
+    cluster
+        .node(follower)
+        .volume
+        .as_ref()
+        .unwrap()
+        .fill(0)
+        .unwrap();
     cluster.spawn(follower).unwrap();
-    wait_status(&clients[follower], "readyz?exclude=disk", 200).await.unwrap();
-    assert_eq!(clients[follower].key("a").await.unwrap().as_deref(), Some("less"));
+    wait_status(&clients[follower], "readyz?exclude=disk", 200)
+        .await
+        .unwrap();
+    assert_eq!(
+        clients[follower].key("a").await.unwrap().as_deref(),
+        Some("less")
+    );
 
     // Once space is freed, growth is accepted again without operator action.
     for node in cluster.nodes() {
         node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(WAIT_TIMEOUT, "growth is accepted", async || match clients[1].put_key("c", "value").await {
-        Outcome::Acknowledged => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait::until(WAIT_TIMEOUT, "growth is accepted", async || {
+        match clients[1].put_key("c", "value").await {
+            Outcome::Acknowledged => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await
     .unwrap();
@@ -95,7 +141,10 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
 #[ignore = "needs root: mounts a tmpfs"]
 async fn deletes_succeed_when_another_process_fills_disk() {
     const KEYS: usize = 1500;
-    let flags = ["--storage-disk-free-min=8MiB", "--storage-checkpoint-interval=1h"];
+    let flags = [
+        "--storage-disk-free-min=8MiB",
+        "--storage-checkpoint-interval=1h",
+    ];
     let options = Options {
         nodes: 1,
         flags: flags.map(str::to_owned).to_vec(),
@@ -116,7 +165,10 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
-            assert_eq!(client.put_key(&key(number), "value").await, Outcome::Acknowledged);
+            assert_eq!(
+                client.put_key(&key(number), "value").await,
+                Outcome::Acknowledged
+            );
         })
     })
     .await;
@@ -124,22 +176,44 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
-            assert_eq!(client.remove_key(&key(number)).await, Outcome::Acknowledged, "delete {number}");
+            assert_eq!(
+                client.remove_key(&key(number)).await,
+                Outcome::Acknowledged,
+                "delete {number}"
+            );
         })
     })
     .await;
     let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
-    assert!(log.contains("released the ballast file"), "the log never ran out of space: {log}");
+    assert!(
+        log.contains("released the ballast file"),
+        "the log never ran out of space: {log}"
+    );
 }
 
-/// When even the ballast is used up, log appends block. The node stops leading, and recovers automatically once space is available.
+/// When even the ballast is used up, log appends block. The node stops leading, and recovers
+/// automatically once space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn log_appends_block_on_full_disk_and_resume() {
-    let flags = ["--storage-disk-free-min=0", "--storage-checkpoint-interval=1h"].map(str::to_owned).to_vec();
-    let mut cluster =
-        Cluster::start(Options { flags, volume_bytes: Some(96 * MIB), ..Options::default() }).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let flags = [
+        "--storage-disk-free-min=0",
+        "--storage-checkpoint-interval=1h",
+    ]
+    .map(str::to_owned)
+    .to_vec();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        volume_bytes: Some(96 * MIB),
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let leader = cluster.leader().await.unwrap();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let leader_log = cluster.node(leader).log.clone();
@@ -147,25 +221,41 @@ async fn log_appends_block_on_full_disk_and_resume() {
     let value = "v".repeat(32 * 1024);
     let mut acknowledged = Vec::new();
     let mut number = 0;
-    wait::until(WAIT_TIMEOUT * 3, "the log waits for disk space", async || {
-        // Also consume the space freed by releasing the ballast.
-        cluster.node(leader).volume.as_ref().unwrap().fill(0).map_err(|error| format!("{error:#}"))?;
-        let key = format!("k{number}");
-        number += 1;
-        if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
-            acknowledged.push(key);
-        }
-        let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
-        if log.contains("log writes are blocked") { Ok(()) } else { Err(log) }
-    })
+    wait::until(
+        WAIT_TIMEOUT * 3,
+        "the log waits for disk space",
+        async || {
+            // Also consume the space freed by releasing the ballast.
+            cluster
+                .node(leader)
+                .volume
+                .as_ref()
+                .unwrap()
+                .fill(0)
+                .map_err(|error| format!("{error:#}"))?;
+            let key = format!("k{number}");
+            number += 1;
+            if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
+                acknowledged.push(key);
+            }
+            let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
+            if log.contains("log writes are blocked") {
+                Ok(())
+            } else {
+                Err(log)
+            }
+        },
+    )
     .await
     .unwrap();
     cluster.leader_among(&others).await.unwrap();
     for number in 0..20 {
         let key = format!("after{number}");
-        let put = wait::until(WAIT_TIMEOUT, "a put", async || match clients[others[1]].put_key(&key, "v").await {
-            Outcome::NotApplied => Err("not applied".to_owned()),
-            outcome => Ok(outcome),
+        let put = wait::until(WAIT_TIMEOUT, "a put", async || {
+            match clients[others[1]].put_key(&key, "v").await {
+                Outcome::NotApplied => Err("not applied".to_owned()),
+                outcome => Ok(outcome),
+            }
         });
         if put.await.unwrap() == Outcome::Acknowledged {
             acknowledged.push(key);
@@ -174,22 +264,44 @@ async fn log_appends_block_on_full_disk_and_resume() {
     assert!(acknowledged.len() > 10, "{acknowledged:?}");
     // The node still serves local requests.
     assert_eq!(clients[leader].get("cpu").await.unwrap().status, 200);
-    assert!(clients[leader].key_local(&acknowledged[0]).await.unwrap().is_some());
+    assert!(
+        clients[leader]
+            .key_local(&acknowledged[0])
+            .await
+            .unwrap()
+            .is_some()
+    );
 
-    cluster.node(leader).volume.as_ref().unwrap().remove_filler().unwrap();
+    cluster
+        .node(leader)
+        .volume
+        .as_ref()
+        .unwrap()
+        .remove_filler()
+        .unwrap();
     cluster.wait_ready().await.unwrap();
     cluster.wait_equal().await.unwrap();
     for key in &acknowledged {
-        assert!(clients[leader].key_local(key).await.unwrap().is_some(), "{key} is lost");
+        assert!(
+            clients[leader].key_local(key).await.unwrap().is_some(),
+            "{key} is lost"
+        );
     }
 }
 
-/// Another process fills the disk while a checkpoint is due. The checkpoint is postponed, operations that do not grow the data continue, and the checkpoint is written automatically once space is available.
+/// Another process fills the disk while a checkpoint is due. The checkpoint is postponed,
+/// operations that do not grow the data continue, and the checkpoint is written automatically once
+/// space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn checkpoint_waits_on_full_disk_and_resumes() {
     let flags = vec!["--storage-checkpoint-interval=1s".to_owned()];
-    let options = Options { nodes: 1, flags, volume_bytes: Some(400 * MIB), ..Options::default() };
+    let options = Options {
+        nodes: 1,
+        flags,
+        volume_bytes: Some(400 * MIB),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = cluster.node(0).client.clone();
     let value = "v".repeat(500_000);
@@ -198,34 +310,55 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     }
     cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
     let log = cluster.node(0).log.clone();
-    let log_contains = |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
+    let log_contains =
+        |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
     assert_eq!(client.delete_key("deleted").await.unwrap(), 204);
     wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
-        // The node frees space when it releases its ballast or removes old files, and one page is enough for a journal.
+        // The node frees space when it releases its ballast or removes old files, and one page is
+        // enough for a journal.
         cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
         assert!([204, 404].contains(&client.delete_key("small").await.unwrap()));
-        if log_contains("not enough disk space for a checkpoint") { Ok(()) } else { Err("not logged yet".to_owned()) }
-    })
-    .await
-    .unwrap();
-    assert_eq!(client.key("large").await.unwrap().as_deref(), Some(&*value));
-    wait::until(WAIT_TIMEOUT, "the node detects the full disk", async || {
-        match client.metric("hearth_store_disk_free_bytes").await {
-            Ok(free) if free < 64 * MIB => Ok(()),
-            other => Err(format!("{other:?}")),
+        if log_contains("not enough disk space for a checkpoint") {
+            Ok(())
+        } else {
+            Err("not logged yet".to_owned())
         }
     })
     .await
     .unwrap();
+    assert_eq!(client.key("large").await.unwrap().as_deref(), Some(&*value));
+    wait::until(
+        WAIT_TIMEOUT,
+        "the node detects the full disk",
+        async || match client.metric("hearth_store_disk_free_bytes").await {
+            Ok(free) if free < 64 * MIB => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    )
+    .await
+    .unwrap();
     let rejected = client.put_key_reply("large", "v").await.unwrap();
-    assert_eq!(rejected.status, 507, "an overwrite needs space before it frees any: {}", rejected.text());
+    assert_eq!(
+        rejected.status,
+        507,
+        "an overwrite needs space before it frees any: {}",
+        rejected.text()
+    );
     let written = client.metric("hearth_raft_snapshot_index").await.unwrap();
 
-    cluster.node(0).volume.as_ref().unwrap().remove_filler().unwrap();
-    wait::until(WAIT_TIMEOUT, "the checkpoint", async || match client.metric("hearth_raft_snapshot_index").await {
-        Ok(index) if index > written => Ok(()),
-        other => Err(format!("{other:?} after {written}")),
+    cluster
+        .node(0)
+        .volume
+        .as_ref()
+        .unwrap()
+        .remove_filler()
+        .unwrap();
+    wait::until(WAIT_TIMEOUT, "the checkpoint", async || {
+        match client.metric("hearth_raft_snapshot_index").await {
+            Ok(index) if index > written => Ok(()),
+            other => Err(format!("{other:?} after {written}")),
+        }
     })
     .await
     .unwrap();

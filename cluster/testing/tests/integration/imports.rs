@@ -1,4 +1,5 @@
-//! Checks that modules have no import cycles, so that each can be read after its dependencies. Re-exports (`pub use`) do not count as dependencies.
+//! Checks that modules have no import cycles, so that each can be read after its dependencies.
+//! Re-exports (`pub use`) do not count as dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,11 +11,29 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
 fn modules_have_no_import_cycles() {
-    for crate_dir in ["client-cli", "cluster/testing", "monitoring", "node", "raft"] {
+    for crate_dir in [
+        "client-cli",
+        "cluster/testing",
+        "monitoring",
+        "node",
+        "raft",
+    ] {
         let mut sources = Sources::new();
-        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(crate_dir).join("src"), "crate", &mut sources);
+        read_sources(
+            &Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("../..")
+                .join(crate_dir)
+                .join("src"),
+            "crate",
+            &mut sources,
+        );
         let cycle = find_cycle(parse_imports(&sources));
-        assert!(cycle.is_empty(), "{crate_dir}/src: {} → {}", cycle.join(" → "), cycle[0]);
+        assert!(
+            cycle.is_empty(),
+            "{crate_dir}/src: {} → {}",
+            cycle.join(" → "),
+            cycle[0]
+        );
     }
 }
 
@@ -23,12 +42,18 @@ fn detects_import_cycle() {
     let texts = [
         ("crate", "\nuse std::fmt;"),
         ("crate::a", "\nuse crate::b;"),
-        ("crate::b", "\nuse crate::{\n    C as D,\n    b::c::{self},\n};"),
+        (
+            "crate::b",
+            "\nuse crate::{\n    C as D,\n    b::c::{self},\n};",
+        ),
         ("crate::b::c", "\npub use super::d;\nuse super::{Of, d};"),
         ("crate::b::d", "\nuse std::fmt;"),
     ];
     let texts = texts.map(|(module, text)| (module.to_owned(), text.to_owned()));
-    assert_eq!(find_cycle(parse_imports(&texts.into())), ["crate::b", "crate::b::c"]);
+    assert_eq!(
+        find_cycle(parse_imports(&texts.into())),
+        ["crate::b", "crate::b::c"]
+    );
 }
 
 /// Reads every source file under `directory`, which contains `module`.
@@ -51,25 +76,37 @@ fn read_sources(directory: &Path, module: &str, sources: &mut Sources) {
 
 fn parse_imports(sources: &Sources) -> Imports {
     let imports_of = |(module, text): (&String, &String)| {
-        let uses = text.split("\nuse ").skip(1).filter_map(|rest| rest.split(';').next());
+        let uses = text
+            .split("\nuse ")
+            .skip(1)
+            .filter_map(|rest| rest.split(';').next());
         let paths = uses.flat_map(|tree| {
             let (head, names) = tree.split_once('{').unwrap_or(("", tree));
-            let names = names.split([',', '{', '}']).filter_map(|name| name.split_whitespace().next());
+            let names = names
+                .split([',', '{', '}'])
+                .filter_map(|name| name.split_whitespace().next());
             names.map(move |name| format!("{head}{name}"))
         });
-        let targets = paths.map(|path| resolve_module(module, &path, sources)).filter(|target| target != module);
+        let targets = paths
+            .map(|path| resolve_module(module, &path, sources))
+            .filter(|target| target != module);
         (module.clone(), targets.collect())
     };
     sources.iter().map(imports_of).collect()
 }
 
-/// Resolves a `use` path in `module` to the module that it imports from. External paths resolve to `module` itself.
+/// Resolves a `use` path in `module` to the module that it imports from. External paths resolve to
+/// `module` itself.
 fn resolve_module(module: &str, path: &str, sources: &Sources) -> String {
     let (mut base, mut path) = (module, path);
     while let Some(rest) = path.strip_prefix("super::") {
         (base, path) = (base.rsplit_once("::").unwrap().0, rest);
     }
-    let mut resolved = if path.starts_with("crate::") { path.to_owned() } else { format!("{base}::{path}") };
+    let mut resolved = if path.starts_with("crate::") {
+        path.to_owned()
+    } else {
+        format!("{base}::{path}")
+    };
     while !sources.contains_key(&resolved) {
         resolved.truncate(resolved.rfind("::").unwrap());
     }
@@ -85,7 +122,9 @@ fn find_cycle(mut imports: Imports) -> Vec<String> {
         let remaining: BTreeSet<String> = imports.keys().cloned().collect();
         imports.retain(|_, targets| !targets.is_disjoint(&remaining));
     }
-    let Some(mut module) = imports.keys().next() else { return Vec::new() };
+    let Some(mut module) = imports.keys().next() else {
+        return Vec::new();
+    };
     let mut path: Vec<String> = Vec::new();
     // Every remaining module imports another remaining module, so the walk must revisit one.
     loop {
@@ -93,6 +132,9 @@ fn find_cycle(mut imports: Imports) -> Vec<String> {
             return path.split_off(start);
         }
         path.push(module.clone());
-        module = imports[module].iter().find(|next| imports.contains_key(*next)).unwrap();
+        module = imports[module]
+            .iter()
+            .find(|next| imports.contains_key(*next))
+            .unwrap();
     }
 }

@@ -1,6 +1,9 @@
-//! Sends injection payloads (SQL, shell, path, header, log and template) through every text field. Each payload must either round-trip byte for byte or be rejected with an error that names the field, and must never forge a log line.
+//! Sends injection payloads (SQL, shell, path, header, log and template) through every text field.
+//! Each payload must either round-trip byte for byte or be rejected with an error that names the
+//! field, and must never forge a log line.
 //!
-//! The fields come from `/openapi.json`. New parameters are covered automatically. A new request body fails the test until it is added to [`samples`].
+//! The fields come from `/openapi.json`. New parameters are covered automatically. A new request
+//! body fails the test until it is added to [`samples`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +21,8 @@ use serde_json::{Value, json};
 /// Placeholder value for required parameters that are not under test.
 const PLACEHOLDER: &str = "n1";
 
-/// Returns harmless payloads that only reveal whether they were interpreted. A shell would create the file `mark`.
+/// Returns harmless payloads that only reveal whether they were interpreted. A shell would create
+/// the file `mark`.
 fn corpus(mark: &Path) -> Vec<String> {
     let mark = mark.display();
     vec![
@@ -68,14 +72,23 @@ fn samples() -> Vec<(&'static str, Value)> {
                 {"op": "get", "key": "k"},
             ]}),
         ),
-        ("post /v1/txn", json!({"if": conditions, "then": operations, "else": operations})),
+        (
+            "post /v1/txn",
+            json!({"if": conditions, "then": operations, "else": operations}),
+        ),
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
             "post /v1/cluster/members",
             json!({"name": "n2", "peer": "127.0.0.1:1", "http": "127.0.0.1:2", "replaces": "n1", "role": "voter"}),
         ),
-        ("put /v1/cluster/members/{member}/address", json!({"peer": "127.0.0.1:1", "http": "127.0.0.1:2"})),
-        ("post /v1/tokens", json!({"name": "ci", "role": "read", "prefixes": ["app/"], "ttl": "1h"})),
+        (
+            "put /v1/cluster/members/{member}/address",
+            json!({"peer": "127.0.0.1:1", "http": "127.0.0.1:2"}),
+        ),
+        (
+            "post /v1/tokens",
+            json!({"name": "ci", "role": "read", "prefixes": ["app/"], "ttl": "1h"}),
+        ),
     ]
 }
 
@@ -88,9 +101,15 @@ fn check_log(log: &Path, log_format: &str) -> Result<()> {
                 let line: Value = serde_json::from_str(line).with_context(|| line.to_owned())?;
                 ensure!(line.is_object() && line["message"] != "forged", "{line}");
             }
-            _ => ensure!(line.starts_with("20"), "the line does not start with a timestamp: {line:?}"),
+            _ => ensure!(
+                line.starts_with("20"),
+                "the line does not start with a timestamp: {line:?}"
+            ),
         }
-        ensure!(!line.contains(char::is_control), "the line contains a control character: {line:?}");
+        ensure!(
+            !line.contains(char::is_control),
+            "the line contains a control character: {line:?}"
+        );
     }
     ensure!(log.contains("forged"), "no payload reached the log");
     Ok(())
@@ -117,9 +136,10 @@ impl Field<'_> {
         match self {
             Self::Parameter(parameter) => parameter["name"].as_str().unwrap_or_default(),
             // An array element is named after its array.
-            Self::Property(pointer) => {
-                pointer.rsplit('/').find(|part| part.parse::<usize>().is_err()).unwrap_or_default()
-            }
+            Self::Property(pointer) => pointer
+                .rsplit('/')
+                .find(|part| part.parse::<usize>().is_err())
+                .unwrap_or_default(),
         }
     }
 }
@@ -127,15 +147,23 @@ impl Field<'_> {
 impl Operation<'_> {
     fn fields(&self) -> Vec<Field<'_>> {
         // Every request accepts this header, so [`check_identifiers`] tests it separately.
-        let parameters = self.parameters.iter().filter(|parameter| parameter["name"] != "X-Request-Id");
-        let mut fields: Vec<Field<'_>> = parameters.map(|parameter| Field::Parameter(parameter)).collect();
+        let parameters = self
+            .parameters
+            .iter()
+            .filter(|parameter| parameter["name"] != "X-Request-Id");
+        let mut fields: Vec<Field<'_>> = parameters
+            .map(|parameter| Field::Parameter(parameter))
+            .collect();
         let mut pointers = Vec::new();
-        self.sample.iter().for_each(|sample| collect_leaves(sample, "", &mut pointers));
+        self.sample
+            .iter()
+            .for_each(|sample| collect_leaves(sample, "", &mut pointers));
         fields.extend(pointers.into_iter().map(Field::Property));
         fields
     }
 
-    /// Sends an otherwise valid request with `text` in `field`. Returns `None` if no HTTP client could send it.
+    /// Sends an otherwise valid request with `text` in `field`. Returns `None` if no HTTP client
+    /// could send it.
     async fn send(&self, client: &Client, field: &Field<'_>, text: &str) -> Result<Option<Reply>> {
         let (mut path, mut query, mut headers) = (self.path.to_owned(), Vec::new(), Vec::new());
         for parameter in &self.parameters {
@@ -154,18 +182,27 @@ impl Operation<'_> {
                 }
                 // Do not change the membership.
                 Some("query") if name == "dry_run" => query.push("dry_run=true".to_owned()),
-                Some("header") if is_under_test && HeaderValue::from_str(text).is_err() => return Ok(None),
+                Some("header") if is_under_test && HeaderValue::from_str(text).is_err() => {
+                    return Ok(None);
+                }
                 Some("header") if is_under_test => headers.push((name, text)),
                 _ => {}
             }
         }
         let mut body = self.sample.clone();
         if let (Field::Property(pointer), Some(body)) = (field, &mut body) {
-            *body.pointer_mut(pointer).context("resolve the pointer in the sample")? = text.into();
+            *body
+                .pointer_mut(pointer)
+                .context("resolve the pointer in the sample")? = text.into();
         }
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         client
-            .request(self.method.clone(), &format!("{path}?{}", query.join("&")), &headers, body)
+            .request(
+                self.method.clone(),
+                &format!("{path}?{}", query.join("&")),
+                &headers,
+                body,
+            )
             .await
             .map(Some)
     }
@@ -175,10 +212,15 @@ impl Operation<'_> {
 fn collect_leaves(value: &Value, at: &str, found: &mut Vec<String>) {
     match value {
         Value::Object(properties) => {
-            properties.iter().for_each(|(name, value)| collect_leaves(value, &format!("{at}/{name}"), found));
+            properties
+                .iter()
+                .for_each(|(name, value)| collect_leaves(value, &format!("{at}/{name}"), found));
         }
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(i, value)| collect_leaves(value, &format!("{at}/{i}"), found));
+            items
+                .iter()
+                .enumerate()
+                .for_each(|(i, value)| collect_leaves(value, &format!("{at}/{i}"), found));
         }
         _ => found.push(at.to_owned()),
     }
@@ -187,7 +229,11 @@ fn collect_leaves(value: &Value, at: &str, found: &mut Vec<String>) {
 /// Collects the names of all properties that `schema` allows.
 fn collect_properties(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
     if let Some(pointer) = schema["$ref"].as_str() {
-        return collect_properties(document, document.pointer(&pointer[1..]).unwrap_or(&Value::Null), found);
+        return collect_properties(
+            document,
+            document.pointer(&pointer[1..]).unwrap_or(&Value::Null),
+            found,
+        );
     }
     for option in schema["oneOf"].as_array().into_iter().flatten() {
         collect_properties(document, option, found);
@@ -212,19 +258,36 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
             }
             let name = format!("{method} {path}");
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
-            let sample = samples.iter().find(|(operation_name, _)| *operation_name == name).map(|(_, sample)| sample.clone());
+            let sample = samples
+                .iter()
+                .find(|(operation_name, _)| *operation_name == name)
+                .map(|(_, sample)| sample.clone());
             let mut expected = BTreeSet::new();
             collect_properties(document, schema, &mut expected);
             let sample_text = sample.as_ref().map(ToString::to_string).unwrap_or_default();
-            let missing = expected.iter().find(|property| !sample_text.contains(&format!("\"{property}\":")));
-            ensure!(missing.is_none(), "{name}: the sample is missing {missing:?}");
+            let missing = expected
+                .iter()
+                .find(|property| !sample_text.contains(&format!("\"{property}\":")));
+            ensure!(
+                missing.is_none(),
+                "{name}: the sample is missing {missing:?}"
+            );
             // A stream never ends, so use HEAD, which returns the same headers.
-            let is_stream = operation["responses"]["200"]["content"]["text/event-stream"].is_object();
-            let method = if is_stream { "HEAD".to_owned() } else { method.to_uppercase() };
+            let is_stream =
+                operation["responses"]["200"]["content"]["text/event-stream"].is_object();
+            let method = if is_stream {
+                "HEAD".to_owned()
+            } else {
+                method.to_uppercase()
+            };
             operations.push(Operation {
                 method: method.parse()?,
                 path,
-                parameters: operation["parameters"].as_array().into_iter().flatten().collect(),
+                parameters: operation["parameters"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .collect(),
                 sample,
             });
         }
@@ -232,9 +295,13 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
     Ok(operations)
 }
 
-/// Checks that the payload was either accepted unchanged or rejected with an error that names the field, and that it injected no header.
+/// Checks that the payload was either accepted unchanged or rejected with an error that names the
+/// field, and that it injected no header.
 fn check(reply: &Reply, field: &str, text: &str) -> Result<()> {
-    ensure!(reply.status < 500 && !reply.headers.contains_key("set-cookie"), "{reply:?}");
+    ensure!(
+        reply.status < 500 && !reply.headers.contains_key("set-cookie"),
+        "{reply:?}"
+    );
     // A response to HEAD has no body.
     if reply.body.is_empty() {
         return Ok(());
@@ -246,53 +313,104 @@ fn check(reply: &Reply, field: &str, text: &str) -> Result<()> {
         return Ok(());
     }
     let problem = reply.json()?;
-    let (code, detail) =
-        (problem["code"].as_str().context("code")?, problem["detail"].as_str().context("detail")?);
-    // JSON type errors report a position instead of a name. Errors other than `invalid_*` concern stored data.
-    let is_named = detail.to_lowercase().contains(&field.to_lowercase()) || detail.contains(" column ");
-    ensure!(is_named || !code.starts_with("invalid_"), "the error does not name the field: {problem}");
+    let (code, detail) = (
+        problem["code"].as_str().context("code")?,
+        problem["detail"].as_str().context("detail")?,
+    );
+    // JSON type errors report a position instead of a name. Errors other than `invalid_*` concern
+    // stored data.
+    let is_named =
+        detail.to_lowercase().contains(&field.to_lowercase()) || detail.contains(" column ");
+    ensure!(
+        is_named || !code.starts_with("invalid_"),
+        "the error does not name the field: {problem}"
+    );
     Ok(())
 }
 
 /// Checks that `text` round-trips as a key and as a value through every read API.
 async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
     let path = client.url(&["v1", "kv", text]);
-    let media_type = if HeaderValue::from_str(text).is_ok() { text } else { "text/plain" };
-    let put = client.request(Method::PUT, &path, &[("content-type", media_type)], text.to_owned()).await?;
+    let media_type = if HeaderValue::from_str(text).is_ok() {
+        text
+    } else {
+        "text/plain"
+    };
+    let put = client
+        .request(
+            Method::PUT,
+            &path,
+            &[("content-type", media_type)],
+            text.to_owned(),
+        )
+        .await?;
     ensure!(put.status < 300, "{}", put.text());
     let read = client.get(&path).await?;
-    ensure!(read.body == text.as_bytes() && read.header("content-type") == media_type, "{read:?}");
+    ensure!(
+        read.body == text.as_bytes() && read.header("content-type") == media_type,
+        "{read:?}"
+    );
 
     let encoded = BASE64_STANDARD.encode(text);
     let prefix = utf8_percent_encode(text, NON_ALPHANUMERIC);
-    let page = client.get_json(&format!("v1/kv?values=true&prefix={prefix}")).await?;
-    ensure!(page["items"][0]["key"] == text && page["items"][0]["value"] == *encoded, "{page}");
+    let page = client
+        .get_json(&format!("v1/kv?values=true&prefix={prefix}"))
+        .await?;
+    ensure!(
+        page["items"][0]["key"] == text && page["items"][0]["value"] == *encoded,
+        "{page}"
+    );
 
     let transaction = json!({
         "if": [{"key": text, "text": text}],
         "then": [{"op": "put", "key": text, "text": text}, {"op": "get", "key": text}],
     });
     let json_type = [("content-type", "application/json")];
-    let reply = client.request(Method::POST, "v1/txn", &json_type, transaction.to_string()).await?;
+    let reply = client
+        .request(Method::POST, "v1/txn", &json_type, transaction.to_string())
+        .await?;
     let found = &reply.json()?["results"][1];
-    ensure!(found["key"] == text && found["value"] == *encoded, "{}", reply.text());
+    ensure!(
+        found["key"] == text && found["value"] == *encoded,
+        "{}",
+        reply.text()
+    );
 
-    ensure!(client.put_age(text, 36).await == Outcome::Acknowledged, "the age was not accepted");
+    ensure!(
+        client.put_age(text, 36).await == Outcome::Acknowledged,
+        "the age was not accepted"
+    );
     ensure!(client.ages(text).await? == [36], "the age was lost");
     Ok(())
 }
 
-/// Checks that `text` is either adopted or replaced as a request ID, and that it does not collide with other idempotency keys.
+/// Checks that `text` is either adopted or replaced as a request ID, and that it does not collide
+/// with other idempotency keys.
 async fn check_identifiers(client: &Client, text: &str) -> Result<()> {
     if HeaderValue::from_str(text).is_err() {
         return Ok(());
     }
     let is_valid_id = text.bytes().all(|byte| byte.is_ascii_graphic());
-    let reply = client.request(Method::GET, "livez", &[("x-request-id", text)], "").await?;
-    ensure!((reply.header("hearth-request-id") == text) == is_valid_id, "{reply:?}");
+    let reply = client
+        .request(Method::GET, "livez", &[("x-request-id", text)], "")
+        .await?;
+    ensure!(
+        (reply.header("hearth-request-id") == text) == is_valid_id,
+        "{reply:?}"
+    );
     for replayed in ["", "true"].into_iter().filter(|_| is_valid_id) {
-        let reply = client.request(Method::PUT, "v1/kv/once", &[("idempotency-key", text)], "once").await?;
-        ensure!(reply.header("hearth-idempotent-replay") == replayed, "{reply:?}");
+        let reply = client
+            .request(
+                Method::PUT,
+                "v1/kv/once",
+                &[("idempotency-key", text)],
+                "once",
+            )
+            .await?;
+        ensure!(
+            reply.header("hearth-idempotent-replay") == replayed,
+            "{reply:?}"
+        );
     }
     Ok(())
 }
@@ -302,7 +420,10 @@ async fn check_watch_events(client: &Client, texts: &[String]) -> Result<()> {
     let mut missing: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
     let mut events = client.watch("", "0").await?;
     while !missing.is_empty() {
-        let event = events.next().await?.with_context(|| format!("the stream ended without {missing:?}"))?;
+        let event = events
+            .next()
+            .await?
+            .with_context(|| format!("the stream ended without {missing:?}"))?;
         let key = event.data["key"].as_str().context("key")?;
         if event.data["value"] == *BASE64_STANDARD.encode(key) {
             missing.remove(key);
@@ -312,14 +433,25 @@ async fn check_watch_events(client: &Client, texts: &[String]) -> Result<()> {
 }
 
 async fn check_all_fields(log_format: &str) -> Result<()> {
-    let flags = ["--log-format", log_format, "--log-level", "debug"].map(str::to_owned).to_vec();
-    let cluster = Cluster::start(Options { nodes: 1, flags, ..Options::default() }).await?;
+    let flags = ["--log-format", log_format, "--log-level", "debug"]
+        .map(str::to_owned)
+        .to_vec();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        flags,
+        ..Options::default()
+    })
+    .await?;
     let (node, mark) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;
     let texts = corpus(&mark);
     for text in &texts {
-        check_identifiers(client, text).await.with_context(|| format!("{text:?}"))?;
-        check_round_trip(client, text).await.with_context(|| format!("{text:?}"))?;
+        check_identifiers(client, text)
+            .await
+            .with_context(|| format!("{text:?}"))?;
+        check_round_trip(client, text)
+            .await
+            .with_context(|| format!("{text:?}"))?;
     }
     check_watch_events(client, &texts).await?;
     let document = client.get_json("openapi.json").await?;
@@ -327,8 +459,19 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
     for operation in operations(&document)? {
         for field in operation.fields() {
             for text in &texts {
-                let describe_request = || format!("{} {}, {}: {text:?}", operation.method, operation.path, field.name());
-                let Some(reply) = operation.send(client, &field, text).await.with_context(describe_request)? else {
+                let describe_request = || {
+                    format!(
+                        "{} {}, {}: {text:?}",
+                        operation.method,
+                        operation.path,
+                        field.name()
+                    )
+                };
+                let Some(reply) = operation
+                    .send(client, &field, text)
+                    .await
+                    .with_context(describe_request)?
+                else {
                     continue;
                 };
                 check(&reply, field.name(), text).with_context(describe_request)?;

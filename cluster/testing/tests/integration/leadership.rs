@@ -8,14 +8,21 @@ use hearth_testing::http::Outcome;
 use hearth_testing::{Cluster, Options, wait};
 
 /// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
-const LONG_TIMEOUT_FLAGS: [&str; 3] =
-    ["--raft-election-timeout-min=10s", "--raft-election-timeout-max=20s", "--storage-stall-timeout=60s"];
+const LONG_TIMEOUT_FLAGS: [&str; 3] = [
+    "--raft-election-timeout-min=10s",
+    "--raft-election-timeout-max=20s",
+    "--storage-stall-timeout=60s",
+];
 /// Shorter than the time it takes to replace an unresponsive leader.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn long_timeout_options() -> Options {
     let flags = LONG_TIMEOUT_FLAGS.map(str::to_owned).to_vec();
-    Options { flags, links: Links::Simulated, ..Options::default() }
+    Options {
+        flags,
+        links: Links::Simulated,
+        ..Options::default()
+    }
 }
 
 /// The death of the leader's process is detected without waiting for the election timeout.
@@ -27,21 +34,31 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
         cluster.kill(leader).unwrap();
         let client = cluster.node((leader + 1) % 3).client.clone();
         let key = format!("k{round}");
-        wait::until(WAIT_TIMEOUT, "a write after the leader's death", async || match client.put_key(&key, "v").await {
-            Outcome::Acknowledged => Ok(()),
-            other => Err(format!("{other:?}")),
-        })
+        wait::until(
+            WAIT_TIMEOUT,
+            "a write after the leader's death",
+            async || match client.put_key(&key, "v").await {
+                Outcome::Acknowledged => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
+        )
         .await
         .unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
 
-/// A voter that restarts while there is no leader has never connected to the dead leader, but its vote is needed to replace it.
+/// A voter that restarts while there is no leader has never connected to the dead leader, but its
+/// vote is needed to replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_helps_replace_crashed_leader() {
     for (links, restart_first) in [(Links::Direct, true), (Links::Simulated, false)] {
-        let mut cluster = Cluster::start(Options { links, ..long_timeout_options() }).await.unwrap();
+        let mut cluster = Cluster::start(Options {
+            links,
+            ..long_timeout_options()
+        })
+        .await
+        .unwrap();
         let leader = cluster.leader().await.unwrap();
         // Among voters with equal logs, the first one campaigns.
         let (first, second) = match leader {
@@ -49,15 +66,23 @@ async fn restarted_voter_helps_replace_crashed_leader() {
             1 => (0, 2),
             _ => (0, 1),
         };
-        let (restarted, survivor) = if restart_first { (first, second) } else { (second, first) };
+        let (restarted, survivor) = if restart_first {
+            (first, second)
+        } else {
+            (second, first)
+        };
         cluster.kill(restarted).unwrap();
         cluster.kill(leader).unwrap();
         cluster.spawn(restarted).unwrap();
         let client = cluster.node(survivor).client.clone();
-        wait::until(WAIT_TIMEOUT, "a write without the leader", async || match client.put_key("k", "v").await {
-            Outcome::Acknowledged => Ok(()),
-            other => Err(format!("{other:?}")),
-        })
+        wait::until(
+            WAIT_TIMEOUT,
+            "a write without the leader",
+            async || match client.put_key("k", "v").await {
+                Outcome::Acknowledged => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
+        )
         .await
         .unwrap();
     }
@@ -67,7 +92,8 @@ async fn restarted_voter_helps_replace_crashed_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_resets_do_not_depose_leader() {
     let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
-    // Retry, because a leader that stalls just as it is reset accepts no new connection and is considered dead.
+    // Retry, because a leader that stalls just as it is reset accepts no new connection and is
+    // considered dead.
     let stayed = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let name = cluster.node(leader).name.clone();
@@ -78,42 +104,70 @@ async fn connection_resets_do_not_depose_leader() {
         for number in 0..50 {
             network.reset(&name);
             let key = format!("k{number}");
-            wait::until(WAIT_TIMEOUT, "a write between resets", async || match client.put_key(&key, "v").await {
-                Outcome::Acknowledged => Ok(()),
-                other => Err(format!("{other:?}")),
-            })
+            wait::until(
+                WAIT_TIMEOUT,
+                "a write between resets",
+                async || match client.put_key(&key, "v").await {
+                    Outcome::Acknowledged => Ok(()),
+                    other => Err(format!("{other:?}")),
+                },
+            )
             .await?;
         }
         let resets = network.disruptions() - before;
-        let (current_leader, current_term) = (cluster.leader().await?, client.metric("hearth_raft_term").await?);
-        ensure!((current_leader, current_term) == (leader, term), "the leader changed from node {leader} in term {term} to node {current_leader} in term {current_term}");
+        let (current_leader, current_term) = (
+            cluster.leader().await?,
+            client.metric("hearth_raft_term").await?,
+        );
+        ensure!(
+            (current_leader, current_term) == (leader, term),
+            "the leader changed from node {leader} in term {term} to node {current_leader} in \
+             term {current_term}"
+        );
         ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
     });
     stayed.await.unwrap();
 }
 
-/// A leader that restarts before its failure is detected must not continue in its old term. Entries reach the followers before they are durable on the leader, so the entries that it lost in the crash may have been acknowledged. It would then write different entries with the same term and log index.
+/// A leader that restarts before its failure is detected must not continue in its old term. Entries
+/// reach the followers before they are durable on the leader, so the entries that it lost in the
+/// crash may have been acknowledged. It would then write different entries with the same term and
+/// log index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quickly_restarted_leader_starts_new_term() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     for round in 0..3u8 {
         let leader = cluster.leader().await.unwrap();
-        let before = cluster.node(leader).client.metric("hearth_raft_term").await.unwrap();
+        let before = cluster
+            .node(leader)
+            .client
+            .metric("hearth_raft_term")
+            .await
+            .unwrap();
         cluster.kill(leader).unwrap();
         cluster.restart(leader).await.unwrap();
         let new_leader = cluster.leader().await.unwrap();
         let client = cluster.node(new_leader).client.clone();
         let key = format!("n-{round}");
-        wait::until(WAIT_TIMEOUT, "an acknowledged append", async || match client.put_age_once("n", round, &key).await {
-            Outcome::Acknowledged => Ok(()),
-            other => Err(format!("{other:?}")),
-        })
+        wait::until(
+            WAIT_TIMEOUT,
+            "an acknowledged append",
+            async || match client.put_age_once("n", round, &key).await {
+                Outcome::Acknowledged => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
+        )
         .await
         .unwrap();
         let after = client.metric("hearth_raft_term").await.unwrap();
-        println!("leader {leader} restarted in term {before}; {new_leader} is leader in term {after}");
-        assert!(after > before, "the restarted leader continued in term {before}");
+        println!(
+            "leader {leader} restarted in term {before}; {new_leader} is leader in term {after}"
+        );
+        assert!(
+            after > before,
+            "the restarted leader continued in term {before}"
+        );
     }
     assert_eq!(ages(&cluster).await.unwrap(), [0, 1, 2]);
 }

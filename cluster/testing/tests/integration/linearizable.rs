@@ -1,6 +1,10 @@
 //! Linearizable reads are never stale, regardless of leader faults.
 //!
-//! One key is written and read through all nodes. Its ETag is the log index of its last write, which only increases. A read must therefore return at least the highest ETag that any request returned before the read began. The faults target naive read index implementations: the leader is paused until it is replaced and then queried as it resumes, or it is killed and restarted before its failure is detected.
+//! One key is written and read through all nodes. Its ETag is the log index of its last write,
+//! which only increases. A read must therefore return at least the highest ETag that any request
+//! returned before the read began. The faults target naive read index implementations: the leader
+//! is paused until it is replaced and then queried as it resumes, or it is killed and restarted
+//! before its failure is detected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +48,9 @@ impl Observations {
 
 fn etag(reply: &Reply) -> Result<u64> {
     let etag = reply.header("etag");
-    etag.trim_matches('"').parse().with_context(|| format!("ETag {etag:?}"))
+    etag.trim_matches('"')
+        .parse()
+        .with_context(|| format!("ETag {etag:?}"))
 }
 
 /// Writes once. An unacknowledged write may still be applied later, with a higher ETag.
@@ -62,8 +68,15 @@ async fn read(client: &Client, node: usize, observations: &Observations) -> Resu
     if let Ok(reply) = client.get("v1/kv/k").await
         && (reply.status == 200 || reply.status == 404)
     {
-        let found = if reply.status == 200 { etag(&reply)? } else { 0 };
-        ensure!(found >= at_least, "stale read: node {node} returned {found}, but {at_least} was returned earlier");
+        let found = if reply.status == 200 {
+            etag(&reply)?
+        } else {
+            0
+        };
+        ensure!(
+            found >= at_least,
+            "stale read: node {node} returned {found}, but {at_least} was returned earlier"
+        );
         observations.record(node, found);
     }
     Ok(())
@@ -73,14 +86,24 @@ async fn read(client: &Client, node: usize, observations: &Observations) -> Resu
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/net/tcp")]
 async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
     let flags = vec!["--request-timeout=1s".to_owned()];
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let observations = Arc::new(Observations::default());
     let stop = Arc::new(AtomicBool::new(false));
     let mut load = JoinSet::new();
     for (node, client) in clients.iter().enumerate() {
         for worker in 0..4 {
-            let (client, observations, stop) = (client.clone(), Arc::clone(&observations), Arc::clone(&stop));
+            let (client, observations, stop) =
+                (client.clone(), Arc::clone(&observations), Arc::clone(&stop));
             load.spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     match worker {
@@ -100,10 +123,18 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
         if random.random_bool(0.5) {
             cluster.kill(leader).unwrap();
             cluster.spawn(leader).unwrap();
-            println!("round {round}: killed and restarted node {leader}; {:?}", started.elapsed());
+            println!(
+                "round {round}: killed and restarted node {leader}; {:?}",
+                started.elapsed()
+            );
         } else {
-            pause_with_queued_reads(&cluster, leader, &observations).await.unwrap();
-            println!("round {round}: paused node {leader}; {:?}", started.elapsed());
+            pause_with_queued_reads(&cluster, leader, &observations)
+                .await
+                .unwrap();
+            println!(
+                "round {round}: paused node {leader}; {:?}",
+                started.elapsed()
+            );
         }
         cluster.wait_ready().await.unwrap();
     }
@@ -116,24 +147,39 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
 }
 
 /// Pauses `leader` until a new leader has acknowledged writes, queues reads at it, and resumes it.
-async fn pause_with_queued_reads(cluster: &Cluster, leader: usize, observations: &Arc<Observations>) -> Result<()> {
+async fn pause_with_queued_reads(
+    cluster: &Cluster,
+    leader: usize,
+    observations: &Arc<Observations>,
+) -> Result<()> {
     cluster.pause(leader)?;
     let before = observations.etag();
-    wait::until(WAIT_TIMEOUT, "writes through the next leader", async || match observations.etag() {
-        etag if etag > before + 20 => Ok(()),
-        etag => Err(format!("ETag {etag}, was {before} at the pause")),
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "writes through the next leader",
+        async || match observations.etag() {
+            etag if etag > before + 20 => Ok(()),
+            etag => Err(format!("ETag {etag}, was {before} at the pause")),
+        },
+    )
     .await?;
     let mut waiting = JoinSet::new();
     for _ in 0..QUEUED_READS {
-        let (client, observations) = (cluster.node(leader).client.clone(), Arc::clone(observations));
+        let (client, observations) = (
+            cluster.node(leader).client.clone(),
+            Arc::clone(observations),
+        );
         waiting.spawn(async move { read(&client, leader, &observations).await });
     }
     let address = cluster.node(leader).http;
-    wait::until(WAIT_TIMEOUT, "reads queued at the paused leader", async || match count_unread_connections(address) {
-        Ok(QUEUED_READS..) => Ok(()),
-        other => Err(format!("{other:?} of {QUEUED_READS}")),
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "reads queued at the paused leader",
+        async || match count_unread_connections(address) {
+            Ok(QUEUED_READS..) => Ok(()),
+            other => Err(format!("{other:?} of {QUEUED_READS}")),
+        },
+    )
     .await?;
     cluster.resume(leader)?;
     while let Some(result) = waiting.join_next().await {
@@ -144,14 +190,25 @@ async fn pause_with_queued_reads(cluster: &Cluster, leader: usize, observations:
 
 /// Counts the connections to `address` with data that the server has not read.
 fn count_unread_connections(address: SocketAddr) -> Result<usize> {
-    let SocketAddr::V4(address) = address else { bail!("{address} is not IPv4") };
+    let SocketAddr::V4(address) = address else {
+        bail!("{address} is not IPv4")
+    };
     // The kernel prints the address as one number in native byte order.
-    let local = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
+    let local = format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(address.ip().octets()),
+        address.port()
+    );
     let sockets = std::fs::read_to_string("/proc/net/tcp").context("/proc/net/tcp")?;
     let is_unread = |line: &&str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local_address, _, ESTABLISHED, queues, ..] = fields[..] else { return false };
-        local_address == local && queues.split_once(':').is_some_and(|(_, received)| received != "00000000")
+        let [_, local_address, _, ESTABLISHED, queues, ..] = fields[..] else {
+            return false;
+        };
+        local_address == local
+            && queues
+                .split_once(':')
+                .is_some_and(|(_, received)| received != "00000000")
     };
     Ok(sockets.lines().filter(is_unread).count())
 }
@@ -160,7 +217,11 @@ async fn wait_for_all_nodes(observations: &Observations) -> Result<()> {
     let before = observations.responses();
     wait::until(WAIT_TIMEOUT, "responses from all nodes", async || {
         let now = observations.responses();
-        if (0..3).all(|node| now[node] >= before[node] + 20) { Ok(()) } else { Err(format!("{now:?}")) }
+        if (0..3).all(|node| now[node] >= before[node] + 20) {
+            Ok(())
+        } else {
+            Err(format!("{now:?}"))
+        }
     })
     .await
 }

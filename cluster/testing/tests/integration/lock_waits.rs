@@ -16,12 +16,19 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_wait_is_never_granted() {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    let ThreeNodes {
+        cluster,
+        leader,
+        follower,
+        follower_index,
+    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let first = leader.acquire("job").await;
     let (waiter, wait) = follower.enqueue("job", WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
     sleep(WAIT + MARGIN).await;
-    leader.ok(&format!("DELETE /v1/locks/job?session={first}"), "").await;
+    leader
+        .ok(&format!("DELETE /v1/locks/job?session={first}"), "")
+        .await;
     let holder = leader.holder("job").await;
     cluster.partition(&[]).unwrap();
 
@@ -45,16 +52,27 @@ async fn duplicate_wait_disconnect_does_not_release_lock() {
 }
 
 async fn cancel_duplicate_after_grant(wait: Duration) {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    let ThreeNodes {
+        cluster,
+        leader,
+        follower,
+        follower_index,
+    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let first = leader.acquire("job").await;
     let (waiter, original) = leader.enqueue("job", FOREVER).await;
     let before = leader.revision().await;
     let client = follower.client.clone();
     let path = format!("v1/locks/job?session={waiter}&wait={}s", wait.as_secs());
-    let duplicate = tokio::spawn(async move { client.abandon(Method::PUT, &path, pending()).await.unwrap() });
-    until("the duplicate is applied", async || follower.revision().await > before).await;
+    let duplicate =
+        tokio::spawn(async move { client.abandon(Method::PUT, &path, pending()).await.unwrap() });
+    until("the duplicate is applied", async || {
+        follower.revision().await > before
+    })
+    .await;
     cluster.starve(&[follower_index]).unwrap();
-    leader.ok(&format!("DELETE /v1/locks/job?session={first}"), "").await;
+    leader
+        .ok(&format!("DELETE /v1/locks/job?session={first}"), "")
+        .await;
 
     let reply = original.await.unwrap();
     // On a slow machine the duplicate can time out before the release, which cancels both requests.
@@ -65,5 +83,8 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     duplicate.abort();
     sleep(MARGIN).await;
     cluster.starve(&[]).unwrap();
-    assert_eq!(follower.holder("job").await, (reply.status == 200).then_some(waiter));
+    assert_eq!(
+        follower.holder("job").await,
+        (reply.status == 200).then_some(waiter)
+    );
 }

@@ -1,4 +1,6 @@
-//! A node loses its disk at the worst moments: during bootstrap, under load, and while another node restarts. No acknowledged write may be lost, and the node must not silently resume as its old member.
+//! A node loses its disk at the worst moments: during bootstrap, under load, and while another node
+//! restarts. No acknowledged write may be lost, and the node must not silently resume as its old
+//! member.
 
 use std::path::Path;
 use std::process::Command;
@@ -31,18 +33,22 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
 
 /// Returns the last log line of node `i` if it refuses to start, or `None` once it is ready.
 async fn startup_error(cluster: &mut Cluster, i: usize) -> Option<String> {
-    wait::until(READY_TIMEOUT, "the node is ready or refuses to start", async || {
-        if let Some(status) = cluster.exit_status(i) {
-            let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
-            assert_eq!(status.code(), Some(1), "{log}");
-            cluster.kill(i).unwrap();
-            return Ok(log.lines().last().map(str::to_owned));
-        }
-        match cluster.node(i).client.get("readyz").await {
-            Ok(reply) if reply.status == 200 => Ok(None),
-            other => Err(format!("{other:?}")),
-        }
-    })
+    wait::until(
+        READY_TIMEOUT,
+        "the node is ready or refuses to start",
+        async || {
+            if let Some(status) = cluster.exit_status(i) {
+                let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
+                assert_eq!(status.code(), Some(1), "{log}");
+                cluster.kill(i).unwrap();
+                return Ok(log.lines().last().map(str::to_owned));
+            }
+            match cluster.node(i).client.get("readyz").await {
+                Ok(reply) if reply.status == 200 => Ok(None),
+                other => Err(format!("{other:?}")),
+            }
+        },
+    )
     .await
     .unwrap()
 }
@@ -55,11 +61,17 @@ async fn survives_disk_loss_during_bootstrap() {
         for i in 0..3 {
             cluster.spawn(i).unwrap();
         }
-        let (victim, after_ms) = (random.random_range(0..3), random.random_range(0..BOOTSTRAP_MS));
+        let (victim, after_ms) = (
+            random.random_range(0..3),
+            random.random_range(0..BOOTSTRAP_MS),
+        );
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
         lose_disk(&mut cluster, victim);
         let error = startup_error(&mut cluster, victim).await;
-        println!("round {round}: n{} after {after_ms} ms: {error:?}", victim + 1);
+        println!(
+            "round {round}: n{} after {after_ms} ms: {error:?}",
+            victim + 1
+        );
         if let Some(error) = &error {
             assert!(error.contains("lost its disk"), "{error}");
             // Nodes that have not joined yet cannot join without the bootstrap node.
@@ -68,7 +80,9 @@ async fn survives_disk_loss_during_bootstrap() {
             }
         }
         cluster.wait_ready().await.unwrap();
-        put_until_acknowledged(&cluster.node(0).client, "k", "v", READY_TIMEOUT).await.unwrap();
+        put_until_acknowledged(&cluster.node(0).client, "k", "v", READY_TIMEOUT)
+            .await
+            .unwrap();
         for node in cluster.nodes().iter().filter(|node| node.is_started()) {
             assert_eq!(node.client.key("k").await.unwrap().as_deref(), Some("v"));
         }
@@ -80,19 +94,33 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
     let mut random = seed::random(2);
     for round in 0..LOAD_ROUNDS {
         let mut cluster = Cluster::start(Options::default()).await.unwrap();
-        let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+        let clients: Vec<Client> = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.client.clone())
+            .collect();
         let victim = random.random_range(0..3);
         let (restarted, survivor) = ((victim + 1) % 3, (victim + 2) % 3);
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
-        writes.wait_acknowledged(&[0, 1, 2], random.random_range(1..200), READY_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&[0, 1, 2], random.random_range(1..200), READY_TIMEOUT)
+            .await
+            .unwrap();
         // Every entry that the victim acknowledged is on at least one of the other two nodes.
         cluster.kill(restarted).unwrap();
         lose_disk(&mut cluster, victim);
         cluster.spawn(restarted).unwrap();
         let error = startup_error(&mut cluster, victim).await;
-        println!("round {round}: n{}, while n{} restarts: {error:?}", victim + 1, restarted + 1);
+        println!(
+            "round {round}: n{}, while n{} restarts: {error:?}",
+            victim + 1,
+            restarted + 1
+        );
         assert!(error.unwrap().contains("lost its disk"));
-        writes.wait_acknowledged(&[restarted, survivor], 20, READY_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&[restarted, survivor], 20, READY_TIMEOUT)
+            .await
+            .unwrap();
         let ledger = writes.stop().await.unwrap();
         println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
         for node in [restarted, survivor] {
@@ -102,18 +130,34 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
 }
 
 fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Simulates rolling back to a VM snapshot or a file-level copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_data_directory_prevents_start() {
-    // Only the leader that received the node's acknowledgements can detect the log regression, so keep that leader stable even on a slow machine.
+    // Only the leader that received the node's acknowledgements can detect the log regression, so
+    // keep that leader stable even on a slow machine.
     let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let leader = cluster.leader().await.unwrap();
     let (victim, client) = ((leader + 1) % 3, cluster.node(leader).client.clone());
-    let (data_dir, old) = (cluster.node(victim).data_dir.clone(), cluster.directory().join("old"));
+    let (data_dir, old) = (
+        cluster.node(victim).data_dir.clone(),
+        cluster.directory().join("old"),
+    );
     assert_eq!(cluster.terminate(victim).await.unwrap().code(), Some(0));
     copy(&data_dir, &old);
     cluster.restart(victim).await.unwrap();
@@ -127,7 +171,9 @@ async fn rolled_back_data_directory_prevents_start() {
     copy(&old, &data_dir);
     cluster.spawn(victim).unwrap();
     let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
-        cluster.exit_status(victim).ok_or_else(|| "still running".to_owned())
+        cluster
+            .exit_status(victim)
+            .ok_or_else(|| "still running".to_owned())
     });
     assert_eq!(exit.await.unwrap().code(), Some(1));
     cluster.kill(victim).unwrap();
@@ -135,10 +181,17 @@ async fn rolled_back_data_directory_prevents_start() {
     cluster.spawn(victim).unwrap();
     let error = startup_error(&mut cluster, victim).await.unwrap();
     println!("{error}");
-    assert!(error.contains("is missing entries") && error.contains("--rejoin"), "{error}");
+    assert!(
+        error.contains("is missing entries") && error.contains("--rejoin"),
+        "{error}"
+    );
 
     let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
-    assert_eq!(log.matches("a member is missing log entries").count(), 1, "{log}");
+    assert_eq!(
+        log.matches("a member is missing log entries").count(),
+        1,
+        "{log}"
+    );
     assert!(!log.contains("panicked"), "{log}");
     assert_eq!(client.put_key("d", "v").await, Outcome::Acknowledged);
     cluster.add_flag(victim, "--rejoin");
@@ -151,10 +204,19 @@ async fn removed_node_rejoins_as_new_member() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let removed = (cluster.leader().await.unwrap() + 1) % 3;
     let name = cluster.node(removed).name.clone();
-    remove(&cluster.running(), &name, Some("even-voters")).await.unwrap();
-    println!("{}", wait_removed(cluster.node(removed), READY_TIMEOUT).await.unwrap());
+    remove(&cluster.running(), &name, Some("even-voters"))
+        .await
+        .unwrap();
+    println!(
+        "{}",
+        wait_removed(cluster.node(removed), READY_TIMEOUT)
+            .await
+            .unwrap()
+    );
     cluster.kill(removed).unwrap();
     cluster.add_flag(removed, "--rejoin");
     cluster.restart(removed).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
 }

@@ -1,4 +1,5 @@
-//! A peer outage produces exactly two log lines: one when the peer is lost, and one when it recovers.
+//! A peer outage produces exactly two log lines: one when the peer is lost, and one when it
+//! recovers.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of writes per surviving node after the loss is logged. They take a few seconds, during which nothing else may be logged.
+/// Number of writes per surviving node after the loss is logged. They take a few seconds, during
+/// which nothing else may be logged.
 const MORE_WRITES: u64 = 1500;
 
 #[derive(Clone, Copy, Debug)]
@@ -20,14 +22,24 @@ enum Outage {
 async fn leader_logs_peer_loss_and_recovery_once_each() {
     // Suppress slow request warnings, which a busy machine could trigger.
     let flags = vec!["--log-slow-request=1h".to_owned()];
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     for outage in [Outage::Killed, Outage::Paused] {
         // Retry, because a one-second machine stall causes an election and additional log lines.
-        wait::retry(wait::ROUNDS, async |round| check_outage_logging(&mut cluster, outage, round).await).await.unwrap();
+        wait::retry(wait::ROUNDS, async |round| {
+            check_outage_logging(&mut cluster, outage, round).await
+        })
+        .await
+        .unwrap();
     }
 }
 
-/// Takes a follower down while the others write, then restores it. The leader must log one line for each event.
+/// Takes a follower down while the others write, then restores it. The leader must log one line for
+/// each event.
 async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usize) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.wait_converged().await?;
@@ -41,11 +53,14 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     let writes = Workload::start(&clients, 4, &format!("{outage:?}-{round}"));
     let lost = async {
         log.wait_for("a peer is unreachable").await?;
-        writes.wait_acknowledged(&[0, 1], MORE_WRITES, WAIT_TIMEOUT).await?;
+        writes
+            .wait_acknowledged(&[0, 1], MORE_WRITES, WAIT_TIMEOUT)
+            .await?;
         log.lines()
     };
     let lost = lost.await;
-    // Clean up regardless of the result, so that the next round starts with three nodes and no running writers.
+    // Clean up regardless of the result, so that the next round starts with three nodes and no
+    // running writers.
     match outage {
         Outage::Killed => cluster.restart(node).await?,
         Outage::Paused => cluster.resume(node)?,
@@ -59,7 +74,10 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     let lines = log.lines()?;
     println!("{outage:?}:\n{}", lines.join("\n"));
     ensure!(lines.len() == 2, "{outage:?}:\n{}", lines.join("\n"));
-    ensure!(cluster.leader().await? == leader, "{outage:?}: the leader changed");
+    ensure!(
+        cluster.leader().await? == leader,
+        "{outage:?}: the leader changed"
+    );
     Ok(())
 }
 
@@ -74,20 +92,33 @@ impl PeerLog {
     fn starting_now(cluster: &Cluster, node: usize, peer: usize) -> Result<Self> {
         let path = cluster.node(node).log.clone();
         let skipped = std::fs::read_to_string(&path)?.lines().count();
-        Ok(Self { path, skipped, peer: cluster.node(peer).peer.to_string() })
+        Ok(Self {
+            path,
+            skipped,
+            peer: cluster.node(peer).peer.to_string(),
+        })
     }
 
     /// Returns all warnings, and all lines that mention the peer.
     fn lines(&self) -> Result<Vec<String>> {
         let text = std::fs::read_to_string(&self.path)?;
         let is_relevant = |line: &&str| line.contains(" WARN ") || line.contains(&self.peer);
-        Ok(text.lines().skip(self.skipped).filter(is_relevant).map(str::to_owned).collect())
+        Ok(text
+            .lines()
+            .skip(self.skipped)
+            .filter(is_relevant)
+            .map(str::to_owned)
+            .collect())
     }
 
     async fn wait_for(&self, text: &str) -> Result<()> {
         wait::until(WAIT_TIMEOUT, text, async || {
             let lines = self.lines().map_err(|error| format!("{error:#}"))?;
-            if lines.iter().any(|line| line.contains(text)) { Ok(()) } else { Err(lines.join("\n")) }
+            if lines.iter().any(|line| line.contains(text)) {
+                Ok(())
+            } else {
+                Err(lines.join("\n"))
+            }
         })
         .await
     }

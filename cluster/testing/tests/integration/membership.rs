@@ -1,4 +1,5 @@
-//! Adding, removing and moving members and transferring leadership, under load and with real processes. No acknowledged write may be lost, and all nodes must agree on the membership.
+//! Adding, removing and moving members and transferring leadership, under load and with real
+//! processes. No acknowledged write may be lost, and all nodes must agree on the membership.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -34,7 +35,13 @@ fn member(name: &str) -> String {
 /// Returns a change that reserves a member for a node that never starts.
 fn reserve_member(name: &str, peer: &str) -> MembershipChange {
     let (name, peer) = (name.to_owned(), peer.to_owned());
-    MembershipChange::Add(NewMember { name, peer, http: None, role: Role::Voter, replaces: None })
+    MembershipChange::Add(NewMember {
+        name,
+        peer,
+        http: None,
+        role: Role::Voter,
+        replaces: None,
+    })
 }
 
 /// Returns the error code of a request that must have been rejected.
@@ -60,30 +67,67 @@ async fn join(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
-    let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let first = cluster.node(0).client.clone();
     let writes = Workload::start(std::slice::from_ref(&first), 4, "first");
-    writes.wait_acknowledged(&[0], 20, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     join(&mut cluster, &["n2", "n3"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT).await.unwrap();
-    writes.wait_acknowledged(&[0], 20, WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    writes
+        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     join(&mut cluster, &["n4", "n5"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    wait_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let more = Workload::start(&clients, 1, "all");
-    more.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT).await.unwrap();
+    more.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     for removed in ["n4", "n2"] {
         if let Some(changed) = remove(&cluster.running(), removed, None).await.unwrap() {
-            println!("{}: quorum {} -> {}", changed.change, changed.before.quorum, changed.after.quorum);
+            println!(
+                "{}: quorum {} -> {}",
+                changed.change, changed.before.quorum, changed.after.quorum
+            );
         }
-        let node = cluster.nodes().iter().position(|node| node.name == removed).unwrap();
-        println!("{removed}: {}", wait_removed(cluster.node(node), WAIT_TIMEOUT).await.unwrap());
+        let node = cluster
+            .nodes()
+            .iter()
+            .position(|node| node.name == removed)
+            .unwrap();
+        println!(
+            "{removed}: {}",
+            wait_removed(cluster.node(node), WAIT_TIMEOUT)
+                .await
+                .unwrap()
+        );
         cluster.retire(node).unwrap();
     }
-    wait_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT).await.unwrap();
-    more.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    more.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let ledgers = [writes.stop().await.unwrap(), more.stop().await.unwrap()];
     cluster.wait_equal().await.unwrap();
     for ledger in &ledgers {
@@ -98,35 +142,67 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaces_dead_voter_with_new_or_same_name() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().take(2).map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .take(2)
+        .map(|node| node.client.clone())
+        .collect();
     let writes = Workload::start(&clients, 2, "r");
     cluster.kill(2).unwrap();
     join(&mut cluster, &["n4"], &["--replace", "n3"]).await;
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     // The replaced node restarts with its old data, but is no longer a member.
     cluster.spawn(2).unwrap();
-    println!("n3: {}", wait_removed(cluster.node(2), WAIT_TIMEOUT).await.unwrap());
+    println!(
+        "n3: {}",
+        wait_removed(cluster.node(2), WAIT_TIMEOUT).await.unwrap()
+    );
     cluster.retire(2).unwrap();
 
-    // After a disk loss the node cannot resume its old identity, so it joins as its own replacement.
+    // After a disk loss the node cannot resume its old identity, so it joins as its own
+    // replacement.
     cluster.kill(3).unwrap();
     let before = status_from_leader(&cluster).await.unwrap();
     join(&mut cluster, &["n4"], &["--replace", "n4"]).await;
     cluster.retire(3).unwrap();
     let id = |status: &hearth_cli::cluster::ClusterStatus| {
-        status.members.iter().filter(|member| member.name == "n4").map(|member| member.id).max().unwrap()
+        status
+            .members
+            .iter()
+            .filter(|member| member.name == "n4")
+            .map(|member| member.id)
+            .max()
+            .unwrap()
     };
     // The node is ready before it becomes a voter.
-    wait::until(WAIT_TIMEOUT, "the replacement is a voter with a new ID", async || {
-        let after = status_from_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
-        if id(&after) > id(&before) && after.members.len() == 3 { Ok(()) } else { Err(format!("{after:?}")) }
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "the replacement is a voter with a new ID",
+        async || {
+            let after = status_from_leader(&cluster)
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            if id(&after) > id(&before) && after.members.len() == 3 {
+                Ok(())
+            } else {
+                Err(format!("{after:?}"))
+            }
+        },
+    )
     .await
     .unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
-    writes.wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let ledger = writes.stop().await.unwrap();
     cluster.wait_equal().await.unwrap();
     for i in cluster.present() {
@@ -134,7 +210,8 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     }
 }
 
-/// The paused member delays each status response by half a second, so many requests are in flight during the change.
+/// The paused member delays each status response by half a second, so many requests are in flight
+/// during the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_reports_consistent_membership_during_change() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
@@ -155,21 +232,40 @@ async fn status_reports_consistent_membership_during_change() {
             .buffered(200)
     );
     while let Some(status) = statuses.next().await {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "n4 did not replace {old}: {status:?}");
-        let replaces = status.members.iter().find(|member| member.name == "n4").map(|new| &new.replaces);
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "n4 did not replace {old}: {status:?}"
+        );
+        let replaces = status
+            .members
+            .iter()
+            .find(|member| member.name == "n4")
+            .map(|new| &new.replaces);
         let has_old = status.members.iter().any(|member| member.name == old);
         if !has_old && !status.changing {
             break;
         }
         let is_change_pending = status.changing || replaces != Some(&None);
-        assert!(is_change_pending, "both nodes are members, but no change is pending: {status:?}");
+        assert!(
+            is_change_pending,
+            "both nodes are members, but no change is pending: {status:?}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
-    let mut cluster = Cluster::start(Options { nodes: 5, ..Options::default() }).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let mut cluster = Cluster::start(Options {
+        nodes: 5,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let writes = Workload::start(&clients, 1, "r");
 
     // The leader transfers leadership before it is removed.
@@ -178,9 +274,17 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let started = Instant::now();
     let changed = remove(&cluster.running(), &name, None).await.unwrap();
     let next = changed.and_then(|changed| changed.after.leader);
-    println!("the leader was removed after {:?}; the new leader is {next:?}", started.elapsed());
+    println!(
+        "the leader was removed after {:?}; the new leader is {next:?}",
+        started.elapsed()
+    );
     assert_ne!(next.as_ref(), Some(&name));
-    println!("{name}: {}", wait_removed(cluster.node(leader), WAIT_TIMEOUT).await.unwrap());
+    println!(
+        "{name}: {}",
+        wait_removed(cluster.node(leader), WAIT_TIMEOUT)
+            .await
+            .unwrap()
+    );
 
     // Another node is removed while it is down, and then restarts.
     let offline = (leader + 1) % 5;
@@ -188,20 +292,32 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     cluster.kill(offline).unwrap();
     remove(&cluster.running(), &name, None).await.unwrap();
     cluster.spawn(offline).unwrap();
-    println!("{name}: {}", wait_removed(cluster.node(offline), WAIT_TIMEOUT).await.unwrap());
+    println!(
+        "{name}: {}",
+        wait_removed(cluster.node(offline), WAIT_TIMEOUT)
+            .await
+            .unwrap()
+    );
 
-    // Both removed nodes keep running, and the others must keep their leader and term. Retry, because a one-second machine stall also causes an election.
+    // Both removed nodes keep running, and the others must keep their leader and term. Retry,
+    // because a one-second machine stall also causes an election.
     let others: Vec<usize> = (0..5).filter(|i| ![leader, offline].contains(i)).collect();
     let stable = wait::retry(5, async |_| {
         let before = status_from_leader(&cluster).await?;
         tokio::time::sleep(5 * ELECTION_TIMEOUT).await;
         let after = status_from_leader(&cluster).await?;
         let (before, after) = ((before.term, before.leader), (after.term, after.leader));
-        ensure!(before == after, "term and leader changed from {before:?} to {after:?}");
+        ensure!(
+            before == after,
+            "term and leader changed from {before:?} to {after:?}"
+        );
         Ok(())
     });
     stable.await.unwrap();
-    writes.wait_acknowledged(&others, 5, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&others, 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     for removed in [leader, offline] {
         cluster.retire(removed).unwrap();
@@ -218,21 +334,40 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
 async fn learner_removed_while_paused_reports_removal() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+        .await
+        .unwrap();
     cluster.pause(3).unwrap();
     remove(&cluster.running()[..3], "n4", None).await.unwrap();
     cluster.resume(3).unwrap();
-    println!("n4: {}", wait_removed(cluster.node(3), WAIT_TIMEOUT).await.unwrap());
+    println!(
+        "n4: {}",
+        wait_removed(cluster.node(3), WAIT_TIMEOUT).await.unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_serves_full_api() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
-    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).into_iter().chain([lock]).collect();
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let lock = format!(
+        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+        lock.path().display()
+    );
+    let flags = STABLE_LEADER_FLAGS
+        .map(str::to_owned)
+        .into_iter()
+        .chain([lock])
+        .collect();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let learner = cluster.node(3);
     let client = &learner.client;
 
@@ -240,14 +375,28 @@ async fn learner_serves_full_api() {
     assert_eq!(client.put_key("k1", "v").await, Outcome::Acknowledged);
     assert_eq!(client.key("k1").await.unwrap().as_deref(), Some("v"));
     let event = events.next().await.unwrap().unwrap();
-    assert_eq!((event.kind.as_str(), &event.data["key"]), ("put", &json!("k1")));
+    assert_eq!(
+        (event.kind.as_str(), &event.data["key"]),
+        ("put", &json!("k1"))
+    );
 
-    let transaction =
-        json!({"if": [{"key": "k1", "text": "v"}], "then": [{"op": "put", "key": "k2", "text": "w"}]});
-    let reply = client.request(Method::POST, "v1/txn", &[], transaction.to_string()).await.unwrap();
-    assert!(reply.status == 200 && reply.json().unwrap()["succeeded"] == true, "{}", reply.text());
+    let transaction = json!({"if": [{"key": "k1", "text": "v"}], "then": [{"op": "put", "key": "k2", "text": "w"}]});
+    let reply = client
+        .request(Method::POST, "v1/txn", &[], transaction.to_string())
+        .await
+        .unwrap();
+    assert!(
+        reply.status == 200 && reply.json().unwrap()["succeeded"] == true,
+        "{}",
+        reply.text()
+    );
     let list = client.get_json("v1/kv?prefix=k").await.unwrap();
-    let keys: Vec<_> = list["items"].as_array().unwrap().iter().map(|item| &item["key"]).collect();
+    let keys: Vec<_> = list["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| &item["key"])
+        .collect();
     assert_eq!(keys, ["k1", "k2"]);
     assert_eq!(client.put_age("n", 36).await, Outcome::Acknowledged);
     assert_eq!(client.ages("n").await.unwrap(), [36]);
@@ -257,7 +406,10 @@ async fn learner_serves_full_api() {
 
     // The command fails unless the backup is complete.
     let mut save = cli::command(&[learner.http.into()], &["backup", "save", "-o", "json"]).unwrap();
-    let saved = save.arg(cluster.directory().join("backup")).output().unwrap();
+    let saved = save
+        .arg(cluster.directory().join("backup"))
+        .output()
+        .unwrap();
     assert!(saved.status.success(), "{saved:?}");
     let header: serde_json::Value = serde_json::from_slice(&saved.stdout).unwrap();
     assert_eq!(header["keys"], 2, "{header}");
@@ -266,21 +418,39 @@ async fn learner_serves_full_api() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removes_only_dead_voter() {
     // The minimum allowed value.
-    let flags = ["--cluster-remove-dead-after", "6s"].map(str::to_owned).to_vec();
-    let mut cluster = Cluster::start(Options { nodes: 5, flags, ..Options::default() }).await.unwrap();
+    let flags = ["--cluster-remove-dead-after", "6s"]
+        .map(str::to_owned)
+        .to_vec();
+    let mut cluster = Cluster::start(Options {
+        nodes: 5,
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let survivors = ["n1", "n2", "n3", "n4"];
     cluster.kill(4).unwrap();
     let killed = Instant::now();
-    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
     println!("n5 was removed after {:?}", killed.elapsed());
     cluster.spawn(4).unwrap();
-    println!("n5: {}", wait_removed(cluster.node(4), WAIT_TIMEOUT).await.unwrap());
+    println!(
+        "n5: {}",
+        wait_removed(cluster.node(4), WAIT_TIMEOUT).await.unwrap()
+    );
     cluster.retire(4).unwrap();
-    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
+        .await
+        .unwrap();
 }
 
-/// The second change is either planned against the membership that the first produced, or rejected. Neither undoes the other.
+/// The second change is either planned against the membership that the first produced, or rejected.
+/// Neither undoes the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_are_serialized() {
     // Long timeouts keep the leader stable.
@@ -291,14 +461,24 @@ async fn concurrent_changes_are_serialized() {
         "--request-timeout=20s",
     ];
     let flags = flags.map(str::to_owned).to_vec();
-    let options = Options { flags, links: Links::Simulated, ..Options::default() };
+    let options = Options {
+        flags,
+        links: Links::Simulated,
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    let submit = async |node: usize, requested: MembershipChange| change(&[cluster.node(node)], &requested, None).await;
+    let submit = async |node: usize, requested: MembershipChange| {
+        change(&[cluster.node(node)], &requested, None).await
+    };
     let members = async || {
         let status = status_from_leader(&cluster).await.unwrap();
-        let mut members: Vec<_> = status.members.into_iter().map(|entry| (entry.name, entry.peer)).collect();
+        let mut members: Vec<_> = status
+            .members
+            .into_iter()
+            .map(|entry| (entry.name, entry.peer))
+            .collect();
         members.sort_unstable();
         // Skip the three initial members.
         members.split_off(3)
@@ -306,121 +486,226 @@ async fn concurrent_changes_are_serialized() {
     let named = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
 
     // Two changes request the same name.
-    let (entry, other) =
-        tokio::join!(submit(leader, reserve_member("n4", "127.0.0.1:1")), submit(leader, reserve_member("n4", "127.0.0.1:2")));
-    let (accepted, rejected) = if entry.is_ok() { ("127.0.0.1:1", other) } else { ("127.0.0.1:2", entry) };
+    let (entry, other) = tokio::join!(
+        submit(leader, reserve_member("n4", "127.0.0.1:1")),
+        submit(leader, reserve_member("n4", "127.0.0.1:2"))
+    );
+    let (accepted, rejected) = if entry.is_ok() {
+        ("127.0.0.1:1", other)
+    } else {
+        ("127.0.0.1:2", entry)
+    };
     assert_eq!(rejection_code(rejected), "name_taken");
     assert_eq!(members().await, [named("n4", accepted)]);
 
     // Two independent changes.
-    let (removed, added) =
-        tokio::join!(submit(leader, MembershipChange::Remove(member("n4"))), submit(leader, reserve_member("n5", "127.0.0.1:3")));
+    let (removed, added) = tokio::join!(
+        submit(leader, MembershipChange::Remove(member("n4"))),
+        submit(leader, reserve_member("n5", "127.0.0.1:3"))
+    );
     removed.unwrap();
     added.unwrap();
     assert_eq!(members().await, [named("n5", "127.0.0.1:3")]);
 
-    // The first change stalls because its entry is not replicated. The second is sent through another node.
+    // The first change stalls because its entry is not replicated. The second is sent through
+    // another node.
     cluster.starve(&followers).unwrap();
-    let log_end = async || cluster.node(leader).client.metric("hearth_raft_last_log_index").await;
+    let log_end = async || {
+        cluster
+            .node(leader)
+            .client
+            .metric("hearth_raft_last_log_index")
+            .await
+    };
     let before = log_end().await.unwrap();
     let second = async {
-        let in_progress = wait::until(WAIT_TIMEOUT, "the first change is in progress", async || match log_end().await {
-            Ok(now) if now > before => Ok(()),
-            other => Err(format!("the last log index is {other:?}, and was {before}")),
-        });
+        let in_progress = wait::until(
+            WAIT_TIMEOUT,
+            "the first change is in progress",
+            async || match log_end().await {
+                Ok(now) if now > before => Ok(()),
+                other => Err(format!("the last log index is {other:?}, and was {before}")),
+            },
+        );
         in_progress.await.unwrap();
         let rejected = submit(followers[0], MembershipChange::Remove(member("n5"))).await;
         cluster.starve(&[]).unwrap();
         rejected
     };
-    let (accepted, rejected) = tokio::join!(submit(leader, reserve_member("n6", "127.0.0.1:4")), second);
+    let (accepted, rejected) =
+        tokio::join!(submit(leader, reserve_member("n6", "127.0.0.1:4")), second);
     assert_eq!(rejection_code(rejected), "change_underway");
     accepted.unwrap();
-    assert_eq!(members().await, [named("n5", "127.0.0.1:3"), named("n6", "127.0.0.1:4")]);
+    assert_eq!(
+        members().await,
+        [named("n5", "127.0.0.1:3"), named("n6", "127.0.0.1:4")]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_impossible_and_risky_changes() {
-    let flags = ["--cluster-promote-lag", "10"].into_iter().chain(STABLE_LEADER_FLAGS).map(str::to_owned).collect();
-    let options = Options { flags, links: Links::Simulated, ..Options::default() };
+    let flags = ["--cluster-promote-lag", "10"]
+        .into_iter()
+        .chain(STABLE_LEADER_FLAGS)
+        .map(str::to_owned)
+        .collect();
+    let options = Options {
+        flags,
+        links: Links::Simulated,
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     // The learner responds to heartbeats, but receives no entries while writes continue.
     let leader = cluster.leader().await.unwrap();
     cluster.starve(&[3]).unwrap();
     for round in 0..20 {
         let key = format!("k{round}");
-        assert_eq!(cluster.node(leader).client.put_key(&key, "v").await, Outcome::Acknowledged);
+        assert_eq!(
+            cluster.node(leader).client.put_key(&key, "v").await,
+            Outcome::Acknowledged
+        );
     }
-    assert_eq!(rejection_code(change(&cluster.running(), &MembershipChange::Promote(member("n4")), None).await), "not_caught_up");
+    assert_eq!(
+        rejection_code(
+            change(
+                &cluster.running(),
+                &MembershipChange::Promote(member("n4")),
+                None
+            )
+            .await
+        ),
+        "not_caught_up"
+    );
     cluster.starve(&[]).unwrap();
 
     for (requested, expected) in [
         (MembershipChange::Remove(member("n9")), "member_not_found"),
         (MembershipChange::Promote(member("n1")), "pointless_change"),
         (MembershipChange::Demote(member("n4")), "pointless_change"),
-        (MembershipChange::Transfer(Some(member("n4"))), "impossible_change"),
-        (MembershipChange::Transfer(Some(cluster.node(leader).name.clone())), "pointless_change"),
+        (
+            MembershipChange::Transfer(Some(member("n4"))),
+            "impossible_change",
+        ),
+        (
+            MembershipChange::Transfer(Some(cluster.node(leader).name.clone())),
+            "pointless_change",
+        ),
         (MembershipChange::Upgrade, "pointless_change"),
     ] {
-        assert_eq!(rejection_code(change(&cluster.running(), &requested, None).await), expected, "{requested:?}");
+        assert_eq!(
+            rejection_code(change(&cluster.running(), &requested, None).await),
+            expected,
+            "{requested:?}"
+        );
     }
 
-    // As soon as one voter is down, no other voter can be demoted, because quorum would need both remaining voters.
+    // As soon as one voter is down, no other voter can be demoted, because quorum would need both
+    // remaining voters.
     let follower = (leader + 1) % 3;
     let other = cluster.node((leader + 2) % 3).name.clone();
     cluster.kill(follower).unwrap();
     let requested = MembershipChange::Demote(other);
-    assert_eq!(rejection_code(change(&cluster.running(), &requested, Some("even-voters")).await), "no_quorum");
-    assert_eq!(cluster.node(leader).client.put_key("k", "w").await, Outcome::Acknowledged);
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(
+        rejection_code(change(&cluster.running(), &requested, Some("even-voters")).await),
+        "no_quorum"
+    );
+    assert_eq!(
+        cluster.node(leader).client.put_key("k", "w").await,
+        Outcome::Acknowledged
+    );
+    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_data_from_another_cluster_cannot_join() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let mut other = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
-    assert_eq!(other.node(0).client.put_key("k", "other").await, Outcome::Acknowledged);
+    let mut other = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        other.node(0).client.put_key("k", "other").await,
+        Outcome::Acknowledged
+    );
     other.terminate(0).await.unwrap();
-    let join: Vec<String> = cluster.nodes().iter().map(|node| node.peer.to_string()).collect();
-    let arguments = [&other.node(0).arguments[..], &["--join".to_owned(), join.join(",")]].concat();
+    let join: Vec<String> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.peer.to_string())
+        .collect();
+    let arguments = [
+        &other.node(0).arguments[..],
+        &["--join".to_owned(), join.join(",")],
+    ]
+    .concat();
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     println!("{stderr}");
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let last = stderr.lines().last().unwrap();
-    assert!(last.contains("belongs to cluster") && last.contains("data_dir"), "{last}");
+    assert!(
+        last.contains("belongs to cluster") && last.contains("data_dir"),
+        "{last}"
+    );
     // Its data is unchanged.
     other.restart(0).await.unwrap();
-    assert_eq!(other.node(0).client.key("k").await.unwrap().as_deref(), Some("other"));
+    assert_eq!(
+        other.node(0).client.key("k").await.unwrap().as_deref(),
+        Some("other")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_change_of_all_addresses() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
+        .await
+        .unwrap();
     for i in 0..3 {
         cluster.terminate(i).await.unwrap();
     }
     cluster.move_nodes(&[0, 1, 2]).unwrap();
     cluster.restart_all().await.unwrap();
-    let expected: Vec<(String, String)> =
-        cluster.nodes().iter().map(|node| (node.peer.to_string(), node.http.to_string())).collect();
-    wait::until(WAIT_TIMEOUT, "the new addresses in the membership", async || {
-        let status = status_from_leader(&cluster).await.map_err(|error| format!("{error:#}"))?;
-        let found: Vec<_> = status
-            .members
-            .iter()
-            .map(|entry| (entry.peer.clone(), entry.http.clone().unwrap_or_default()))
-            .collect();
-        if found == expected { Ok(()) } else { Err(format!("{found:?}, expected {expected:?}")) }
-    })
+    let expected: Vec<(String, String)> = cluster
+        .nodes()
+        .iter()
+        .map(|node| (node.peer.to_string(), node.http.to_string()))
+        .collect();
+    wait::until(
+        WAIT_TIMEOUT,
+        "the new addresses in the membership",
+        async || {
+            let status = status_from_leader(&cluster)
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            let found: Vec<_> = status
+                .members
+                .iter()
+                .map(|entry| (entry.peer.clone(), entry.http.clone().unwrap_or_default()))
+                .collect();
+            if found == expected {
+                Ok(())
+            } else {
+                Err(format!("{found:?}, expected {expected:?}"))
+            }
+        },
+    )
     .await
     .unwrap();
     for i in 0..3 {
-        assert_eq!(cluster.node(i).client.key("k").await.unwrap().as_deref(), Some("v"));
+        assert_eq!(
+            cluster.node(i).client.key("k").await.unwrap().as_deref(),
+            Some("v")
+        );
     }
 
     // A single node can change its address without causing an election.
@@ -433,18 +718,28 @@ async fn survives_change_of_all_addresses() {
         cluster.restart(follower).await.unwrap();
         let put = cluster.node(follower).client.put_key("k", "w").await;
         let now = status_from(cluster.node(leader)).await?.term;
-        ensure!(put == Outcome::Acknowledged && now == term, "put outcome {put:?}; term {term}, then {now}");
+        ensure!(
+            put == Outcome::Acknowledged && now == term,
+            "put outcome {put:?}; term {term}, then {now}"
+        );
         Ok(())
     });
     found.await.unwrap();
 }
 
-/// Writes must resume through a new election, not because the paused node resumes. The gap is printed but not asserted, because a busy machine may take arbitrarily long.
+/// Writes must resume through a new election, not because the paused node resumes. The gap is
+/// printed but not asserted, because a busy machine may take arbitrarily long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_while_transfer_target_is_paused() {
-    let mut cluster = Cluster::start(Options { links: Links::Simulated, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        links: Links::Simulated,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let mut random = seed::random(4);
-    // Retry inconclusive rounds. If the target is paused too early, the transfer is rejected and writes never stop. If it is paused too late, it has already voted for a new leader.
+    // Retry inconclusive rounds. If the target is paused too early, the transfer is rejected and
+    // writes never stop. If it is paused too late, it has already voted for a new leader.
     let round = wait::retry(10, async |_| {
         let leader = cluster.leader().await?;
         let (target, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -462,33 +757,57 @@ async fn writes_resume_while_transfer_target_is_paused() {
             cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
-        let (result, gap, term_at_pause) = tokio::join!(change(&via_leader, &to, None), writes, freeze);
-        let outcome = result.as_ref().map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
-        // The leader returns these errors when it has started the transfer but the target did not take over.
-        let is_late = |error: Error| error.has_code("impossible_change") || error.has_code("outcome_unknown");
+        let (result, gap, term_at_pause) =
+            tokio::join!(change(&via_leader, &to, None), writes, freeze);
+        let outcome = result
+            .as_ref()
+            .map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
+        // The leader returns these errors when it has started the transfer but the target did not
+        // take over.
+        let is_late =
+            |error: Error| error.has_code("impossible_change") || error.has_code("outcome_unknown");
         let is_conclusive = put == Outcome::Acknowledged
             && result.is_err_and(is_late)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
         if is_conclusive {
-            wait::until(WAIT_TIMEOUT, "a write without the paused node", async || {
-                let (put, now) = (client.put_key("k", "w").await, client.metric("hearth_raft_term").await);
-                let has_recovered = put == Outcome::Acknowledged && now.as_ref().is_ok_and(|now| *now > term);
-                if has_recovered { Ok(()) } else { Err(format!("{put:?} in term {now:?}, previous term {term}")) }
-            })
+            wait::until(
+                WAIT_TIMEOUT,
+                "a write without the paused node",
+                async || {
+                    let (put, now) = (
+                        client.put_key("k", "w").await,
+                        client.metric("hearth_raft_term").await,
+                    );
+                    let has_recovered =
+                        put == Outcome::Acknowledged && now.as_ref().is_ok_and(|now| *now > term);
+                    if has_recovered {
+                        Ok(())
+                    } else {
+                        Err(format!("{put:?} in term {now:?}, previous term {term}"))
+                    }
+                },
+            )
             .await
             .unwrap();
         }
         cluster.resume(target).unwrap();
         cluster.starve(&[]).unwrap();
         cluster.wait_ready().await.unwrap();
-        ensure!(is_conclusive, "paused after {pause_after:?}, in term {term}: {outcome}");
+        ensure!(
+            is_conclusive,
+            "paused after {pause_after:?}, in term {term}: {outcome}"
+        );
         println!("paused after {pause_after:?}: {outcome}");
         Ok(gap)
     });
-    println!("no writes for {:?}; the maximum election timeout is {ELECTION_TIMEOUT:?}", round.await.unwrap());
+    println!(
+        "no writes for {:?}; the maximum election timeout is {ELECTION_TIMEOUT:?}",
+        round.await.unwrap()
+    );
 }
 
-/// Returns the longest interval without an acknowledged write during `period`. Writes are sent at a fixed rate, regardless of earlier outcomes.
+/// Returns the longest interval without an acknowledged write during `period`. Writes are sent at a
+/// fixed rate, regardless of earlier outcomes.
 async fn longest_gap(client: &Client, period: Duration) -> Duration {
     let (started, mut writes) = (Instant::now(), JoinSet::new());
     while started.elapsed() < period {
@@ -502,7 +821,11 @@ async fn longest_gap(client: &Client, period: Duration) -> Duration {
     let mut acknowledged: Vec<Duration> = writes.join_all().await.into_iter().flatten().collect();
     acknowledged.extend([Duration::ZERO, period]);
     acknowledged.sort_unstable();
-    acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(period)
+    acknowledged
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .max()
+        .unwrap_or(period)
 }
 
 /// A short version of `chaos churn`.

@@ -1,10 +1,11 @@
-//! Runs every `sh` block of `docs/operations.md` against real nodes with TLS and tokens. Each section starts from the
-//! cluster that "Create a cluster" builds, and must leave its data intact.
+//! Runs every `sh` block of `docs/operations.md` against real nodes with TLS and tokens. Each
+//! section starts from the cluster that "Create a cluster" builds, and must leave its data intact.
 //!
-//! `# on host4` and `# on every node` select the machines for the lines that follow. The simulation differs from real
-//! machines as follows:
+//! `# on host4` and `# on every node` select the machines for the lines that follow. The simulation
+//! differs from real machines as follows:
 //!
-//! - Each host is a loopback address, and its `/etc/hearth` and `/var/lib/hearth` are temporary directories.
+//! - Each host is a loopback address, and its `/etc/hearth` and `/var/lib/hearth` are temporary
+//!   directories.
 //! - All machines share one working directory and one user.
 //! - `systemctl` is this test. Like systemd, it waits for the node's readiness notification.
 //! - `--yes` is added to commands that would prompt.
@@ -70,20 +71,29 @@ fn parse_sections(document: &str) -> Vec<Section> {
     let mut lines = joined.lines();
     while let Some(line) = lines.next() {
         if line.starts_with("## ") || line.starts_with("### ") {
-            sections.push(Section { title: line.to_owned(), commands: Vec::new() });
+            sections.push(Section {
+                title: line.to_owned(),
+                commands: Vec::new(),
+            });
         } else if line == "```sh" {
             let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
             for group in block.chunk_by(|_, next| !next.starts_with("# on ")) {
                 let machines = match group[0].strip_prefix("# on ") {
                     None | Some("the admin machine") => vec![0],
-                    Some("every node" | "every node, one at a time") => (1..=INITIAL_MACHINES).collect(),
-                    Some(hosts) => {
-                        hosts.split(" and ").map(|host| host["host".len()..].parse().unwrap()).collect()
+                    Some("every node" | "every node, one at a time") => {
+                        (1..=INITIAL_MACHINES).collect()
                     }
+                    Some(hosts) => hosts
+                        .split(" and ")
+                        .map(|host| host["host".len()..].parse().unwrap())
+                        .collect(),
                 };
                 for machine in machines {
                     let group_commands = group.iter().filter(|line| !line.starts_with('#'));
-                    let group_commands = group_commands.map(|line| GuideCommand { machine, line: (*line).to_owned() });
+                    let group_commands = group_commands.map(|line| GuideCommand {
+                        machine,
+                        line: (*line).to_owned(),
+                    });
                     sections.last_mut().unwrap().commands.extend(group_commands);
                 }
             }
@@ -110,33 +120,68 @@ struct Machines {
 impl Machines {
     fn new() -> Result<Self> {
         // A short path, because it will hold a socket.
-        let directory = tempfile::Builder::new().prefix("hearth-operations-").tempdir_in("/tmp")?;
+        let directory = tempfile::Builder::new()
+            .prefix("hearth-operations-")
+            .tempdir_in("/tmp")?;
         let machine = |number: usize| {
             let directory = directory.path().join(format!("machine{number}"));
             std::fs::create_dir(&directory)?;
-            Ok(Machine { directory, environment: BTreeMap::new(), node: None })
+            Ok(Machine {
+                directory,
+                environment: BTreeMap::new(),
+                node: None,
+            })
         };
         let machines = (1..=MACHINES).map(machine).collect::<Result<_>>()?;
-        Ok(Self { machines, variables: BTreeMap::new(), directory })
+        Ok(Self {
+            machines,
+            variables: BTreeMap::new(),
+            directory,
+        })
     }
 
-    async fn run(&mut self, GuideCommand { machine: number, line }: &GuideCommand) -> Result<()> {
-        let IpAddr::V4(loopback) = own_loopback() else { bail!("the loopback address is not IPv4") };
+    async fn run(
+        &mut self,
+        GuideCommand {
+            machine: number,
+            line,
+        }: &GuideCommand,
+    ) -> Result<()> {
+        let IpAddr::V4(loopback) = own_loopback() else {
+            bail!("the loopback address is not IPv4")
+        };
         let [_, _, third, fourth] = loopback.octets();
-        let mut line = line.replace("-o hearth ", "").replace("$NODE", &format!("n{number}"));
+        let mut line = line
+            .replace("-o hearth ", "")
+            .replace("$NODE", &format!("n{number}"));
         for host in 1..=MACHINES {
-            line = line.replace(&format!("host{host}"), &format!("127.{}.{third}.{fourth}", 10 + host));
+            line = line.replace(
+                &format!("host{host}"),
+                &format!("127.{}.{third}.{fourth}", 10 + host),
+            );
         }
         let machine = number.checked_sub(1).map(|index| &mut self.machines[index]);
-        let line = machine.as_ref().map_or(line.clone(), |machine| machine.localize(&line));
+        let line = machine
+            .as_ref()
+            .map_or(line.clone(), |machine| machine.localize(&line));
         println!("  host{number}: {line}");
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["export", ref assignments @ ..] => {
-                self.variables.extend(assignments.iter().map(|text| assignment(text)));
+                self.variables
+                    .extend(assignments.iter().map(|text| assignment(text)));
                 Ok(())
             }
-            ["unset", name] => self.variables.remove(name).map(drop).context("the variable is not set"),
-            ["systemctl", action, argument] => machine.context("no host")?.systemctl(action, argument).await,
+            ["unset", name] => self
+                .variables
+                .remove(name)
+                .map(drop)
+                .context("the variable is not set"),
+            ["systemctl", action, argument] => {
+                machine
+                    .context("no host")?
+                    .systemctl(action, argument)
+                    .await
+            }
             _ => self.shell(&with_confirmation(&line)).await,
         }
     }
@@ -144,24 +189,42 @@ impl Machines {
     /// Runs `line` in a shell with `hearth` on the `PATH`, and checks that it succeeds.
     async fn shell(&self, line: &str) -> Result<()> {
         let hearth = binary::hearth()?;
-        let programs = hearth.parent().context("the hearth binary has no parent directory")?;
+        let programs = hearth
+            .parent()
+            .context("the hearth binary has no parent directory")?;
         let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
         let mut command = tokio::process::Command::from(process::command("sh".as_ref(), &[]));
-        command.args(["-c", line]).envs(&self.variables).env("PATH", path).stdin(Stdio::null());
+        command
+            .args(["-c", line])
+            .envs(&self.variables)
+            .env("PATH", path)
+            .stdin(Stdio::null());
         command.env("XDG_CONFIG_HOME", self.directory.path());
-        let output = command.kill_on_drop(true).current_dir(self.directory.path()).output();
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, output).await.context("the command timed out")??;
+        let output = command
+            .kill_on_drop(true)
+            .current_dir(self.directory.path())
+            .output();
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, output)
+            .await
+            .context("the command timed out")??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
         print!("{stdout}{stderr}");
-        ensure!(output.status.success(), "{}: {stdout}{stderr}", output.status);
+        ensure!(
+            output.status.success(),
+            "{}: {stdout}{stderr}",
+            output.status
+        );
         Ok(())
     }
 
     async fn run_commands(&mut self, section: &Section) -> Result<()> {
         for command in &section.commands {
             if let Err(error) = self.run(command).await {
-                let logs = self.machines.iter().filter(|machine| machine.log().exists());
+                let logs = self
+                    .machines
+                    .iter()
+                    .filter(|machine| machine.log().exists());
                 let logs: String = logs.map(|machine| log_tail(&machine.log())).collect();
                 bail!("{}: {:?}: {error:#}\n{logs}", section.title, command.line);
             }
@@ -178,7 +241,8 @@ impl Machine {
     /// Replaces the standard paths in `text` with this machine's.
     fn localize(&self, text: &str) -> String {
         let path = |name| self.directory.join(name).display().to_string();
-        text.replace("/etc/hearth", &path("etc")).replace("/var/lib/hearth", &path("data"))
+        text.replace("/etc/hearth", &path("etc"))
+            .replace("/var/lib/hearth", &path("data"))
     }
 
     /// Returns the arguments of the service, with a localized copy of its configuration.
@@ -186,7 +250,9 @@ impl Machine {
         let copy = self.directory.join("hearthd.toml");
         std::fs::write(
             &copy,
-            self.localize(&std::fs::read_to_string(self.directory.join("etc/hearthd.toml"))?),
+            self.localize(&std::fs::read_to_string(
+                self.directory.join("etc/hearthd.toml"),
+            )?),
         )?;
         Ok(vec![format!("--config={}", copy.display())])
     }
@@ -194,7 +260,11 @@ impl Machine {
     async fn systemctl(&mut self, action: &str, argument: &str) -> Result<()> {
         match action {
             "set-environment" => self.environment.extend([assignment(argument)]),
-            "unset-environment" => drop(self.environment.remove(argument).context("the variable is not set")?),
+            "unset-environment" => drop(
+                self.environment
+                    .remove(argument)
+                    .context("the variable is not set")?,
+            ),
             "stop" => self.stop().await?,
             "start" => self.start().await?,
             "restart" => {
@@ -214,29 +284,57 @@ impl Machine {
         let socket = UnixDatagram::bind(&path)?;
         let mut environment = Vec::from_iter(self.environment.clone());
         environment.push(("NOTIFY_SOCKET".to_owned(), path.display().to_string()));
-        self.node =
-            Some(Process::start_program(binary::hearthd()?, &self.arguments()?, &environment, &self.log())?);
+        self.node = Some(Process::start_program(
+            binary::hearthd()?,
+            &self.arguments()?,
+            &environment,
+            &self.log(),
+        )?);
         let mut message = [0; 256];
-        tokio::time::timeout(READY_TIMEOUT, socket.recv(&mut message)).await.context("no notification")??;
-        ensure!(message.starts_with(b"READY=1\n"), "{}", String::from_utf8_lossy(&message));
+        tokio::time::timeout(READY_TIMEOUT, socket.recv(&mut message))
+            .await
+            .context("no notification")??;
+        ensure!(
+            message.starts_with(b"READY=1\n"),
+            "{}",
+            String::from_utf8_lossy(&message)
+        );
         Ok(())
     }
 
     /// Mirrors the unit's `ExecReload`, and waits until the node has reloaded its files.
     async fn reload(&self) -> Result<()> {
-        let check =
-            run_to_exit(&[self.arguments()?, vec!["--check-config".to_owned()]].concat(), READY_TIMEOUT)
-                .await?;
+        let check = run_to_exit(
+            &[self.arguments()?, vec!["--check-config".to_owned()]].concat(),
+            READY_TIMEOUT,
+        )
+        .await?;
         ensure!(check.status.success(), "{check:?}");
-        let reloads = || std::fs::read_to_string(self.log()).unwrap().matches("reloaded certificates").count();
+        let reloads = || {
+            std::fs::read_to_string(self.log())
+                .unwrap()
+                .matches("reloaded certificates")
+                .count()
+        };
         let before = reloads();
-        self.node.as_ref().context("the node is not running")?.signal(Signal::HUP)?;
-        let reloaded = async || if reloads() > before { Ok(()) } else { Err(log_tail(&self.log())) };
+        self.node
+            .as_ref()
+            .context("the node is not running")?
+            .signal(Signal::HUP)?;
+        let reloaded = async || {
+            if reloads() > before {
+                Ok(())
+            } else {
+                Err(log_tail(&self.log()))
+            }
+        };
         wait::until(READY_TIMEOUT, "the node reloads its files", reloaded).await
     }
 
     async fn stop(&mut self) -> Result<()> {
-        let Some(mut node) = self.node.take() else { return Ok(()) };
+        let Some(mut node) = self.node.take() else {
+            return Ok(());
+        };
         node.signal(Signal::TERM)?;
         node.wait_exit(STOP_TIMEOUT).await.map(drop)
     }
@@ -249,50 +347,85 @@ fn assignment(text: &str) -> (String, String) {
 
 /// Appends `--yes` to commands that would prompt for confirmation.
 fn with_confirmation(line: &str) -> String {
-    let prompts = PROMPTING_COMMANDS.iter().any(|command| line.starts_with(&format!("hearth {command}")));
-    if prompts && !line.contains("--yes") { format!("{line} --yes") } else { line.to_owned() }
+    let prompts = PROMPTING_COMMANDS
+        .iter()
+        .any(|command| line.starts_with(&format!("hearth {command}")));
+    if prompts && !line.contains("--yes") {
+        format!("{line} --yes")
+    } else {
+        line.to_owned()
+    }
 }
 
 async fn run_section(setup: &Section, section: &Section) -> Result<()> {
     let mut machines = Machines::new()?;
     machines.run_commands(setup).await?;
     for key in KEYS {
-        machines.shell(&format!("hearth kv put {key} value")).await.context("write the initial keys")?;
+        machines
+            .shell(&format!("hearth kv put {key} value"))
+            .await
+            .context("write the initial keys")?;
     }
     machines.run_commands(section).await?;
-    machines.shell("hearth kv get KEY && hearth kv put KEY new").await.context(section.title.clone())
+    machines
+        .shell("hearth kv get KEY && hearth kv put KEY new")
+        .await
+        .context(section.title.clone())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: several loopback addresses"
+)]
 async fn all_commands_in_operations_guide_work() {
-    let (setup, sections): (Vec<_>, Vec<_>) =
-        parse_sections(DOCUMENT).into_iter().partition(|section| section.title == SETUP);
-    assert!(sections.len() >= 15, "the guide has too few sections with commands");
+    let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(DOCUMENT)
+        .into_iter()
+        .partition(|section| section.title == SETUP);
+    assert!(
+        sections.len() >= 15,
+        "the guide has too few sections with commands"
+    );
     for section in &sections {
         println!("{}", section.title);
-        // A leader change may fail a command or leave its outcome unknown, so retry the whole section.
-        wait::retry(wait::ROUNDS, async |_| run_section(&setup[0], section).await).await.unwrap();
+        // A leader change may fail a command or leave its outcome unknown, so retry the whole
+        // section.
+        wait::retry(wait::ROUNDS, async |_| {
+            run_section(&setup[0], section).await
+        })
+        .await
+        .unwrap();
     }
 }
 
-/// The only blocks that are not run are container commands, which `.ci/checks/compose` covers, and queries.
+/// The only blocks that are not run are container commands, which `.ci/checks/compose` covers, and
+/// queries.
 #[test]
 fn hearth_commands_appear_only_in_sh_blocks() {
     let mut lines = DOCUMENT.lines();
     while let Some(line) = lines.next() {
-        let Some(language) = line.strip_prefix("```") else { continue };
+        let Some(language) = line.strip_prefix("```") else {
+            continue;
+        };
         let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let hidden = block.iter().find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
-        assert!(language == "sh" || hidden.is_none(), "mark this block as sh: {hidden:?}");
+        let hidden = block
+            .iter()
+            .find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
+        assert!(
+            language == "sh" || hidden.is_none(),
+            "mark this block as sh: {hidden:?}"
+        );
     }
 }
 
 #[test]
 fn inline_commands_also_appear_in_sh_blocks() {
     let sections = parse_sections(DOCUMENT);
-    let run: Vec<&str> =
-        sections.iter().flat_map(|section| &section.commands).map(|guide_command| guide_command.line.as_str()).collect();
+    let run: Vec<&str> = sections
+        .iter()
+        .flat_map(|section| &section.commands)
+        .map(|guide_command| guide_command.line.as_str())
+        .collect();
     let mut is_block = false;
     let sentences = DOCUMENT.lines().map(str::trim).filter(|line| {
         let is_fence = line.starts_with("```");
@@ -300,8 +433,15 @@ fn inline_commands_also_appear_in_sh_blocks() {
         !is_block && !is_fence
     });
     let sentences = sentences.collect::<Vec<_>>().join(" ");
-    for command in sentences.split('`').skip(1).step_by(2).filter(|code| code.starts_with("hearth ")) {
-        let is_elsewhere = COVERED_ELSEWHERE.iter().any(|other| command.starts_with(other));
+    for command in sentences
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(|code| code.starts_with("hearth "))
+    {
+        let is_elsewhere = COVERED_ELSEWHERE
+            .iter()
+            .any(|other| command.starts_with(other));
         assert!(
             is_elsewhere || run.iter().any(|line| line.starts_with(command)),
             "add this command to an sh block as well: {command}"

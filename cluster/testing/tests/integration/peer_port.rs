@@ -1,4 +1,5 @@
-//! Hostile and invalid input on the peer port. It never stops a node, and rejected peers receive a reason.
+//! Hostile and invalid input on the peer port. It never stops a node, and rejected peers receive a
+//! reason.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::peer::{PeerConnection, Handshake, CHANNELS, Channel, VERSION, write_request};
+use hearth_testing::peer::{CHANNELS, Channel, Handshake, PeerConnection, VERSION, write_request};
 use hearth_testing::process::{Process, run_to_exit};
 use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
@@ -19,7 +20,10 @@ const ABSENT_MEMBER_ID: u64 = 4;
 const UNIDENTIFIED_CONNECTIONS: usize = 300;
 
 async fn start_with_absent_member() -> Result<(Cluster, u128)> {
-    let options = Options { absent: vec![free_address()?], ..Options::default() };
+    let options = Options {
+        absent: vec![free_address()?],
+        ..Options::default()
+    };
     let cluster = Cluster::start(options).await?;
     let id = cluster_id(&cluster).await?;
     Ok((cluster, id))
@@ -27,12 +31,25 @@ async fn start_with_absent_member() -> Result<(Cluster, u128)> {
 
 async fn cluster_id(cluster: &Cluster) -> Result<u128> {
     let status = cluster.node(0).client.get_json("v1/cluster").await?;
-    Ok(u128::from_str_radix(status["cluster_id"].as_str().context("no cluster_id")?, 16)?)
+    Ok(u128::from_str_radix(
+        status["cluster_id"].as_str().context("no cluster_id")?,
+        16,
+    )?)
 }
 
 /// Connects to the node with index `to` as the absent member.
-async fn connect_as_absent_member(cluster: &Cluster, cluster_id: u128, channel: Channel, to: usize) -> Result<PeerConnection> {
-    let handshake = Handshake { channel, cluster_id, from: ABSENT_MEMBER_ID, to: to as u64 + 1 };
+async fn connect_as_absent_member(
+    cluster: &Cluster,
+    cluster_id: u128,
+    channel: Channel,
+    to: usize,
+) -> Result<PeerConnection> {
+    let handshake = Handshake {
+        channel,
+        cluster_id,
+        from: ABSENT_MEMBER_ID,
+        to: to as u64 + 1,
+    };
     PeerConnection::connect(cluster.node(to).peer, handshake, 1).await
 }
 
@@ -45,15 +62,34 @@ async fn survives_fuzzed_frames() {
 
 #[tokio::test]
 async fn rejects_outdated_peer_with_migration_advice() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let (node, cluster_id) = (cluster.node(0), cluster_id(&cluster).await.unwrap());
     for channel in CHANNELS {
-        let mut handshake = Handshake { channel, cluster_id, from: 2, to: 1 }.record();
+        let mut handshake = Handshake {
+            channel,
+            cluster_id,
+            from: 2,
+            to: 1,
+        }
+        .record();
         // The version range of commit 5c7bca9, after the format byte and the magic.
         handshake[9..13].copy_from_slice(&[2, 0, 6, 0]);
         let stream = TcpStream::connect(node.peer).await.unwrap();
-        let rejection = PeerConnection::handshake(stream, &handshake, &[]).await.unwrap_err().to_string();
-        assert!(rejection.as_bytes().ends_with(&[1, 0, 0, 0, VERSION, 0, VERSION, 0]), "{channel:?}: {rejection:?}");
+        let rejection = PeerConnection::handshake(stream, &handshake, &[])
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            rejection
+                .as_bytes()
+                .ends_with(&[1, 0, 0, 0, VERSION, 0, VERSION, 0]),
+            "{channel:?}: {rejection:?}"
+        );
     }
     wait::until(WAIT_TIMEOUT, "the advice in the log", async || {
         let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
@@ -67,12 +103,15 @@ async fn rejects_outdated_peer_with_migration_advice() {
     .unwrap();
 }
 
-/// If such a command reached the log, every node would stop on applying it, and again after every restart.
+/// If such a command reached the log, every node would stop on applying it, and again after every
+/// restart.
 #[tokio::test]
 async fn rejects_inapplicable_command_before_logging_it() {
     let (mut cluster, id) = start_with_absent_member().await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let mut member = connect_as_absent_member(&cluster, id, Channel::Forward, leader).await.unwrap();
+    let mut member = connect_as_absent_member(&cluster, id, Channel::Forward, leader)
+        .await
+        .unwrap();
     for (operation, field) in [
         // An operation from a newer version, and a delete with an empty key.
         ("014d000000", "operation"),
@@ -81,27 +120,46 @@ async fn rejects_inapplicable_command_before_logging_it() {
         member.send(&write_request(operation)).await.unwrap();
         let response = member.receive(WAIT_TIMEOUT).await.unwrap();
         // The response rejects the write as invalid and names the field.
-        assert_eq!(response[..13], [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0], "{response:?}");
-        assert!(String::from_utf8_lossy(&response).contains(field), "{response:?}");
+        assert_eq!(
+            response[..13],
+            [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0],
+            "{response:?}"
+        );
+        assert!(
+            String::from_utf8_lossy(&response).contains(field),
+            "{response:?}"
+        );
     }
     cluster.wait_ready().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
 }
 
-/// A leader that stalls while sending a snapshot does not block the next leader's snapshot, and its transfer times out.
+/// A leader that stalls while sending a snapshot does not block the next leader's snapshot, and its
+/// transfer times out.
 #[tokio::test]
 async fn abandons_stalled_snapshot_sender() {
     let (cluster, id) = start_with_absent_member().await.unwrap();
     let begin = |term: u8| {
-        let vote = [&[term, 1, 0, 0, 0, 0, 0, 0][..], &ABSENT_MEMBER_ID.to_le_bytes(), &[1]].concat();
-        let last = [&[1, 1, 0, 0, 0, 0, 0, 0, 0][..], &[255, 0, 0, 0, 0, 0, 0, 0]].concat();
+        let vote = [
+            &[term, 1, 0, 0, 0, 0, 0, 0][..],
+            &ABSENT_MEMBER_ID.to_le_bytes(),
+            &[1],
+        ]
+        .concat();
+        let last = [
+            &[1, 1, 0, 0, 0, 0, 0, 0, 0][..],
+            &[255, 0, 0, 0, 0, 0, 0, 0],
+        ]
+        .concat();
         // An empty membership: no log ID, voters or members.
         [&[1, 7, 0, 0, 0][..], &vote, &last, &[0; 17]].concat()
     };
     let mut senders = Vec::new();
     for term in [1, 2] {
-        let mut sender = connect_as_absent_member(&cluster, id, Channel::Snapshot, 0).await.unwrap();
+        let mut sender = connect_as_absent_member(&cluster, id, Channel::Snapshot, 0)
+            .await
+            .unwrap();
         sender.send(&begin(term)).await.unwrap();
         senders.push(sender);
     }
@@ -121,18 +179,27 @@ async fn rejects_cloned_node_and_names_original() {
     cluster.restart(2).await.unwrap();
 
     let initial = &cluster.node(2).arguments;
-    let at = initial.iter().position(|argument| argument == "--initial-cluster").unwrap();
+    let at = initial
+        .iter()
+        .position(|argument| argument == "--initial-cluster")
+        .unwrap();
     let (http, peer) = (free_address().unwrap(), free_address().unwrap());
     let arguments = node_arguments("n3", &copy, http, peer, &initial[at + 1]);
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let original = cluster.node(2).peer.to_string();
-    assert!(stderr.contains(&original) && stderr.contains("a copied data directory"), "{stderr}");
+    assert!(
+        stderr.contains(&original) && stderr.contains("a copied data directory"),
+        "{stderr}"
+    );
     for node in &cluster.nodes()[..2] {
         wait::until(WAIT_TIMEOUT, "one line about the copy", async || {
             let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
-            match log.matches("another process is running as that node").count() {
+            match log
+                .matches("another process is running as that node")
+                .count()
+            {
                 1 => Ok(()),
                 _ => Err(log),
             }
@@ -148,14 +215,26 @@ async fn rejects_cloned_node_and_names_original() {
 #[tokio::test]
 async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let absent_address = free_address().unwrap();
-    let cluster = Cluster::start(Options { absent: vec![absent_address], ..Options::default() }).await.unwrap();
-    let (dir, log) = (cluster.directory().join("other"), cluster.directory().join("other.log"));
+    let cluster = Cluster::start(Options {
+        absent: vec![absent_address],
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let (dir, log) = (
+        cluster.directory().join("other"),
+        cluster.directory().join("other.log"),
+    );
     let list = format!("n1={},n4={absent_address}", cluster.node(0).peer);
     let arguments = node_arguments("n4", &dir, free_address().unwrap(), absent_address, &list);
     let _other = Process::start_program(binary::hearthd().unwrap(), &arguments, &[], &log).unwrap();
     let output = wait::until(WAIT_TIMEOUT, "the cause", async || {
         let output = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        if output.contains("which differs from initial_cluster") { Ok(output) } else { Err(output) }
+        if output.contains("which differs from initial_cluster") {
+            Ok(output)
+        } else {
+            Err(output)
+        }
     });
     // The cause is logged every ten seconds, so the members have been connecting for that long.
     let output = output.await.unwrap();
@@ -181,11 +260,23 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     let id = cluster_id(&cluster).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let address = cluster.node(leader).peer;
-    let handshake = |cluster_id, from| Handshake { channel: Channel::Control, cluster_id, from, to: leader as u64 + 1 };
-    // Connect as a node of another cluster, and as a non-member. The first rejection must not reveal the cluster ID.
-    let other_cluster = PeerConnection::connect(address, handshake(1, 2), 1).await.unwrap_err().to_string();
+    let handshake = |cluster_id, from| Handshake {
+        channel: Channel::Control,
+        cluster_id,
+        from,
+        to: leader as u64 + 1,
+    };
+    // Connect as a node of another cluster, and as a non-member. The first rejection must not
+    // reveal the cluster ID.
+    let other_cluster = PeerConnection::connect(address, handshake(1, 2), 1)
+        .await
+        .unwrap_err()
+        .to_string();
     assert_eq!(other_cluster, "refused: \u{1}\u{1}\0\0\0\u{2}\0\0\0");
-    let non_member = PeerConnection::connect(address, handshake(id, 9), 1).await.unwrap_err().to_string();
+    let non_member = PeerConnection::connect(address, handshake(id, 9), 1)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(non_member.starts_with("refused: "), "{non_member:?}");
 
     // Unidentified peers open as many connections as they can, and send nothing.
@@ -199,19 +290,36 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
         cluster.kill(other).unwrap();
         cluster.restart(other).await.unwrap();
         let current_leader = cluster.leader().await?;
-        ensure!(current_leader == leader, "the leader changed from index {leader} to {current_leader}");
+        ensure!(
+            current_leader == leader,
+            "the leader changed from index {leader} to {current_leader}"
+        );
         Ok((silent, other))
     });
     let (mut silent, other) = flood.await.unwrap();
-    wait::until(WAIT_TIMEOUT, "a write through the restarted node", async || {
-        let reply =
-            cluster.node(other).client.put_key_reply("k", "v").await.map_err(|error| error.to_string())?;
-        if reply.status < 300 { Ok(()) } else { Err(reply.text()) }
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "a write through the restarted node",
+        async || {
+            let reply = cluster
+                .node(other)
+                .client
+                .put_key_reply("k", "v")
+                .await
+                .map_err(|error| error.to_string())?;
+            if reply.status < 300 {
+                Ok(())
+            } else {
+                Err(reply.text())
+            }
+        },
+    )
     .await
     .unwrap();
     for stream in &mut silent {
-        let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8])).await.unwrap();
+        let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8]))
+            .await
+            .unwrap();
         assert!(result.is_err() || result.is_ok_and(|bytes| bytes == 0));
     }
 }

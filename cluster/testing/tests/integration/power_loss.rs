@@ -1,4 +1,6 @@
-//! Checks that the simulated disk discards unsynced data in each loss mode, and that a cluster on such disks loses no acknowledged write. See `chaos power-loss --help` for the long-running version.
+//! Checks that the simulated disk discards unsynced data in each loss mode, and that a cluster on
+//! such disks loses no acknowledged write. See `chaos power-loss --help` for the long-running
+//! version.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -7,10 +9,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Result;
-use hearth_testing::fault_injection::{FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Moment, Target, Trial};
+use hearth_testing::fault_injection::{
+    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Moment, Target, Trial,
+};
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
-use hearth_testing::power_loss::rules::{Loss, DirectorySemantics};
+use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
 use hearth_testing::{Cluster, Options, seed};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -21,7 +25,12 @@ const SECTOR: usize = 512;
 const FILES: usize = 32;
 
 /// Runs `work` on a new disk, simulates a power loss, and returns the remounted disk.
-fn after_loss(semantics: DirectorySemantics, loss: Loss, seed: u64, work: impl FnOnce(&Path)) -> Result<(Disk, TempDir)> {
+fn after_loss(
+    semantics: DirectorySemantics,
+    loss: Loss,
+    seed: u64,
+    work: impl FnOnce(&Path),
+) -> Result<(Disk, TempDir)> {
     let directory = tempfile::tempdir()?;
     let mut disk = Disk::mount(&directory.path().join("disk"), semantics)?;
     work(disk.path());
@@ -35,7 +44,9 @@ fn sync(path: &Path) -> io::Result<()> {
 }
 
 fn names(path: &Path) -> io::Result<BTreeSet<String>> {
-    fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    fs::read_dir(path)?
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 #[test]
@@ -58,17 +69,32 @@ fn unsynced_data_is_lost_fully_or_partially() {
             .unwrap();
             fs::read(disk.path().join("file")).unwrap()
         };
-        assert!(overwrite(true).iter().all(|byte| *byte == 2), "{loss}: synced data was lost");
+        assert!(
+            overwrite(true).iter().all(|byte| *byte == 2),
+            "{loss}: synced data was lost"
+        );
 
         let found = overwrite(false);
-        assert_eq!(found, overwrite(false), "{loss}: the same seed produced a different result");
-        let mixed = |part: usize| found.chunks(part).any(|part| part.contains(&1) && part.contains(&2));
+        assert_eq!(
+            found,
+            overwrite(false),
+            "{loss}: the same seed produced a different result"
+        );
+        let mixed = |part: usize| {
+            found
+                .chunks(part)
+                .any(|part| part.contains(&1) && part.contains(&2))
+        };
         let expected = match loss {
             Loss::All => (false, false, false),
             Loss::Pages => (true, false, false),
             Loss::Sectors | Loss::Names => (true, true, false),
         };
-        assert_eq!((mixed(found.len()), mixed(PAGE), mixed(SECTOR)), expected, "{loss}");
+        assert_eq!(
+            (mixed(found.len()), mixed(PAGE), mixed(SECTOR)),
+            expected,
+            "{loss}"
+        );
         assert!(found.contains(&1), "{loss}: no data was lost");
     }
 }
@@ -87,8 +113,11 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
                 for number in 0..FILES {
                     fs::write(path.join(format!("created-{number}")), "").unwrap();
                     fs::remove_file(path.join(format!("removed-{number}"))).unwrap();
-                    fs::rename(path.join(format!("old-{number}")), path.join(format!("new-{number}")))
-                        .unwrap();
+                    fs::rename(
+                        path.join(format!("old-{number}")),
+                        path.join(format!("new-{number}")),
+                    )
+                    .unwrap();
                 }
                 if with_sync {
                     sync(path).unwrap();
@@ -99,17 +128,28 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
         };
         let synced = change(true);
         assert_eq!(synced.len(), 2 * FILES, "{rules}: {synced:?}");
-        assert!(synced.iter().all(|name| name.starts_with("created-") || name.starts_with("new-")));
+        assert!(
+            synced
+                .iter()
+                .all(|name| name.starts_with("created-") || name.starts_with("new-"))
+        );
 
         let found = change(false);
         let count = |kind: &str| found.iter().filter(|name| name.starts_with(kind)).count();
         let [created, removed, old, new] = ["created-", "removed-", "old-", "new-"].map(count);
-        assert!((1..FILES).contains(&created) && (1..FILES).contains(&removed), "{rules}: {found:?}");
+        assert!(
+            (1..FILES).contains(&created) && (1..FILES).contains(&removed),
+            "{rules}: {found:?}"
+        );
         assert!((1..FILES).contains(&new), "{rules}: {found:?}");
         assert_eq!(old + new, FILES, "{rules}: a rename must be atomic");
         // The ext4 journal is cut at some point, and all earlier changes survive.
         let in_order = (0..created).all(|number| found.contains(&format!("created-{number}")));
-        assert_eq!(in_order, rules == DirectorySemantics::Ext4, "{rules}: {found:?}");
+        assert_eq!(
+            in_order,
+            rules == DirectorySemantics::Ext4,
+            "{rules}: {found:?}"
+        );
     }
 }
 
@@ -146,51 +186,92 @@ fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     file.write_all_at(&[1; PAGE], 0).unwrap();
     file.sync_all().unwrap();
 
-    let dsync_file = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(&path).unwrap();
+    let dsync_file = OpenOptions::new()
+        .write(true)
+        .custom_flags(libc::O_DSYNC)
+        .open(&path)
+        .unwrap();
     dsync_file.write_all_at(&[2; 10], 0).unwrap();
     disk.fail_next_sync("file");
     file.write_all_at(&[3; 10], 10).unwrap();
-    assert_eq!(file.sync_data().unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(
+        file.sync_data().unwrap_err().raw_os_error(),
+        Some(libc::EIO)
+    );
     file.sync_all().unwrap();
-    assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [3; 10]].concat(), "the unsynced data must still be readable");
+    assert_eq!(
+        fs::read(&path).unwrap()[..20],
+        [[2; 10], [3; 10]].concat(),
+        "the unsynced data must still be readable"
+    );
     drop((file, dsync_file));
 
     disk.cut_power();
-    disk.restore(Loss::Pages, &mut StdRng::seed_from_u64(1)).unwrap();
+    disk.restore(Loss::Pages, &mut StdRng::seed_from_u64(1))
+        .unwrap();
     assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [1; 10]].concat());
 }
 
 #[allow(unsafe_code, reason = "there is no safe wrapper")]
 fn sync_file_range(file: &File) {
     use std::os::fd::AsRawFd;
-    let flags =
-        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        | libc::SYNC_FILE_RANGE_WRITE
+        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // SAFETY: the call takes no pointers.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
     assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
 }
 
-/// After a failed fsync, Linux keeps the data in the page cache and marks it clean, so a restarted process can read it. The process must rewrite that data, or a later power loss would discard data that has already been served.
+/// After a failed fsync, Linux keeps the data in the page cache and marks it clean, so a restarted
+/// process can read it. The process must rewrite that data, or a later power loss would discard
+/// data that has already been served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
-    let options = Options { nodes: 1, power_loss: Some(DirectorySemantics::Ext4), ..Options::default() };
+    let options = Options {
+        nodes: 1,
+        power_loss: Some(DirectorySemantics::Ext4),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = cluster.node(0).client.clone();
-    assert_eq!(client.put_key("before", "value").await, Outcome::Acknowledged);
-    cluster.node(0).disk.as_ref().unwrap().fail_next_sync("00000001.wal");
+    assert_eq!(
+        client.put_key("before", "value").await,
+        Outcome::Acknowledged
+    );
+    cluster
+        .node(0)
+        .disk
+        .as_ref()
+        .unwrap()
+        .fail_next_sync("00000001.wal");
     // Span several pages, because the next append rewrites the last one.
     let value = "v".repeat(5 * PAGE);
-    assert_ne!(client.put_key("failed", &value).await, Outcome::Acknowledged);
+    assert_ne!(
+        client.put_key("failed", &value).await,
+        Outcome::Acknowledged
+    );
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
 
     cluster.restart(0).await.unwrap();
     let found = client.key("failed").await.unwrap();
-    assert!(found == Some(value), "the intact record in the page cache must be recovered");
-    cluster.lose_power(&[0], Loss::All, &mut StdRng::seed_from_u64(1)).unwrap();
+    assert!(
+        found == Some(value),
+        "the intact record in the page cache must be recovered"
+    );
+    cluster
+        .lose_power(&[0], Loss::All, &mut StdRng::seed_from_u64(1))
+        .unwrap();
     cluster.restart(0).await.unwrap();
-    assert!(client.key("failed").await.unwrap() == found, "a value that was read before the power loss must survive it");
-    assert_eq!(client.key("before").await.unwrap().as_deref(), Some("value"));
+    assert!(
+        client.key("failed").await.unwrap() == found,
+        "a value that was read before the power loss must survive it"
+    );
+    assert_eq!(
+        client.key("before").await.unwrap().as_deref(),
+        Some("value")
+    );
 }
 
 /// Three nodes lose power during bootstrap, under load, during a checkpoint and while idle.
@@ -198,7 +279,11 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn acknowledged_writes_survive_power_loss() {
     let flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
-    let options = Options { flags, power_loss: Some(DirectorySemantics::Strict), ..Options::default() };
+    let options = Options {
+        flags,
+        power_loss: Some(DirectorySemantics::Strict),
+        ..Options::default()
+    };
     let mut trial = Trial::new(options, seed::random(0)).unwrap();
     for (moment, loss, target) in [
         (Moment::Founding, Loss::Names, Target::All),
@@ -206,10 +291,19 @@ async fn acknowledged_writes_survive_power_loss() {
         (Moment::Checkpoint, Loss::Pages, Target::All),
         (Moment::Rest, Loss::All, Target::One),
     ] {
-        let injection = Injection { moment, fault: Fault::Power(loss), target };
+        let injection = Injection {
+            moment,
+            fault: Fault::Power(loss),
+            target,
+        };
         match trial.inject(injection).await {
-            Ok(acknowledged) => println!("{injection}: {acknowledged} acknowledged writes survived"),
-            Err(error) => panic!("{injection}: {error:?}\ndata and logs: {}", trial.keep().unwrap().display()),
+            Ok(acknowledged) => {
+                println!("{injection}: {acknowledged} acknowledged writes survived")
+            }
+            Err(error) => panic!(
+                "{injection}: {error:?}\ndata and logs: {}",
+                trial.keep().unwrap().display()
+            ),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Token validity and session ownership are decided by the replicated state when a request takes effect.
+//! Token validity and session ownership are decided by the replicated state when a request takes
+//! effect.
 
 use std::time::Duration;
 
@@ -11,8 +12,11 @@ use crate::fixture::{FOREVER, ThreeNodes, assert_error, next_event, one_node, re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_expired_token_as_expired() {
     let (_cluster, admin) = one_node(&[]).await;
-    let app = admin.token(json!({ "name": "app", "role": "read", "ttl": "1s" })).await;
-    // Once a key created after the token has expired, the node has also processed the token's expiry.
+    let app = admin
+        .token(json!({ "name": "app", "role": "read", "ttl": "1s" }))
+        .await;
+    // Once a key created after the token has expired, the node has also processed the token's
+    // expiry.
     let mut events = admin.client.watch("clock", "").await.unwrap();
     admin.ok("PUT /v1/kv/clock?ttl=1s", "").await;
     while next_event(&mut events).await.kind != "expire" {}
@@ -21,8 +25,16 @@ async fn reports_expired_token_as_expired() {
     assert_error(&reply, 401, "unauthenticated");
     assert!(reply.text().contains("has expired"), "{}", reply.text());
     let tokens = admin.ok("GET /v1/tokens", "").await;
-    let token = tokens["items"].as_array().unwrap().iter().find(|token| token["name"] == "app").unwrap();
-    assert!(token["expired"] == true && token["expires_in_ms"] == 0, "{token}");
+    let token = tokens["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|token| token["name"] == "app")
+        .unwrap();
+    assert!(
+        token["expired"] == true && token["expires_in_ms"] == 0,
+        "{token}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,19 +43,34 @@ async fn predicted_session_id_does_not_bypass_ownership() {
     let (intruder, owner) = (admin.tenant("intruder").await, admin.tenant("owner").await);
     // A session's ID is its revision. Several guesses allow for background log entries.
     let next = admin.revision().await + 1;
-    let put = |id| intruder.withhold_body(&format!("PUT /v1/kv/intruder/k?session={id}"), "x".to_owned());
+    let put = |id| {
+        intruder.withhold_body(
+            &format!("PUT /v1/kv/intruder/k?session={id}"),
+            "x".to_owned(),
+        )
+    };
     let puts: Vec<_> = (next..next + 10).map(|id| (id, put(id))).collect();
     let session = owner.session().await;
 
     let (_, send_body) = puts.into_iter().find(|(id, _)| *id == session).unwrap();
     assert_eq!(read_status(send_body()), 403);
-    assert_eq!(owner.ok(&format!("GET /v1/sessions/{session}"), "").await["keys"], 0);
+    assert_eq!(
+        owner.ok(&format!("GET /v1/sessions/{session}"), "").await["keys"],
+        0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_rejects_revoked_token() {
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
-    let app = follower.token(json!({ "name": "app", "role": "admin" })).await;
+    let ThreeNodes {
+        cluster,
+        leader,
+        follower,
+        follower_index,
+    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    let app = follower
+        .token(json!({ "name": "app", "role": "admin" }))
+        .await;
     let keepalive = format!("POST /v1/sessions/{}/keepalive", app.session().await);
     app.revision().await;
     cluster.starve(&[follower_index]).unwrap();
@@ -57,7 +84,10 @@ async fn lagging_node_rejects_revoked_token() {
         ("GET /v1/kv", ""),
         (&keepalive, ""),
         ("POST /v1/tokens", r#"{"name":"successor","role":"admin"}"#),
-        ("POST /v1/cluster/members", r#"{"name":"n4","peer":"127.0.0.1:1","role":"learner"}"#),
+        (
+            "POST /v1/cluster/members",
+            r#"{"name":"n4","peer":"127.0.0.1:1","role":"learner"}"#,
+        ),
     ];
     let requests = requests.map(|(line, body)| (line, app.spawn(line, body)));
     // Lets the requests authenticate against the stale state. A late request is rejected anyway.
@@ -67,9 +97,18 @@ async fn lagging_node_rejects_revoked_token() {
     for (line, request) in requests {
         statuses.push((line, request.await.unwrap().status));
     }
-    assert!(statuses.iter().all(|(_, status)| *status == 401), "{statuses:?}");
+    assert!(
+        statuses.iter().all(|(_, status)| *status == 401),
+        "{statuses:?}"
+    );
     assert_eq!(leader.client.key("forbidden").await.unwrap(), None);
-    assert_eq!(leader.ok("GET /v1/cluster", "").await["members"].as_array().unwrap().len(), 3);
+    assert_eq!(
+        leader.ok("GET /v1/cluster", "").await["members"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,7 +121,11 @@ async fn lagging_reader_gets_no_event_written_after_revocation() {
     raw::read_until(&mut stream, ": watching").unwrap();
     admin.ok("DELETE /v1/tokens/app", "").await;
     admin.ok("PUT /v1/kv/app/secret", "x").await;
-    assert!(!raw::read_to_end(&mut stream).unwrap().contains("app/secret"));
+    assert!(
+        !raw::read_to_end(&mut stream)
+            .unwrap()
+            .contains("app/secret")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,8 +134,11 @@ async fn revocation_ends_idle_waits_and_streams() {
     let app = admin.tenant("app").await;
     let holder = admin.acquire("app/job").await;
     let (_, wait) = app.enqueue("app/job", FOREVER).await;
-    let mut streams = ["GET /v1/watch?prefix=app/", "GET /v1/elections/app/job?watch=true"]
-        .map(|line| app.send_unread(line));
+    let mut streams = [
+        "GET /v1/watch?prefix=app/",
+        "GET /v1/elections/app/job?watch=true",
+    ]
+    .map(|line| app.send_unread(line));
     for stream in &mut streams {
         raw::read_until(stream, ": watching").unwrap();
     }
@@ -102,7 +148,9 @@ async fn revocation_ends_idle_waits_and_streams() {
     for stream in &mut streams {
         raw::read_to_end(stream).unwrap();
     }
-    admin.ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "").await;
+    admin
+        .ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
+        .await;
     assert_eq!(admin.holder("app/job").await, None);
 }
 
@@ -112,11 +160,16 @@ async fn lock_skips_queued_session_with_revoked_token() {
     let app = admin.tenant("app").await;
     let holder = admin.acquire("app/job").await;
     // No request stays open, so only the state machine can remove this queue entry.
-    let line = format!("PUT /v1/locks/app/job?session={}&wait=1ms&keep=true", app.session().await);
+    let line = format!(
+        "PUT /v1/locks/app/job?session={}&wait=1ms&keep=true",
+        app.session().await
+    );
     assert_error(&app.send(&line, &[], "").await, 409, "lock_taken");
     let (next, wait) = admin.enqueue("app/job", FOREVER).await;
     admin.ok("DELETE /v1/tokens/app", "").await;
-    admin.ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "").await;
+    admin
+        .ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
+        .await;
     assert_eq!(admin.holder("app/job").await, Some(next));
     assert_eq!(wait.await.unwrap().status, 200);
 }

@@ -6,7 +6,8 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 
-/// Time for which a stopping node still accepts requests. It spans several of the clients' readiness probes.
+/// Time for which a stopping node still accepts requests. It spans several of the clients'
+/// readiness probes.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 2;
@@ -14,9 +15,18 @@ const ROUNDS: usize = 2;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_causes_no_failed_requests() {
     let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    // A request may arrive while a slow disk delays the next leader. It should wait rather than be rejected.
-    flags.extend([format!("--stop-delay={}s", STOP_DELAY.as_secs()), "--request-timeout=60s".to_owned()]);
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    // A request may arrive while a slow disk delays the next leader. It should wait rather than be
+    // rejected.
+    flags.extend([
+        format!("--stop-delay={}s", STOP_DELAY.as_secs()),
+        "--request-timeout=60s".to_owned(),
+    ]);
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let clients = BalancedLoad::start(&cluster, CLIENTS);
     let mut successes_per_restart = Vec::new();
     for round in 0..ROUNDS {
@@ -27,12 +37,18 @@ async fn rolling_restart_causes_no_failed_requests() {
             assert!(cluster.terminate(leader).await.unwrap().success());
             cluster.restart(leader).await.unwrap();
             successes_per_restart.push(clients.successes() - before);
-            println!("round {round}: restarted node {leader}; successful requests per restart: {successes_per_restart:?}");
+            println!(
+                "round {round}: restarted node {leader}; successful requests per restart: \
+                 {successes_per_restart:?}"
+            );
         }
     }
     let closed = clients.closed_connections();
     let successes = clients.stop().await.unwrap();
     println!("{successes} requests, none failed; {closed} connections closed gracefully");
-    assert!(successes_per_restart.iter().all(|successes| *successes > 0), "{successes_per_restart:?}");
+    assert!(
+        successes_per_restart.iter().all(|successes| *successes > 0),
+        "{successes_per_restart:?}"
+    );
     assert!(closed > 0, "no node announced a connection close");
 }

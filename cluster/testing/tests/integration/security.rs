@@ -10,7 +10,9 @@ use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::status_from_leader;
-use hearth_testing::peer::{PeerConnection, Handshake, CHANNELS, Channel, cluster_id, golden_records, introduction};
+use hearth_testing::peer::{
+    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, golden_records, introduction,
+};
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, credentials, wait};
 use rustix::process::Signal;
@@ -32,12 +34,19 @@ fn secret_path(directory: &Path, i: usize) -> PathBuf {
 }
 
 fn secret_flag(directory: &Path, i: usize) -> String {
-    format!("--security-peer-secret={}", secret_path(directory, i).display())
+    format!(
+        "--security-peer-secret={}",
+        secret_path(directory, i).display()
+    )
 }
 
-/// Returns options for three nodes with a stable leader, so that no write fails because of an election.
+/// Returns options for three nodes with a stable leader, so that no write fails because of an
+/// election.
 fn steady_options() -> Options {
-    Options { flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(), ..Options::default() }
+    Options {
+        flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
+        ..Options::default()
+    }
 }
 
 /// Starts three nodes, each with its own secret file containing `secrets`.
@@ -52,16 +61,23 @@ async fn start_with_secrets(secrets: &str) -> (Cluster, TempDir) {
     (cluster, directory)
 }
 
-/// Starts three nodes with certificates from the CA in the directory `old`. The CA in `new` has also issued certificates for them. Both CAs have issued one for n4, which is not a member.
+/// Starts three nodes with certificates from the CA in the directory `old`. The CA in `new` has
+/// also issued certificates for them. Both CAs have issued one for n4, which is not a member.
 async fn start_with_certificates() -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3, 4].map(|number| format!("n{number}=localhost"));
     for ca in ["old", "new"] {
-        credentials::generate(&nodes, &directory.path().join(ca)).await.unwrap();
+        credentials::generate(&nodes, &directory.path().join(ca))
+            .await
+            .unwrap();
     }
     let mut cluster = Cluster::prepare(steady_options()).unwrap();
     for i in 0..3 {
-        for (flag, file) in [("cert", "peer.crt"), ("key", "peer.key"), ("ca", "peer-ca.crt")] {
+        for (flag, file) in [
+            ("cert", "peer.crt"),
+            ("key", "peer.key"),
+            ("ca", "peer-ca.crt"),
+        ] {
             let path = directory.path().join(format!("old/n{}/{file}", i + 1));
             cluster.add_flag(i, format!("--security-peer-{flag}={}", path.display()));
         }
@@ -80,14 +96,22 @@ async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 fn start_writes(cluster: &Cluster) -> Workload {
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     Workload::start(&clients, 1, "s")
 }
 
 async fn wait_for_log(log: &Path, text: &str) {
     wait::until(WAIT_TIMEOUT, "a line in the log", async || {
         let log = std::fs::read_to_string(log).map_err(|error| error.to_string())?;
-        if log.contains(text) { Ok(()) } else { Err(format!("no {text:?} in\n{log}")) }
+        if log.contains(text) {
+            Ok(())
+        } else {
+            Err(format!("no {text:?} in\n{log}"))
+        }
     })
     .await
     .unwrap();
@@ -99,17 +123,23 @@ async fn rejects_peers_without_secret() {
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
     std::fs::write(secret_path(directory.path(), 3), NEW_SECRET).unwrap();
     let writes = start_writes(&cluster);
-    writes.wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     let unaffected = wait::retry(wait::ROUNDS, async |_| {
         let (leader, before) = (cluster.leader().await?, terms(&cluster).await?);
 
         // One node tries to join with the wrong secret, and one with no secret.
-        let wrong_secret = cluster.add_node("n4", &[&secret_flag(directory.path(), 3)]).unwrap();
+        let wrong_secret = cluster
+            .add_node("n4", &[&secret_flag(directory.path(), 3)])
+            .unwrap();
         let no_secret = cluster.add_node("n5", &[]).unwrap();
-        for (i, reason) in
-            [(wrong_secret, "has a different security.peer_secret"), (no_secret, "only accepts TLS connections")]
-        {
+        for (i, reason) in [
+            (wrong_secret, "has a different security.peer_secret"),
+            (no_secret, "only accepts TLS connections"),
+        ] {
             cluster.spawn(i).unwrap();
             wait_for_log(&cluster.node(i).log, reason).await;
             cluster.retire(i).unwrap();
@@ -118,12 +148,23 @@ async fn rejects_peers_without_secret() {
         // A peer that knows everything except the secret.
         for channel in CHANNELS {
             let from = (leader as u64 + 1) % 3 + 1;
-            let handshake = Handshake { channel, cluster_id, from, to: leader as u64 + 1 };
-            let error = PeerConnection::connect(cluster.node(leader).peer, handshake, 1).await.unwrap_err();
-            assert!(error.to_string().contains("refused"), "{channel:?}: {error:#}");
+            let handshake = Handshake {
+                channel,
+                cluster_id,
+                from,
+                to: leader as u64 + 1,
+            };
+            let error = PeerConnection::connect(cluster.node(leader).peer, handshake, 1)
+                .await
+                .unwrap_err();
+            assert!(
+                error.to_string().contains("refused"),
+                "{channel:?}: {error:#}"
+            );
         }
 
-        // Many peers send nothing, a partial TLS handshake or garbage. A member can still reconnect.
+        // Many peers send nothing, a partial TLS handshake or garbage. A member can still
+        // reconnect.
         let mut connections = Vec::new();
         for n in 0..UNIDENTIFIED_CONNECTIONS {
             let mut connection = TcpStream::connect(cluster.node(leader).peer).await.unwrap();
@@ -135,7 +176,10 @@ async fn rejects_peers_without_secret() {
         cluster.restart((leader + 1) % 3).await.unwrap();
         drop(connections);
 
-        ensure!(terms(&cluster).await? == before, "the terms changed from {before:?}");
+        ensure!(
+            terms(&cluster).await? == before,
+            "the terms changed from {before:?}"
+        );
         Ok(())
     });
     unaffected.await.unwrap();
@@ -146,7 +190,10 @@ async fn rejects_peers_without_secret() {
     ledger.check(&cluster.node(0).client).await.unwrap();
 }
 
-/// Runs a three-step credential rotation under load, and asserts that no write fails. Each step completes on all nodes before the next begins. `step` takes the zero-based step number and node index, and updates that node's files. In the middle of each step one node restarts and reconnects to a node that is one step behind.
+/// Runs a three-step credential rotation under load, and asserts that no write fails. Each step
+/// completes on all nodes before the next begins. `step` takes the zero-based step number and node
+/// index, and updates that node's files. In the middle of each step one node restarts and
+/// reconnects to a node that is one step behind.
 async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) {
     let leader = cluster.leader().await.unwrap();
     let (restarted, last) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -156,11 +203,20 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
         for i in [leader, restarted, last] {
             let before = reload_count(cluster, i);
             step(number, i);
-            cluster.node(i).process().unwrap().signal(Signal::HUP).unwrap();
-            wait::until(WAIT_TIMEOUT, "the node reloads its files", async || match reload_count(cluster, i) > before {
-                true => Ok(()),
-                false => Err(format!("n{} has not reloaded its files", i + 1)),
-            })
+            cluster
+                .node(i)
+                .process()
+                .unwrap()
+                .signal(Signal::HUP)
+                .unwrap();
+            wait::until(
+                WAIT_TIMEOUT,
+                "the node reloads its files",
+                async || match reload_count(cluster, i) > before {
+                    true => Ok(()),
+                    false => Err(format!("n{} has not reloaded its files", i + 1)),
+                },
+            )
             .await
             .unwrap();
             if i == restarted {
@@ -169,9 +225,18 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
             }
         }
     }
-    writes.wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let ledger = writes.stop().await.unwrap();
-    assert_eq!((ledger.count(Outcome::NotApplied), ledger.count(Outcome::Unknown)), (0, 0));
+    assert_eq!(
+        (
+            ledger.count(Outcome::NotApplied),
+            ledger.count(Outcome::Unknown)
+        ),
+        (0, 0)
+    );
     // Some connections predate the rotation. Restart all nodes to re-establish them.
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
@@ -182,14 +247,22 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
 /// Returns the number of times that node `i` has reloaded its files.
 fn reload_count(cluster: &Cluster, i: usize) -> usize {
     let log = std::fs::read_to_string(&cluster.node(i).log).unwrap_or_default();
-    log.matches("reloaded certificates, secrets and tokens").count()
+    log.matches("reloaded certificates, secrets and tokens")
+        .count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotates_peer_secret_without_errors() {
     let (mut cluster, directory) = start_with_secrets(OLD_SECRET).await;
-    let secrets = [format!("{OLD_SECRET}\n{NEW_SECRET}\n"), format!("{NEW_SECRET}\n{OLD_SECRET}\n"), NEW_SECRET.to_owned()];
-    rotate_credentials(&mut cluster, |step, i| std::fs::write(secret_path(directory.path(), i), &secrets[step]).unwrap()).await;
+    let secrets = [
+        format!("{OLD_SECRET}\n{NEW_SECRET}\n"),
+        format!("{NEW_SECRET}\n{OLD_SECRET}\n"),
+        NEW_SECRET.to_owned(),
+    ];
+    rotate_credentials(&mut cluster, |step, i| {
+        std::fs::write(secret_path(directory.path(), i), &secrets[step]).unwrap()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,8 +273,13 @@ async fn rotates_peer_ca_without_errors() {
         let text = |dir: &Path, file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
         let put = |file: &str, text: String| std::fs::write(old.join(file), text).unwrap();
         match step {
-            0 => put("peer-ca.crt", text(&old, "peer-ca.crt") + &text(&new, "peer-ca.crt")),
-            1 => ["peer.crt", "peer.key"].into_iter().for_each(|file| put(file, text(&new, file))),
+            0 => put(
+                "peer-ca.crt",
+                text(&old, "peer-ca.crt") + &text(&new, "peer-ca.crt"),
+            ),
+            1 => ["peer.crt", "peer.key"]
+                .into_iter()
+                .for_each(|file| put(file, text(&new, file))),
             _ => put("peer-ca.crt", text(&new, "peer-ca.crt")),
         }
     })
@@ -211,7 +289,9 @@ async fn rotates_peer_ca_without_errors() {
     let leader = cluster.leader().await.unwrap();
     cluster.kill(leader).unwrap();
     for i in [(leader + 1) % 3, (leader + 2) % 3] {
-        put_until_acknowledged(&cluster.node(i).client, "k", "v", WAIT_TIMEOUT).await.unwrap();
+        put_until_acknowledged(&cluster.node(i).client, "k", "v", WAIT_TIMEOUT)
+            .await
+            .unwrap();
     }
 }
 
@@ -219,14 +299,19 @@ async fn rotates_peer_ca_without_errors() {
 async fn connect(address: SocketAddr, to: usize, directory: &Path) -> TlsStream<TcpStream> {
     let name = ServerName::try_from(format!("n{to}")).unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
-    credentials::peer_tls(directory).unwrap().connect(name, stream).await.unwrap()
+    credentials::peer_tls(directory)
+        .unwrap()
+        .connect(name, stream)
+        .await
+        .unwrap()
 }
 
 /// Proxies one connection to the node at `address`, and returns the bytes that the caller sent.
 async fn record_connection(listener: TcpListener, address: SocketAddr) -> Vec<u8> {
     let (mut caller, _) = listener.accept().await.unwrap();
     let mut node = TcpStream::connect(address).await.unwrap();
-    let ((mut from_caller, mut to_caller), (mut from_node, mut to_node)) = (caller.split(), node.split());
+    let ((mut from_caller, mut to_caller), (mut from_node, mut to_node)) =
+        (caller.split(), node.split());
     let forward = async {
         let (mut recorded, mut chunk) = (Vec::new(), [0; 4096]);
         while let Ok(length @ 1..) = from_caller.read(&mut chunk).await {
@@ -258,23 +343,47 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
 
     // n2 cannot impersonate n3, either by name or by ID.
-    let handshake = |from| Handshake { channel: Channel::Control, cluster_id, from, to: 1 }.record();
+    let handshake = |from| {
+        Handshake {
+            channel: Channel::Control,
+            cluster_id,
+            from,
+            to: 1,
+        }
+        .record()
+    };
     let mut other_id = handshake(2);
     // Skip the format byte, magic bytes, versions, channel and cluster ID.
     other_id[33..41].copy_from_slice(&3_u64.to_le_bytes());
     for handshake in [handshake(3), other_id] {
         let stream = connect(first, 1, &second).await;
-        let rejection = PeerConnection::handshake(stream, &handshake, &introduction(1, 0, "")).await.unwrap_err().to_string();
+        let rejection = PeerConnection::handshake(stream, &handshake, &introduction(1, 0, ""))
+            .await
+            .unwrap_err()
+            .to_string();
         // The rejection states that the certificate is not valid for n3.
-        assert!(rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"), "{rejection:?}");
+        assert!(
+            rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"),
+            "{rejection:?}"
+        );
     }
 
     // Replaying a recorded connection fails.
     let listener = TcpListener::bind((own_loopback(), 0)).await.unwrap();
     let relay = listener.local_addr().unwrap();
-    let bootstrap_handshake = Handshake { channel: Channel::Bootstrap, cluster_id: 0, from: 2, to: 0 }.record();
+    let bootstrap_handshake = Handshake {
+        channel: Channel::Bootstrap,
+        cluster_id: 0,
+        from: 2,
+        to: 0,
+    }
+    .record();
     let talk = async {
-        drop(PeerConnection::handshake(connect(relay, 1, &second).await, &bootstrap_handshake, &[]).await.unwrap());
+        drop(
+            PeerConnection::handshake(connect(relay, 1, &second).await, &bootstrap_handshake, &[])
+                .await
+                .unwrap(),
+        );
     };
     let (recorded, ()) = tokio::join!(record_connection(listener, first), talk);
     let rejection = "rejected a connection on the peer port";
@@ -288,15 +397,28 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
         cluster.leader().await?;
         let before = terms(&cluster).await?;
         for (i, term) in before.iter().enumerate() {
-            let handshake = Handshake { channel: Channel::Append, cluster_id, from: 4, to: i as u64 + 1 }.record();
+            let handshake = Handshake {
+                channel: Channel::Append,
+                cluster_id,
+                from: 4,
+                to: i as u64 + 1,
+            }
+            .record();
             let stream = connect(cluster.node(i).peer, i + 1, &fourth).await;
             let newer = introduction(1, u64::MAX, "");
             let mut intruder = PeerConnection::handshake(stream, &handshake, &newer).await?;
             intruder.send(&append_request(4, term + 1)).await?;
             let response = intruder.receive(WAIT_TIMEOUT).await;
-            ensure!(response.is_err(), "n{} accepted a non-member as leader: {response:?}", i + 1);
+            ensure!(
+                response.is_err(),
+                "n{} accepted a non-member as leader: {response:?}",
+                i + 1
+            );
         }
-        ensure!(terms(&cluster).await? == before, "the terms changed from {before:?}");
+        ensure!(
+            terms(&cluster).await? == before,
+            "the terms changed from {before:?}"
+        );
         Ok(())
     });
     unaffected.await.unwrap();
@@ -305,24 +427,44 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
 /// A sole voter remains leader even though it never hears from any peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_voter_does_not_follow_non_member() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let node = cluster.node(0);
     let cluster_id = cluster_id(&node.client).await.unwrap();
     // Wait longer than the default leader stickiness period.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let before = terms(&cluster).await.unwrap();
-    let handshake = Handshake { channel: Channel::Append, cluster_id, from: 4, to: 1 }.record();
+    let handshake = Handshake {
+        channel: Channel::Append,
+        cluster_id,
+        from: 4,
+        to: 1,
+    }
+    .record();
     let stream = TcpStream::connect(node.peer).await.unwrap();
     let newer = introduction(1, u64::MAX, "");
-    let mut intruder = PeerConnection::handshake(stream, &handshake, &newer).await.unwrap();
-    intruder.send(&append_request(4, before[0] + 1)).await.unwrap();
+    let mut intruder = PeerConnection::handshake(stream, &handshake, &newer)
+        .await
+        .unwrap();
+    intruder
+        .send(&append_request(4, before[0] + 1))
+        .await
+        .unwrap();
     let response = intruder.receive(WAIT_TIMEOUT).await;
-    assert!(response.is_err(), "the node accepted a non-member as leader: {response:?}");
+    assert!(
+        response.is_err(),
+        "the node accepted a non-member as leader: {response:?}"
+    );
     assert_eq!(terms(&cluster).await.unwrap(), before);
     assert_eq!(node.client.put_key("k", "v").await, Outcome::Acknowledged);
 }
 
-/// The migration takes two rolling restarts. The first adds the secret while still allowing plaintext peers, and the second disallows them.
+/// The migration takes two rolling restarts. The first adds the secret while still allowing
+/// plaintext peers, and the second disallows them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enables_peer_secret_by_rolling_restart() {
     const PLAIN: &str = "--security-peer-plain";
@@ -341,10 +483,22 @@ async fn enables_peer_secret_by_rolling_restart() {
         cluster.remove_flag(i, PLAIN);
         cluster.restart(i).await.unwrap();
     }
-    writes.wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let ledger = writes.stop().await.unwrap();
     cluster.wait_equal().await.unwrap();
     ledger.check(&cluster.node(0).client).await.unwrap();
-    let handshake = Handshake { channel: Channel::Bootstrap, cluster_id: 0, from: 1, to: 0 };
-    assert!(PeerConnection::connect(cluster.node(0).peer, handshake, 1).await.is_err());
+    let handshake = Handshake {
+        channel: Channel::Bootstrap,
+        cluster_id: 0,
+        from: 1,
+        to: 0,
+    };
+    assert!(
+        PeerConnection::connect(cluster.node(0).peer, handshake, 1)
+            .await
+            .is_err()
+    );
 }

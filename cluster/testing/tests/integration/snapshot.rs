@@ -15,44 +15,79 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_by_snapshot_under_load() {
-    let flags = ["--raft-log-keep-entries=20", "--storage-checkpoint-entries=50"];
-    let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
+    let flags = [
+        "--raft-log-keep-entries=20",
+        "--storage-checkpoint-entries=50",
+    ];
+    let options = Options {
+        flags: flags.map(String::from).to_vec(),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
     let others = [leader, (leader + 2) % 3];
 
     let writes = Workload::start(&clients, 4, "away");
-    writes.wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     cluster.kill(lagging).unwrap();
     // An upper bound on the killed node's last log index.
-    let last = clients[leader].metric("hearth_raft_last_log_index").await.unwrap();
-    wait::until(WAIT_TIMEOUT, "the other nodes purge their logs past the killed node's last entry", async || {
-        for other in others {
-            let purged = clients[other].metric("hearth_raft_purged_index").await;
-            let purged = purged.map_err(|error| format!("{error:#}"))?;
-            if purged <= last {
-                return Err(format!("purged up to {purged}, expected more than {last}"));
+    let last = clients[leader]
+        .metric("hearth_raft_last_log_index")
+        .await
+        .unwrap();
+    wait::until(
+        WAIT_TIMEOUT,
+        "the other nodes purge their logs past the killed node's last entry",
+        async || {
+            for other in others {
+                let purged = clients[other].metric("hearth_raft_purged_index").await;
+                let purged = purged.map_err(|error| format!("{error:#}"))?;
+                if purged <= last {
+                    return Err(format!("purged up to {purged}, expected more than {last}"));
+                }
             }
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
     .await
     .unwrap();
 
     cluster.restart(lagging).await.unwrap();
-    writes.wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT).await.unwrap();
-    let installs = clients[lagging].metric("hearth_raft_snapshot_installs_total").await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    let installs = clients[lagging]
+        .metric("hearth_raft_snapshot_installs_total")
+        .await
+        .unwrap();
     assert!(installs >= 1, "caught up without a snapshot");
 
     let ledger = writes.stop().await.unwrap();
     let applied = cluster.wait_converged().await.unwrap();
-    println!("killed at log index {last} or earlier, caught up to {applied}, {installs} snapshots installed");
+    println!(
+        "killed at log index {last} or earlier, caught up to {applied}, {installs} snapshots \
+         installed"
+    );
     let values = local_values(&clients[lagging], &ledger).await.unwrap();
-    assert!(values.iter().flatten().count() > 50, "too few keys for a meaningful comparison");
+    assert!(
+        values.iter().flatten().count() > 50,
+        "too few keys for a meaningful comparison"
+    );
     for other in others {
-        assert!(local_values(&clients[other], &ledger).await.unwrap() == values, "the replicas differ");
+        assert!(
+            local_values(&clients[other], &ledger).await.unwrap() == values,
+            "the replicas differ"
+        );
     }
     ledger.check(&clients[lagging]).await.unwrap();
 
@@ -60,7 +95,10 @@ async fn follower_catches_up_by_snapshot_under_load() {
     cluster.kill(lagging).unwrap();
     cluster.restart(lagging).await.unwrap();
     cluster.wait_converged().await.unwrap();
-    assert!(local_values(&clients[lagging], &ledger).await.unwrap() == values, "the restart lost data from the snapshot");
+    assert!(
+        local_values(&clients[lagging], &ledger).await.unwrap() == values,
+        "the restart lost data from the snapshot"
+    );
 }
 
 /// Reads every key in `ledger` from the node's local state.
@@ -75,27 +113,42 @@ async fn local_values(client: &Client, ledger: &Ledger) -> Result<Vec<Option<Str
 const KILLS: usize = 9;
 /// Maximum wait for the snapshot transfer to start, measured from the node's first response.
 const TRANSFER_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial maximum delay between the start of the transfer and the kill. It shrinks after each kill that comes too late, so that one hits the transfer even on a fast machine.
+/// Initial maximum delay between the start of the transfer and the kill. It shrinks after each kill
+/// that comes too late, so that one hits the transfer even on a fast machine.
 const KILL_DELAY_MS_MAX: u64 = 400;
 /// Enough keys that receiving and installing the snapshot takes a few hundred milliseconds.
 const KEYS: usize = 320;
 const VALUE_BYTES: usize = 60_000;
 
-/// A follower is killed repeatedly while it receives and installs a snapshot. It must always restart with either its old state or the new one, and eventually catch up.
+/// A follower is killed repeatedly while it receives and installs a snapshot. It must always
+/// restart with either its old state or the new one, and eventually catch up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_install_is_atomic_under_kills() {
-    let flags = ["--raft-log-keep-entries=20", "--storage-checkpoint-entries=50"];
-    let options = Options { flags: flags.map(String::from).to_vec(), ..Options::default() };
+    let flags = [
+        "--raft-log-keep-entries=20",
+        "--storage-checkpoint-entries=50",
+    ];
+    let options = Options {
+        flags: flags.map(String::from).to_vec(),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let mut random = seed::random(7);
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
     // State hashes by log index, from all nodes.
     let mut hashes = BTreeMap::new();
-    let value = |number: usize, round: usize| format!("{round}:{number}:{}", "v".repeat(VALUE_BYTES));
+    let value =
+        |number: usize, round: usize| format!("{round}:{number}:{}", "v".repeat(VALUE_BYTES));
 
-    put_all(&clients[leader], &mut hashes, |number| value(number, 0)).await.unwrap();
+    put_all(&clients[leader], &mut hashes, |number| value(number, 0))
+        .await
+        .unwrap();
     let (mut old_starts, mut new_starts, mut receiving, mut installed) = (0, 0, 0, 0);
     let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX);
     cluster.wait_converged().await.unwrap();
@@ -105,7 +158,9 @@ async fn snapshot_install_is_atomic_under_kills() {
             // Make the follower lag again. Its current state becomes the old state.
             cluster.kill(lagging).unwrap();
             round += 1;
-            put_all(&clients[leader], &mut hashes, |number| value(number, round)).await.unwrap();
+            put_all(&clients[leader], &mut hashes, |number| value(number, round))
+                .await
+                .unwrap();
             wait_purged(&clients[leader], old.0).await.unwrap();
         }
         let state_dir = cluster.node(lagging).data_dir.join("state");
@@ -114,9 +169,13 @@ async fn snapshot_install_is_atomic_under_kills() {
         let started = Instant::now();
         let recovered = first_reported_state(&clients[lagging]).await.unwrap();
         let responded = Instant::now();
-        // The follower may restart slightly before its previous applied index, because it learns the commit index from the leader.
+        // The follower may restart slightly before its previous applied index, because it learns
+        // the commit index from the leader.
         let newest = clients[leader].state().await.unwrap();
-        assert!(recovered.0 <= newest.0, "{recovered:?} is ahead of {newest:?}");
+        assert!(
+            recovered.0 <= newest.0,
+            "{recovered:?} is ahead of {newest:?}"
+        );
         for (index, hash) in [&recovered, &newest] {
             let before = hashes.entry(*index).or_insert_with(|| hash.clone());
             assert_eq!(before, hash, "two different states at log index {index}");
@@ -136,13 +195,20 @@ async fn snapshot_install_is_atomic_under_kills() {
             println!("caught up in {} ms", started.elapsed().as_millis());
             continue;
         }
-        // Kill at a random moment after the transfer starts. A node that has the new state needs no transfer.
+        // Kill at a random moment after the transfer starts. A node that has the new state needs no
+        // transfer.
         let manifest = std::fs::read(state_dir.join("manifest")).unwrap();
         let has_transfer_started = || !bases(&state_dir).is_subset(&before);
-        while recovered.0 <= old.0 && !has_transfer_started() && responded.elapsed() < TRANSFER_START_TIMEOUT {
+        while recovered.0 <= old.0
+            && !has_transfer_started()
+            && responded.elapsed() < TRANSFER_START_TIMEOUT
+        {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        tokio::time::sleep(Duration::from_millis(random.random_range(0..max_kill_delay_ms))).await;
+        tokio::time::sleep(Duration::from_millis(
+            random.random_range(0..max_kill_delay_ms),
+        ))
+        .await;
         let at = started.elapsed();
         cluster.kill(lagging).unwrap();
         let manifest_changed = std::fs::read(state_dir.join("manifest")).unwrap() != manifest;
@@ -160,23 +226,37 @@ async fn snapshot_install_is_atomic_under_kills() {
             }
             _ => "outside a transfer",
         };
-        println!("kill {kill}: started with the {state_kind} state, killed after {} ms, {phase}", at.as_millis());
+        println!(
+            "kill {kill}: started with the {state_kind} state, killed after {} ms, {phase}",
+            at.as_millis()
+        );
     }
     println!(
-        "{old_starts} starts with the old state, {new_starts} with a newer state; {receiving} kills while receiving, {installed} after installing"
+        "{old_starts} starts with the old state, {new_starts} with a newer state; {receiving} \
+         kills while receiving, {installed} after installing"
     );
-    assert!(old_starts > 0 && receiving > 0, "no kill interrupted a snapshot transfer");
+    assert!(
+        old_starts > 0 && receiving > 0,
+        "no kill interrupted a snapshot transfer"
+    );
 
     for number in (0..KEYS).step_by(37) {
-        let recovered = clients[lagging].key_local(&format!("k{number}")).await.unwrap();
+        let recovered = clients[lagging]
+            .key_local(&format!("k{number}"))
+            .await
+            .unwrap();
         assert!(recovered == Some(value(number, round)), "k{number}");
     }
 }
 
-/// Returns the base directories of a state directory. A received snapshot always creates new directories with unused names.
+/// Returns the base directories of a state directory. A received snapshot always creates new
+/// directories with unused names.
 fn bases(dir: &Path) -> BTreeSet<OsString> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.path().is_dir()).map(|entry| entry.file_name()).collect()
+    entries
+        .filter(|entry| entry.path().is_dir())
+        .map(|entry| entry.file_name())
+        .collect()
 }
 
 async fn put_all(
@@ -188,7 +268,9 @@ async fn put_all(
         let puts = (first..first + 8).map(|number| {
             let (client, value) = (client.clone(), value(number));
             let key = format!("k{number}");
-            tokio::spawn(async move { put_until_acknowledged(&client, &key, &value, WAIT_TIMEOUT).await })
+            tokio::spawn(async move {
+                put_until_acknowledged(&client, &key, &value, WAIT_TIMEOUT).await
+            })
         });
         for put in puts.collect::<Vec<_>>() {
             put.await??;
@@ -199,20 +281,24 @@ async fn put_all(
 }
 
 async fn wait_purged(client: &Client, index: u64) -> Result<()> {
-    let purged =
-        wait::until(WAIT_TIMEOUT, "the log is purged past the killed node's last entry", async || {
-            match client.metric("hearth_raft_purged_index").await {
-                Ok(purged) if purged > index => Ok(()),
-                other => Err(format!("{other:?}, expected more than {index}")),
-            }
-        });
+    let purged = wait::until(
+        WAIT_TIMEOUT,
+        "the log is purged past the killed node's last entry",
+        async || match client.metric("hearth_raft_purged_index").await {
+            Ok(purged) if purged > index => Ok(()),
+            other => Err(format!("{other:?}, expected more than {index}")),
+        },
+    );
     purged.await
 }
 
-/// Returns the first state that a node reports after starting. Polls, because the node may not know the membership yet.
+/// Returns the first state that a node reports after starting. Polls, because the node may not know
+/// the membership yet.
 async fn first_reported_state(client: &Client) -> Result<(u64, String)> {
-    wait::until(WAIT_TIMEOUT, "the node responds after starting", async || {
-        client.state().await.map_err(|error| format!("{error:#}"))
-    })
+    wait::until(
+        WAIT_TIMEOUT,
+        "the node responds after starting",
+        async || client.state().await.map_err(|error| format!("{error:#}")),
+    )
     .await
 }

@@ -10,67 +10,128 @@ use rustix::process::Signal;
 
 const MIB: u64 = 1 << 20;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum duration of a freeze, long enough for a busy machine. Tests thaw the disk as soon as they are done.
+/// Maximum duration of a freeze, long enough for a busy machine. Tests thaw the disk as soon as
+/// they are done.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     let flags = vec!["--storage-disk-free-min=8MiB".to_owned()];
-    let options = Options { flags, disk_bytes: Some(128 * MIB), ..Options::default() };
+    let options = Options {
+        flags,
+        disk_bytes: Some(128 * MIB),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let writes = Workload::start(&clients, 2, "follower");
-    writes.wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     // A follower's disk stalls. The follower reports it, and the other nodes are unaffected.
     let unaffected = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
         let term = clients[leader].metric("hearth_raft_term").await?;
-        let mut frozen = cluster.node(follower).volume.as_ref().unwrap().freeze(FREEZE_TIMEOUT).unwrap();
+        let mut frozen = cluster
+            .node(follower)
+            .volume
+            .as_ref()
+            .unwrap()
+            .freeze(FREEZE_TIMEOUT)
+            .unwrap();
         wait_unready(&clients[follower]).await?;
-        writes.wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT).await?;
-        ensure!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
+        writes
+            .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
+            .await?;
+        ensure!(
+            !frozen.has_expired().unwrap(),
+            "the machine is too slow for this test"
+        );
         drop(frozen);
         cluster.wait_ready().await.unwrap();
-        let (current_leader, current_term) = (cluster.leader().await?, clients[leader].metric("hearth_raft_term").await?);
-        ensure!((current_leader, current_term) == (leader, term), "the leader changed from node {leader} in term {term} to node {current_leader} in term {current_term}");
+        let (current_leader, current_term) = (
+            cluster.leader().await?,
+            clients[leader].metric("hearth_raft_term").await?,
+        );
+        ensure!(
+            (current_leader, current_term) == (leader, term),
+            "the leader changed from node {leader} in term {term} to node {current_leader} in \
+             term {current_term}"
+        );
         Ok(())
     });
     unaffected.await.unwrap();
 
-    // The leader's disk stalls. Another node takes over, and remains leader after the disk recovers.
+    // The leader's disk stalls. Another node takes over, and remains leader after the disk
+    // recovers.
     let replaced = wait::retry(wait::ROUNDS, async |_| {
         let leader = cluster.leader().await.unwrap();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
-        let mut frozen = cluster.node(leader).volume.as_ref().unwrap().freeze(FREEZE_TIMEOUT).unwrap();
+        let mut frozen = cluster
+            .node(leader)
+            .volume
+            .as_ref()
+            .unwrap()
+            .freeze(FREEZE_TIMEOUT)
+            .unwrap();
         let started = Instant::now();
         let next = cluster.leader_among(&others).await.unwrap();
         let failover_time = started.elapsed();
-        writes.wait_acknowledged(&others, 1, WAIT_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&others, 1, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         println!(
-            "leader disk stall: new leader after {} ms, both other nodes acknowledged writes after {} ms",
+            "leader disk stall: new leader after {} ms, both other nodes acknowledged writes \
+             after {} ms",
             failover_time.as_millis(),
             started.elapsed().as_millis()
         );
-        writes.wait_acknowledged(&others, 20, WAIT_TIMEOUT).await.unwrap();
+        writes
+            .wait_acknowledged(&others, 20, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         wait_unready(&clients[leader]).await.unwrap();
         let stalled = clients[leader].metric("hearth_raft_fsync_stalled").await?;
-        let transfers = clients[leader].metric("hearth_raft_stall_hand_overs_total").await?;
-        ensure!(stalled == 1 && transfers >= 1, "stalled: {stalled}, leadership transfers: {transfers}");
-        ensure!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
+        let transfers = clients[leader]
+            .metric("hearth_raft_stall_hand_overs_total")
+            .await?;
+        ensure!(
+            stalled == 1 && transfers >= 1,
+            "stalled: {stalled}, leadership transfers: {transfers}"
+        );
+        ensure!(
+            !frozen.has_expired().unwrap(),
+            "the machine is too slow for this test"
+        );
         // The stalled node must not acknowledge a write, even if it still considers itself leader.
-        assert_ne!(clients[leader].put_key("to the frozen one", "v").await, Outcome::Acknowledged);
+        assert_ne!(
+            clients[leader].put_key("to the frozen one", "v").await,
+            Outcome::Acknowledged
+        );
         drop(frozen);
 
         cluster.wait_ready().await.unwrap();
         let current_leader = cluster.leader().await?;
-        ensure!(current_leader == next, "node {next} took over from {leader}, but the leader is now {current_leader}");
+        ensure!(
+            current_leader == next,
+            "node {next} took over from {leader}, but the leader is now {current_leader}"
+        );
         Ok(leader)
     });
     let leader = replaced.await.unwrap();
-    writes.wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT).await.unwrap();
+    writes
+        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let ledger = writes.stop().await.unwrap();
     cluster.wait_converged().await.unwrap();
     println!(
@@ -83,35 +144,73 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         ledger.check(client).await.unwrap();
     }
     let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
-    assert!(log.contains("transferring leadership because of a disk stall"), "the leadership transfer was not logged");
+    assert!(
+        log.contains("transferring leadership because of a disk stall"),
+        "the leadership transfer was not logged"
+    );
 }
 
-/// Shutdown does not wait for a stalled disk. The node logs the timeout and exits without losing data.
+/// Shutdown does not wait for a stalled disk. The node logs the timeout and exits without losing
+/// data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn node_with_stalled_disk_still_shuts_down() {
-    let flags = ["--storage-disk-free-min=8MiB", "--stop-timeout=2s"].map(str::to_owned).to_vec();
-    let options = Options { nodes: 1, flags, disk_bytes: Some(128 * MIB), ..Options::default() };
+    let flags = ["--storage-disk-free-min=8MiB", "--stop-timeout=2s"]
+        .map(str::to_owned)
+        .to_vec();
+    let options = Options {
+        nodes: 1,
+        flags,
+        disk_bytes: Some(128 * MIB),
+        ..Options::default()
+    };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = cluster.node(0).client.clone();
     let writes = Workload::start(std::slice::from_ref(&client), 2, "stop");
-    writes.wait_acknowledged(&[0], 20, WAIT_TIMEOUT).await.unwrap();
-    let mut frozen = cluster.node(0).volume.as_ref().unwrap().freeze(FREEZE_TIMEOUT).unwrap();
+    writes
+        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    let mut frozen = cluster
+        .node(0)
+        .volume
+        .as_ref()
+        .unwrap()
+        .freeze(FREEZE_TIMEOUT)
+        .unwrap();
     wait_unready(&client).await.unwrap();
 
     let started = Instant::now();
-    cluster.node(0).process().unwrap().signal(Signal::TERM).unwrap();
+    cluster
+        .node(0)
+        .process()
+        .unwrap()
+        .signal(Signal::TERM)
+        .unwrap();
     let log = cluster.node(0).log.clone();
-    let message = wait::until(WAIT_TIMEOUT, "the node logs the shutdown timeout", async || {
-        let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        match log.lines().find(|line| line.contains("the store did not close within 2s")) {
-            Some(line) => Ok(line.to_owned()),
-            None => Err(log),
-        }
-    });
+    let message = wait::until(
+        WAIT_TIMEOUT,
+        "the node logs the shutdown timeout",
+        async || {
+            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+            match log
+                .lines()
+                .find(|line| line.contains("the store did not close within 2s"))
+            {
+                Some(line) => Ok(line.to_owned()),
+                None => Err(log),
+            }
+        },
+    );
     let message = message.await.unwrap();
-    println!("{} ms after SIGTERM: {message}", started.elapsed().as_millis());
-    assert!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
+    println!(
+        "{} ms after SIGTERM: {message}",
+        started.elapsed().as_millis()
+    );
+    assert!(
+        !frozen.has_expired().unwrap(),
+        "the machine is too slow for this test"
+    );
     // A thread that is blocked on the disk in the kernel exits only after the thaw.
     drop(frozen);
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
@@ -123,9 +222,13 @@ async fn node_with_stalled_disk_still_shuts_down() {
 
 /// Waits until the node reports a stalled disk.
 async fn wait_unready(client: &Client) -> Result<()> {
-    let unready = wait::until(WAIT_TIMEOUT, "the node reports a stalled fsync", async || match client.get("readyz").await {
-        Ok(reply) if reply.status == 503 && reply.text().contains("fsync") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    let unready = wait::until(
+        WAIT_TIMEOUT,
+        "the node reports a stalled fsync",
+        async || match client.get("readyz").await {
+            Ok(reply) if reply.status == 503 && reply.text().contains("fsync") => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    );
     unready.await
 }

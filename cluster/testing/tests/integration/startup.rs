@@ -1,4 +1,6 @@
-//! Node startup and shutdown. Nodes form one cluster regardless of the order of the member list, an invalid start fails with a clear error and modifies nothing, and a graceful shutdown transfers leadership.
+//! Node startup and shutdown. Nodes form one cluster regardless of the order of the member list, an
+//! invalid start fails with a clear error and modifies nothing, and a graceful shutdown transfers
+//! leadership.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -27,7 +29,8 @@ fn listing(path: &Path) -> Result<Listing> {
     let mut found = Listing::new();
     let mut pending = vec![path.to_path_buf()];
     while let Some(path) = pending.pop() {
-        let metadata = std::fs::symlink_metadata(&path).with_context(|| path.display().to_string())?;
+        let metadata =
+            std::fs::symlink_metadata(&path).with_context(|| path.display().to_string())?;
         let content = if metadata.is_dir() {
             for entry in std::fs::read_dir(&path)? {
                 pending.push(entry?.path());
@@ -54,20 +57,41 @@ struct BadStart<'a> {
 
 impl BadStart<'_> {
     async fn check(self) -> Result<()> {
-        let Self { description: what, arguments, code, expected_in_stderr: names, untouched } = self;
+        let Self {
+            description: what,
+            arguments,
+            code,
+            expected_in_stderr: names,
+            untouched,
+        } = self;
         let before = listing(untouched)?;
-        let output = run_to_exit(&arguments, EXIT_TIMEOUT).await.context(what.to_owned())?;
+        let output = run_to_exit(&arguments, EXIT_TIMEOUT)
+            .await
+            .context(what.to_owned())?;
         let after = listing(untouched)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         println!("{what}: {}", stderr.trim_end());
-        ensure!(output.status.code() == Some(code), "{what}: {}, expected exit code {code}: {stderr}", output.status);
+        ensure!(
+            output.status.code() == Some(code),
+            "{what}: {}, expected exit code {code}: {stderr}",
+            output.status
+        );
         for name in names {
             ensure!(stderr.contains(&name), "{what}: no {name:?} in {stderr}");
         }
-        ensure!(!stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"), "{what}: {stderr}");
-        ensure!(stderr.trim_end().lines().count() == 1, "{what}: more than one line: {stderr}");
-        let changed: Vec<_> =
-            before.keys().chain(after.keys()).filter(|p| before.get(*p) != after.get(*p)).collect();
+        ensure!(
+            !stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"),
+            "{what}: {stderr}"
+        );
+        ensure!(
+            stderr.trim_end().lines().count() == 1,
+            "{what}: more than one line: {stderr}"
+        );
+        let changed: Vec<_> = before
+            .keys()
+            .chain(after.keys())
+            .filter(|p| before.get(*p) != after.get(*p))
+            .collect();
         ensure!(changed.is_empty(), "{what}: changed {changed:?}");
         Ok(())
     }
@@ -84,7 +108,12 @@ fn with_extra(mut arguments: Vec<String>, more: &[&str]) -> Vec<String> {
 
 #[tokio::test]
 async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
-    let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let owner = cluster.node(0);
     let (owned, good, own_peer) = (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
     let empty = tempfile::tempdir().unwrap();
@@ -99,7 +128,8 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
         node_arguments(name, dir, http, peer, &format!("{name}={peer}"))
     };
 
-    // Start while the directory's owner is running. Pause the owner, so that it cannot modify the directory itself.
+    // Start while the directory's owner is running. Pause the owner, so that it cannot modify the
+    // directory itself.
     cluster.pause(0).unwrap();
     let in_use = BadStart {
         description: "data directory in use",
@@ -114,8 +144,17 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
 
     let held = TcpListener::bind((own_loopback(), 0)).unwrap();
     let taken = held.local_addr().unwrap().to_string();
-    let others = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
-    let foreign = format!("n1={own_peer},n2={},n3={}", others.node(0).peer, free_address().unwrap());
+    let others = Cluster::start(Options {
+        nodes: 1,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let foreign = format!(
+        "n1={own_peer},n2={},n3={}",
+        others.node(0).peer,
+        free_address().unwrap()
+    );
     let owned_path = owned.display().to_string();
     let table = [
         BadStart {
@@ -169,7 +208,10 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
             description: "peer port in use",
             arguments: with_overrides(
                 &good,
-                &[("--peer-listen", &taken), ("--peer-advertise", &own_peer.to_string())],
+                &[
+                    ("--peer-listen", &taken),
+                    ("--peer-advertise", &own_peer.to_string()),
+                ],
             ),
             code: 1,
             expected_in_stderr: to_strings(&[&taken]),
@@ -229,68 +271,118 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // The harness lists the members in a different order for each node.
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let formed = cluster_ids(&cluster).await.unwrap();
-    assert!(formed.iter().all(|id| *id == formed[0]), "more than one cluster: {formed:?}");
-    // The first members connect to nodes that are still joining, which must not be logged as a rejection.
+    assert!(
+        formed.iter().all(|id| *id == formed[0]),
+        "more than one cluster: {formed:?}"
+    );
+    // The first members connect to nodes that are still joining, which must not be logged as a
+    // rejection.
     for node in cluster.nodes() {
         let log = std::fs::read_to_string(&node.log).unwrap();
-        assert!(!log.contains("rejected a peer"), "a healthy start looks like a lost disk: {log}");
+        assert!(
+            !log.contains("rejected a peer"),
+            "a healthy start looks like a lost disk: {log}"
+        );
     }
 
-    // After SIGTERM to the leader, another node takes over well before the election timeout. The machine may be busy, so only the fastest of several attempts must meet the limit.
+    // After SIGTERM to the leader, another node takes over well before the election timeout. The
+    // machine may be busy, so only the fastest of several attempts must meet the limit.
     let transfer_time = wait::retry(TRANSFER_ATTEMPTS, async |_| {
         let leader = cluster.leader().await.unwrap();
         let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
-        cluster.node(leader).process().unwrap().signal(Signal::TERM).unwrap();
+        cluster
+            .node(leader)
+            .process()
+            .unwrap()
+            .signal(Signal::TERM)
+            .unwrap();
         let signalled = Instant::now();
         cluster.leader_among(&others).await.unwrap();
         let transfer_time = signalled.elapsed();
         assert_eq!(cluster.wait_stopped(leader).await.unwrap().code(), Some(0));
         cluster.restart(leader).await.unwrap();
-        ensure!(transfer_time < MAX_TRANSFER_TIME, "a new leader took {transfer_time:?} after SIGTERM");
+        ensure!(
+            transfer_time < MAX_TRANSFER_TIME,
+            "a new leader took {transfer_time:?} after SIGTERM"
+        );
         Ok(transfer_time)
     });
-    println!("new leader {} ms after SIGTERM", transfer_time.await.unwrap().as_millis());
+    println!(
+        "new leader {} ms after SIGTERM",
+        transfer_time.await.unwrap().as_millis()
+    );
 
-    // When all nodes stop at once, the leader has no transfer target and must not wait for one. Retry, because the machine may stall before every node has received the signal.
+    // When all nodes stop at once, the leader has no transfer target and must not wait for one.
+    // Retry, because the machine may stall before every node has received the signal.
     let at_once = wait::retry(wait::ROUNDS, async |_| {
-        let logs = cluster.nodes().iter().map(|node| std::fs::read_to_string(&node.log).unwrap());
+        let logs = cluster
+            .nodes()
+            .iter()
+            .map(|node| std::fs::read_to_string(&node.log).unwrap());
         let before: Vec<usize> = logs.map(|log| log.lines().count()).collect();
         for node in cluster.nodes() {
             node.process().unwrap().signal(Signal::TERM).unwrap();
         }
         let mut waited = Vec::new();
         for (i, before) in before.into_iter().enumerate() {
-            assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(0), "n{}", i + 1);
+            assert_eq!(
+                cluster.wait_stopped(i).await.unwrap().code(),
+                Some(0),
+                "n{}",
+                i + 1
+            );
             let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
-            let errors: Vec<&str> = log.lines().filter(|line| line.contains(" ERROR ")).collect();
+            let errors: Vec<&str> = log
+                .lines()
+                .filter(|line| line.contains(" ERROR "))
+                .collect();
             assert!(errors.is_empty(), "n{}: {errors:#?}", i + 1);
             let stop = log.lines().skip(before);
-            waited.extend(stop.filter(|line| line.contains("transfer did not complete")).map(str::to_owned));
+            waited.extend(
+                stop.filter(|line| line.contains("transfer did not complete"))
+                    .map(str::to_owned),
+            );
         }
         cluster.restart_all().await.unwrap();
         ensure!(waited.is_empty(), "{waited:#?}");
         Ok(())
     });
     at_once.await.unwrap();
-    assert_eq!(cluster_ids(&cluster).await.unwrap(), formed, "the cluster ID changed after a restart");
+    assert_eq!(
+        cluster_ids(&cluster).await.unwrap(),
+        formed,
+        "the cluster ID changed after a restart"
+    );
 }
 
-/// When a container restarts at the same address, a load balancer may send requests before its first health check.
+/// When a container restarts at the same address, a load balancer may send requests before its
+/// first health check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_waits_for_starting_node() {
     let flags = vec!["--request-timeout=60s".to_owned()];
-    let mut cluster = Cluster::prepare(Options { flags, ..Options::default() }).unwrap();
+    let mut cluster = Cluster::prepare(Options {
+        flags,
+        ..Options::default()
+    })
+    .unwrap();
     cluster.spawn(0).unwrap();
     let first = &cluster.node(0).client;
-    let liveness = wait::until(READY_TIMEOUT, "the node is live", async || match first.get("livez").await {
-        Ok(reply) if reply.status == 200 => Ok(()),
-        other => Err(format!("{other:?}")),
+    let liveness = wait::until(READY_TIMEOUT, "the node is live", async || {
+        match first.get("livez").await {
+            Ok(reply) if reply.status == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     liveness.await.unwrap();
     let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();
-    let mut request = tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
+    let mut request =
+        tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
     // The cluster cannot form without the other nodes, so the request stays pending.
-    assert!(tokio::time::timeout(Duration::from_millis(300), &mut request).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), &mut request)
+            .await
+            .is_err()
+    );
     cluster.spawn(1).unwrap();
     cluster.spawn(2).unwrap();
     assert_eq!(request.await.unwrap().unwrap().status, 201);
@@ -302,10 +394,21 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     for node in cluster.nodes() {
         let status = node.client.get_json("v1/cluster").await?;
         let members = status["members"].as_array().context("members")?;
-        let names: Vec<_> = members.iter().filter_map(|member| member["name"].as_str()).collect();
-        ensure!(names == ["n1", "n2", "n3"], "{}: members {names:?}", node.name);
+        let names: Vec<_> = members
+            .iter()
+            .filter_map(|member| member["name"].as_str())
+            .collect();
+        ensure!(
+            names == ["n1", "n2", "n3"],
+            "{}: members {names:?}",
+            node.name
+        );
         let id = &status["cluster_id"];
-        ensure!(!id.is_null() && *id != "", "{}: no cluster_id in {status}", node.name);
+        ensure!(
+            !id.is_null() && *id != "",
+            "{}: no cluster_id in {status}",
+            node.name
+        );
         ids.push(id.to_string());
     }
     Ok(ids)
@@ -316,11 +419,15 @@ async fn fatal_error(cluster: &mut Cluster, i: usize) -> Result<String> {
     let status = cluster.wait_stopped(i).await?;
     ensure!(status.code() == Some(1), "n{}: {status}", i + 1);
     let log = std::fs::read_to_string(&cluster.node(i).log)?;
-    let line = log.lines().rfind(|line| line.starts_with("hearthd: ")).context("no fatal error in the log")?;
+    let line = log
+        .lines()
+        .rfind(|line| line.starts_with("hearthd: "))
+        .context("no fatal error in the log")?;
     Ok(line.to_owned())
 }
 
-/// A node that lost its disk has forgotten its votes and its log. The bootstrap node refuses to bootstrap it again, even after a restart, and does not bootstrap itself again either.
+/// A node that lost its disk has forgotten its votes and its log. The bootstrap node refuses to
+/// bootstrap it again, even after a restart, and does not bootstrap itself again either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
@@ -328,7 +435,9 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     // Write the key to n1 and n3 only.
     cluster.kill(1).unwrap();
     cluster.leader_among(&[0, 2]).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "kept", "value", READY_TIMEOUT).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "kept", "value", READY_TIMEOUT)
+        .await
+        .unwrap();
     cluster.kill_all().unwrap();
 
     // n2 and an empty n3 would form a majority that does not have the key.
@@ -341,16 +450,23 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
         assert!(error.contains(part), "no {part:?} in {error}");
     }
     cluster.wait_ready().await.unwrap();
-    assert_eq!(cluster.node(1).client.key("kept").await.unwrap().as_deref(), Some("value"));
+    assert_eq!(
+        cluster.node(1).client.key("kept").await.unwrap().as_deref(),
+        Some("value")
+    );
 
     cluster.kill(0).unwrap();
     cluster.wipe(0).unwrap();
     cluster.spawn(0).unwrap();
     let error = fatal_error(&mut cluster, 0).await.unwrap();
-    assert!(error.contains("n2") && error.contains("lost its disk"), "{error}");
+    assert!(
+        error.contains("n2") && error.contains("lost its disk"),
+        "{error}"
+    );
 }
 
-/// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost disk.
+/// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost
+/// disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
@@ -361,17 +477,26 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
     }
     // The two empty nodes are a majority, but must wait for n2, which knows the existing cluster.
     let log = cluster.node(0).log.clone();
-    wait::until(READY_TIMEOUT, "the bootstrap node logs that it is waiting", async || {
-        let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        log.contains("first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ")
+    wait::until(
+        READY_TIMEOUT,
+        "the bootstrap node logs that it is waiting",
+        async || {
+            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+            log.contains(
+                "first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ",
+            )
             .then_some(())
             .ok_or(log)
-    })
+        },
+    )
     .await
     .unwrap();
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     cluster.spawn(1).unwrap();
     let message = fatal_error(&mut cluster, 0).await.unwrap();
     // Either n1 queries n2 first or n2 calls n1 first. Both errors give the same remedy.
-    assert!(message.contains("n2") && message.contains("--rejoin"), "{message}");
+    assert!(
+        message.contains("n2") && message.contains("--rejoin"),
+        "{message}"
+    );
 }

@@ -5,13 +5,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hearth_cli::client::Client;
 use hearth_cli::options::{Options, Token};
-use hearth_cli::watch::{WatchUpdate, WatchOptions};
+use hearth_cli::watch::{WatchOptions, WatchUpdate};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::{Cluster, membership};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::fixture::{WAIT_TIMEOUT, FOREVER, ThreeNodes, assert_error, next_event, one_node, until};
+use crate::fixture::{
+    FOREVER, ThreeNodes, WAIT_TIMEOUT, assert_error, next_event, one_node, until,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_expires_while_watch_history_overflows() {
@@ -21,7 +23,11 @@ async fn session_expires_while_watch_history_overflows() {
         // Concurrent writes are applied in one batch, which the history cannot hold.
         join_all((0..12).map(|_| admin.session())).await;
         sleep(Duration::from_millis(200)).await;
-        admin.send(&format!("GET /v1/sessions/{dead}"), &[], "").await.status == 404
+        admin
+            .send(&format!("GET /v1/sessions/{dead}"), &[], "")
+            .await
+            .status
+            == 404
     })
     .await;
 }
@@ -29,7 +35,12 @@ async fn session_expires_while_watch_history_overflows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
     let flags = [&STABLE_LEADER_FLAGS[..], &["--watch-history-events=4"]].concat();
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
+    let ThreeNodes {
+        cluster,
+        leader,
+        follower,
+        follower_index,
+    } = ThreeNodes::start(&flags).await;
     let holder = leader.acquire("job").await;
     let (waiter, wait) = follower.enqueue("job", FOREVER).await;
     let mut watch = follower.client.watch("config", "").await.unwrap();
@@ -60,12 +71,22 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     for batch in 0..KEYS_MAX / 1000 {
         let put = |i| json!({ "op": "put", "key": format!("bulk/{batch}/{i}"), "text": "" });
         let operations: Vec<_> = (0..1000).map(put).collect();
-        assert_eq!(admin.send("POST /v1/batch", &[], json!({ "operations": operations })).await.status, 200);
+        assert_eq!(
+            admin
+                .send("POST /v1/batch", &[], json!({ "operations": operations }))
+                .await
+                .status,
+            200
+        );
     }
     admin.ok("PUT /v1/kv/bulk/extra", "").await;
     let before = admin.revision().await;
     for _ in 0..ATTEMPTS {
-        assert_error(&admin.send("DELETE /v1/kv?prefix=bulk/", &[], "").await, 413, "prefix_too_large");
+        assert_error(
+            &admin.send("DELETE /v1/kv?prefix=bulk/", &[], "").await,
+            413,
+            "prefix_too_large",
+        );
     }
     let proposed = admin.revision().await - before;
 
@@ -77,7 +98,10 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     while delivered < KEYS_MAX {
         if delivered % 5000 == 0 {
             let written = admin.ok("PUT /v1/kv/other", "").await;
-            assert_eq!(next_event(&mut outside).await.data["revision"], written["revision"]);
+            assert_eq!(
+                next_event(&mut outside).await.data["revision"],
+                written["revision"]
+            );
         }
         if next_event(&mut inside).await.kind != "delete" {
             break;
@@ -88,7 +112,8 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     // Background tasks may add a few log entries.
     assert!(
         proposed < ATTEMPTS / 2 && delivered == KEYS_MAX,
-        "{ATTEMPTS} rejected deletes added {proposed} entries; {delivered} of {KEYS_MAX} events arrived"
+        "{ATTEMPTS} rejected deletes added {proposed} entries; {delivered} of {KEYS_MAX} events \
+         arrived"
     );
     admin.ok("PUT /v1/kv/bulk/extra", "").await;
     assert_eq!(next_event(&mut inside).await.kind, "put");
@@ -103,25 +128,46 @@ async fn partitioned_node_closes_streams_and_waits() {
 async fn removed_node_closes_streams_and_waits() {
     streams_end_after(async |cluster, node| {
         let others = [1, 2].map(|offset| cluster.node((node + offset) % 3));
-        membership::remove(&others, &cluster.node(node).name, Some("even-voters")).await.unwrap();
-        membership::wait_removed(cluster.node(node), WAIT_TIMEOUT).await.unwrap();
+        membership::remove(&others, &cluster.node(node).name, Some("even-voters"))
+            .await
+            .unwrap();
+        membership::wait_removed(cluster.node(node), WAIT_TIMEOUT)
+            .await
+            .unwrap();
     })
     .await;
 }
 
 async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
-    let flags =
-        ["--raft-election-timeout-min=2s", "--raft-election-timeout-max=3s", "--storage-stall-timeout=9s"];
-    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
+    let flags = [
+        "--raft-election-timeout-min=2s",
+        "--raft-election-timeout-max=3s",
+        "--storage-stall-timeout=9s",
+    ];
+    let ThreeNodes {
+        cluster,
+        leader,
+        follower,
+        follower_index,
+    } = ThreeNodes::start(&flags).await;
     let holder = leader.acquire("job").await;
     let (waiter, wait) = follower.enqueue("job", FOREVER).await;
-    let streams = [follower.client.watch("quiet", "").await.unwrap(), follower.observe("job").await];
+    let streams = [
+        follower.client.watch("quiet", "").await.unwrap(),
+        follower.observe("job").await,
+    ];
     let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(follower_index);
-    let options = Options { token: leader.client.token().map(Token::new), ..Options::default() };
+    let options = Options {
+        token: leader.client.token().map(Token::new),
+        ..Options::default()
+    };
     let client = Client::new(endpoints, options).unwrap();
     let mut resuming = client.watch(WatchOptions::default());
-    assert!(matches!(resuming.next().await.unwrap(), WatchUpdate::Opened { .. }));
+    assert!(matches!(
+        resuming.next().await.unwrap(),
+        WatchUpdate::Opened { .. }
+    ));
 
     let revision = follower.revision().await;
     fault(&cluster, follower_index).await;
@@ -129,7 +175,9 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     for mut stream in streams {
         let last = next_event(&mut stream).await;
         assert!(
-            last.kind == "error" && last.data["code"] == "no_leader" && last.data["retryable"] == true,
+            last.kind == "error"
+                && last.data["code"] == "no_leader"
+                && last.data["retryable"] == true,
             "{last:?}"
         );
         assert_eq!(stream.next().await.unwrap(), None);
@@ -146,7 +194,17 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
         }
     };
     assert_eq!(timeout(WAIT_TIMEOUT, resumed).await.unwrap().key, "missed");
-    leader.ok(&format!("DELETE /v1/locks/job?session={holder}"), "").await;
-    leader.ok(&format!("PUT /v1/locks/job?session={waiter}"), "").await;
-    assert_error(&follower.send(&format!("GET /v1/watch?after={revision}"), &[], "").await, 503, "no_leader");
+    leader
+        .ok(&format!("DELETE /v1/locks/job?session={holder}"), "")
+        .await;
+    leader
+        .ok(&format!("PUT /v1/locks/job?session={waiter}"), "")
+        .await;
+    assert_error(
+        &follower
+            .send(&format!("GET /v1/watch?after={revision}"), &[], "")
+            .await,
+        503,
+        "no_leader",
+    );
 }

@@ -40,9 +40,20 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Self {
-        let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await.unwrap();
-        let options = hearth_cli::options::Options { request_timeout: WAIT_TIMEOUT, ..Default::default() };
-        Self { client: Client::new(cluster.endpoints(), options).unwrap(), cluster }
+        let cluster = Cluster::start(Options {
+            nodes: 1,
+            ..Options::default()
+        })
+        .await
+        .unwrap();
+        let options = hearth_cli::options::Options {
+            request_timeout: WAIT_TIMEOUT,
+            ..Default::default()
+        };
+        Self {
+            client: Client::new(cluster.endpoints(), options).unwrap(),
+            cluster,
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -50,11 +61,19 @@ impl Fixture {
     }
 
     /// Returns a shell in a new session, with the CLI in `$CLI`.
-    #[allow(unsafe_code, reason = "the test runner may ignore signals, which a shell cannot undo")]
+    #[allow(
+        unsafe_code,
+        reason = "the test runner may ignore signals, which a shell cannot undo"
+    )]
     fn shell(&self, script: &str) -> Command {
         let mut command = Command::from(process::command("sh".as_ref(), &[]));
-        command.args(["-c", script]).current_dir(self.cluster.directory()).kill_on_drop(true);
-        command.env("CLI", binary::hearth().unwrap()).env("HEARTH_TIMEOUT", "60s");
+        command
+            .args(["-c", script])
+            .current_dir(self.cluster.directory())
+            .kill_on_drop(true);
+        command
+            .env("CLI", binary::hearth().unwrap())
+            .env("HEARTH_TIMEOUT", "60s");
         command.env("HEARTH_ENDPOINTS", self.cluster.endpoints()[0].to_string());
         // SAFETY: the closure only makes async-signal-safe calls.
         unsafe {
@@ -81,37 +100,63 @@ impl Fixture {
         child
     }
 
-    /// Runs `script` on a new controlling terminal, and returns the child and the terminal's master side.
+    /// Runs `script` on a new controlling terminal, and returns the child and the terminal's master
+    /// side.
     #[allow(unsafe_code, reason = "pseudoterminals have no safe interface")]
     fn spawn_on_terminal(&self, script: &str, job: &str) -> (Child, File) {
         let (mut command, mut master, mut slave) = (self.shell(script), 0, 0);
-        // SAFETY: `openpty` returns two new descriptors. The closure makes one system call on the open stdin.
+        // SAFETY: `openpty` returns two new descriptors. The closure makes one system call on the
+        // open stdin.
         let [master, slave] = unsafe {
-            assert_eq!(libc::openpty(&raw mut master, &raw mut slave, null_mut(), null_mut(), null_mut()), 0);
-            command.pre_exec(|| ioctl_tiocsctty(BorrowedFd::borrow_raw(0)).map_err(io::Error::from));
+            assert_eq!(
+                libc::openpty(
+                    &raw mut master,
+                    &raw mut slave,
+                    null_mut(),
+                    null_mut(),
+                    null_mut()
+                ),
+                0
+            );
+            command
+                .pre_exec(|| ioctl_tiocsctty(BorrowedFd::borrow_raw(0)).map_err(io::Error::from));
             // Unlike the originals, the clones are closed on exec.
             [master, slave].map(|descriptor| File::from_raw_fd(descriptor).try_clone().unwrap())
         };
-        command.stdin(slave.try_clone().unwrap()).stdout(slave.try_clone().unwrap()).stderr(slave);
+        command
+            .stdin(slave.try_clone().unwrap())
+            .stdout(slave.try_clone().unwrap())
+            .stderr(slave);
         (command.env("JOB", job).spawn().unwrap(), master)
     }
 
     async fn run(&self, script: &str) -> Output {
-        timeout(WAIT_TIMEOUT, self.shell(script).output()).await.unwrap().unwrap()
+        timeout(WAIT_TIMEOUT, self.shell(script).output())
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     /// Waits until a file contains `expected`, and returns its contents.
     async fn read(&self, name: &str, expected: &str) -> String {
         let read = async || {
             let text = fs::read_to_string(self.path(name)).map_err(|error| error.to_string())?;
-            if text.contains(expected) { Ok(text) } else { Err(text) }
+            if text.contains(expected) {
+                Ok(text)
+            } else {
+                Err(text)
+            }
         };
-        wait::until(WAIT_TIMEOUT, &format!("{expected:?} in {name}"), read).await.unwrap()
+        wait::until(WAIT_TIMEOUT, &format!("{expected:?} in {name}"), read)
+            .await
+            .unwrap()
     }
 
     async fn pids(&self, name: &str) -> Vec<Pid> {
         let text = self.read(name, "\n").await;
-        text.split_whitespace().map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect()
+        text.split_whitespace()
+            .map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap())
+            .collect()
     }
 
     async fn assert_no_process_left(&self) {
@@ -121,23 +166,46 @@ impl Fixture {
     }
 
     async fn assert_next_holder_is_alone(&self) {
-        assert!(wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP)).await.success());
+        assert!(
+            wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP))
+                .await
+                .success()
+        );
     }
 
     /// Acquires a permit of the lock `job`, and returns the session.
     async fn occupy(&self, permits: u32) -> u64 {
-        let new = NewSession { ttl: WAIT_TIMEOUT * 10, name: String::new() };
-        let (session, lock_request) =
-            (self.client.open_session(&new).await.unwrap(), LockRequest { permits, value: None });
-        self.client.acquire_lock("job", session, &lock_request, Duration::ZERO).await.unwrap().unwrap();
+        let new = NewSession {
+            ttl: WAIT_TIMEOUT * 10,
+            name: String::new(),
+        };
+        let (session, lock_request) = (
+            self.client.open_session(&new).await.unwrap(),
+            LockRequest {
+                permits,
+                value: None,
+            },
+        );
+        self.client
+            .acquire_lock("job", session, &lock_request, Duration::ZERO)
+            .await
+            .unwrap()
+            .unwrap();
         session
     }
 
     /// Returns the session of the first waiter for `job`, once there is one.
     async fn waiter(&self) -> u64 {
         let first = async || {
-            let lock = self.client.lock("job").await.map_err(|error| error.to_string())?;
-            lock.waiting.first().map(|entry| entry.session).ok_or(format!("{lock:?}"))
+            let lock = self
+                .client
+                .lock("job")
+                .await
+                .map_err(|error| error.to_string())?;
+            lock.waiting
+                .first()
+                .map(|entry| entry.session)
+                .ok_or(format!("{lock:?}"))
         };
         wait::until(WAIT_TIMEOUT, "a waiter", first).await.unwrap()
     }
@@ -167,7 +235,12 @@ async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
 async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period() {
     let fixture = Fixture::start().await;
     let arguments = "lock job --ttl 5m --grace 100ms";
-    assert_eq!(wait_for_exit(fixture.spawn(arguments, &format!("{TREE} exit 7"))).await.code(), Some(7));
+    assert_eq!(
+        wait_for_exit(fixture.spawn(arguments, &format!("{TREE} exit 7")))
+            .await
+            .code(),
+        Some(7)
+    );
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree(arguments).await;
@@ -175,7 +248,9 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
     assert_eq!(wait_for_exit(holder).await.code(), Some(1));
     fixture.assert_no_process_left().await;
 
-    let holder = fixture.spawn_tree("lock other --ttl 5m --grace 100ms").await;
+    let holder = fixture
+        .spawn_tree("lock other --ttl 5m --grace 100ms")
+        .await;
     kill_process(pid(&holder), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(137));
     fixture.assert_no_process_left().await;
@@ -185,7 +260,9 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
 async fn no_descendant_survives_suspended_hearth() {
     let fixture = Fixture::start().await;
-    let holder = fixture.spawn_tree("elect job here --ttl 12s --grace 0").await;
+    let holder = fixture
+        .spawn_tree("elect job here --ttl 12s --grace 0")
+        .await;
     kill_process(pid(&holder), Signal::STOP).unwrap();
     fixture.assert_next_holder_is_alone().await;
     kill_process(pid(&holder), Signal::CONT).unwrap();
@@ -210,8 +287,18 @@ async fn no_descendant_survives_external_release() {
         if permits > 1 {
             fixture.occupy(permits).await;
         }
-        let holder = fixture.spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}")).await;
-        let session = fixture.client.lock("job").await.unwrap().holders.last().unwrap().session;
+        let holder = fixture
+            .spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}"))
+            .await;
+        let session = fixture
+            .client
+            .lock("job")
+            .await
+            .unwrap()
+            .holders
+            .last()
+            .unwrap()
+            .session;
         let released = match end_session {
             true => fixture.client.close_session(session).await,
             false => fixture.client.release_lock("job", session).await,
@@ -225,14 +312,23 @@ async fn no_descendant_survives_external_release() {
 #[tokio::test]
 async fn signals_terminate_script_and_its_child() {
     let fixture = Fixture::start().await;
-    for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1] {
+    for signal in [
+        Signal::HUP,
+        Signal::INT,
+        Signal::QUIT,
+        Signal::TERM,
+        Signal::USR1,
+    ] {
         fs::write(fixture.path("pids"), "").unwrap();
         let job = "sh -c 'echo $$ $PPID >pids; exec sleep 300'; exit $?";
         let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
         fixture.pids("pids").await;
         kill_process(pid(&holder), signal).unwrap();
         let status = wait_for_exit(holder).await;
-        assert_eq!(status.signal().or(status.code().map(|code| code - 128)), Some(signal.as_raw()));
+        assert_eq!(
+            status.signal().or(status.code().map(|code| code - 128)),
+            Some(signal.as_raw())
+        );
         fixture.assert_no_process_left().await;
     }
 }
@@ -240,7 +336,8 @@ async fn signals_terminate_script_and_its_child() {
 #[tokio::test]
 async fn command_that_handles_or_ignores_signal_keeps_lock() {
     let fixture = Fixture::start().await;
-    let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; echo ready >log; while :; do sleep 1; done";
+    let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; echo ready >log; while \
+        :; do sleep 1; done";
     let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
     let holder = fixture.shell(script).env("JOB", job).spawn().unwrap();
     fixture.read("log", "ready").await;
@@ -254,15 +351,20 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the origin of signals")]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: the origin of signals"
+)]
 async fn command_reads_terminal_and_receives_ctrl_c_once() {
     let fixture = Fixture::start().await;
-    let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; echo $line >log; while :; do sleep 1; done";
+    let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; echo $line \
+        >log; while :; do sleep 1; done";
     let (holder, mut keyboard) =
         fixture.spawn_on_terminal(r#"exec "$CLI" lock job --ttl 5m -- sh -c "$JOB""#, job);
     keyboard.write_all(b"typed\n").unwrap();
     fixture.read("log", "typed").await;
-    // Suspend `hearth`, because a duplicate signal that arrived immediately could coalesce with the original.
+    // Suspend `hearth`, because a duplicate signal that arrived immediately could coalesce with the
+    // original.
     kill_process(pid(&holder), Signal::STOP).unwrap();
     keyboard.write_all(b"\x03").unwrap();
     fixture.read("log", "interrupt").await;
@@ -273,7 +375,10 @@ async fn command_reads_terminal_and_receives_ctrl_c_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: exiting with unread terminal output")]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: exiting with unread terminal output"
+)]
 async fn ctrl_z_suspends_the_command_until_its_session_expires() {
     let fixture = Fixture::start().await;
     for (ttl, expires) in [("5m", false), ("12s", true)] {
@@ -294,17 +399,27 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
         }
         fs::write(fixture.path(&format!("resume-{ttl}")), "").unwrap();
         keyboard.write_all(b"6\n").unwrap();
-        assert_eq!(wait_for_exit(shell).await.code(), Some(if expires { 75 } else { 6 }));
+        assert_eq!(
+            wait_for_exit(shell).await.code(),
+            Some(if expires { 75 } else { 6 })
+        );
     }
 }
 
 #[tokio::test]
 async fn slow_first_endpoint_does_not_stop_command() {
     let fixture = Fixture::start().await;
-    // Each endpoint that never responds costs two seconds. Together they use up three quarters of the TTL.
+    // Each endpoint that never responds costs two seconds. Together they use up three quarters of
+    // the TTL.
     let silent = [(); 4].map(|()| address::listener().unwrap());
-    let endpoints = silent.each_ref().map(|listener| listener.local_addr().unwrap().to_string()).join(",");
-    let holder = fixture.spawn(&format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"), "sleep 3");
+    let endpoints = silent
+        .each_ref()
+        .map(|listener| listener.local_addr().unwrap().to_string())
+        .join(",");
+    let holder = fixture.spawn(
+        &format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"),
+        "sleep 3",
+    );
     assert!(wait_for_exit(holder).await.success());
 }
 
@@ -317,8 +432,16 @@ async fn standby_survives_outage_and_session_loss() {
     fixture.cluster.kill(0).unwrap();
     fixture.read("stderr", "still waiting").await;
     fixture.cluster.restart(0).await.unwrap();
-    fixture.client.close_session(fixture.waiter().await).await.unwrap();
-    fixture.client.release_lock("job", fixture.waiter().await).await.unwrap();
+    fixture
+        .client
+        .close_session(fixture.waiter().await)
+        .await
+        .unwrap();
+    fixture
+        .client
+        .release_lock("job", fixture.waiter().await)
+        .await
+        .unwrap();
     fixture.waiter().await;
     fixture.client.close_session(holder).await.unwrap();
     assert!(wait_for_exit(standby).await.success());
@@ -331,18 +454,29 @@ async fn exit_codes_and_messages() {
     for (arguments, code, message) in [
         ("job --", 2, "is empty"),
         ("job -- ''", 2, "is empty"),
-        ("job --wait 0 -- true", 75, "'job' is held by another session"),
+        (
+            "job --wait 0 -- true",
+            75,
+            "'job' is held by another session",
+        ),
         ("job --wait 500ms --quiet -- true", 75, ""),
         ("a --wait 0 --quiet -- true", 0, ""),
         ("b --quiet -- sh -c 'kill -KILL $$'", 137, ""),
         ("c --quiet -- /", 126, "cannot run"),
         ("d --quiet -- ./missing", 127, "cannot run"),
-        ("e --wait 0 --endpoints 127.0.0.1:1 -- true", 1, "no endpoint is reachable"),
+        (
+            "e --wait 0 --endpoints 127.0.0.1:1 -- true",
+            1,
+            "no endpoint is reachable",
+        ),
     ] {
         let output = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(code), "{arguments}: {stderr}");
-        assert!(stderr.contains(message) && stderr.is_empty() == message.is_empty(), "{arguments}: {stderr}");
+        assert!(
+            stderr.contains(message) && stderr.is_empty() == message.is_empty(),
+            "{arguments}: {stderr}"
+        );
     }
 }
 
@@ -350,12 +484,21 @@ async fn exit_codes_and_messages() {
 async fn waiter_reports_process_and_host_and_exits_on_sigint() {
     let fixture = Fixture::start().await;
     fixture.occupy(1).await;
-    let script = format!(r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#, "é".repeat(200));
+    let script = format!(
+        r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#,
+        "é".repeat(200)
+    );
     let waiter = fixture.shell(&script).spawn().unwrap();
     fixture.waiter().await;
     let name = fixture.client.sessions().await.unwrap().pop().unwrap().name;
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    assert!(name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())), "{name}");
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
+    assert!(
+        name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())),
+        "{name}"
+    );
     kill_process(pid(&waiter), Signal::INT).unwrap();
     assert_eq!(wait_for_exit(waiter).await.signal(), Some(libc::SIGINT));
 }
@@ -379,7 +522,10 @@ async fn every_write_honours_the_fence() {
         let stale = format!(r#"HEARTH_FENCE=job/{} "$CLI" {write}"#, token - 1);
         let output = fixture.run(&stale).await;
         let is_rejected = String::from_utf8_lossy(&output.stderr).contains("lock_lost");
-        assert!(is_rejected && output.status.code() == Some(1), "{write}: {output:?}");
+        assert!(
+            is_rejected && output.status.code() == Some(1),
+            "{write}: {output:?}"
+        );
         let output = fixture.run(&format!("{stale} --fence job/{token}")).await;
         assert!(output.status.success(), "{write}: {output:?}");
     }
@@ -388,7 +534,10 @@ async fn every_write_honours_the_fence() {
         (r#""$CLI" kv put k v --fence ''"#, 2),
         (r#"HEARTH_FENCE= "$CLI" kv put k v"#, 0),
         (r#"HEARTH_FENCE=gone/1 "$CLI" kv get k"#, 0),
-        (r#""$CLI" lock outer -- "$CLI" lock 'a/b c' -- "$CLI" kv put k v"#, 0),
+        (
+            r#""$CLI" lock outer -- "$CLI" lock 'a/b c' -- "$CLI" kv put k v"#,
+            0,
+        ),
     ] {
         let output = fixture.run(script).await;
         assert_eq!(output.status.code(), Some(code), "{script}: {output:?}");
@@ -399,10 +548,17 @@ async fn every_write_honours_the_fence() {
 async fn transactions_and_batches_attach_keys_to_sessions() {
     let fixture = Fixture::start().await;
     let session = fixture.occupy(1).await;
-    let txn = serde_json::json!({"then": [{"op": "put", "key": "a", "text": "", "session": session}]});
-    let output = fixture.run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#)).await;
+    let txn =
+        serde_json::json!({"then": [{"op": "put", "key": "a", "text": "", "session": session}]});
+    let output = fixture
+        .run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#))
+        .await;
     assert!(output.status.success(), "{output:?}");
-    fixture.client.batch(&[Operation::put("b", "").session(session)], None).await.unwrap();
+    fixture
+        .client
+        .batch(&[Operation::put("b", "").session(session)], None)
+        .await
+        .unwrap();
     assert_eq!(fixture.client.sessions().await.unwrap()[0].keys, 2);
 }
 
@@ -410,7 +566,10 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
 async fn descendants_may_finish_after_a_normal_exit() {
     let fixture = Fixture::start().await;
-    let holder = fixture.spawn("lock job --ttl 10m --grace 1m", "(sleep 1; echo $$ >flushed) & exit 0");
+    let holder = fixture.spawn(
+        "lock job --ttl 10m --grace 1m",
+        "(sleep 1; echo $$ >flushed) & exit 0",
+    );
     assert!(wait_for_exit(holder).await.success());
     assert_eq!(fixture.pids("flushed").await.len(), 1);
 }

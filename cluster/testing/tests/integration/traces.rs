@@ -11,13 +11,20 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
-const OPENMETRICS: (&str, &str) =
-    ("accept", "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2");
+const OPENMETRICS: (&str, &str) = (
+    "accept",
+    "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2",
+);
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
     let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     flags.extend([collector.flag(), format!("--trace-percent={percent}")]);
-    Cluster::start(Options { nodes, flags, ..Options::default() }).await
+    Cluster::start(Options {
+        nodes,
+        flags,
+        ..Options::default()
+    })
+    .await
 }
 
 /// Waits for spans with exactly these names.
@@ -26,7 +33,11 @@ async fn spans(collector: &Collector, trace: &str, names: &[&str]) -> Result<Vec
         let spans = collector.spans(Some(trace));
         let mut found: Vec<&str> = spans.iter().map(|span| span.name.as_str()).collect();
         found.sort_unstable();
-        if found == names { Ok(spans) } else { Err(format!("{found:?}")) }
+        if found == names {
+            Ok(spans)
+        } else {
+            Err(format!("{found:?}"))
+        }
     })
     .await
 }
@@ -40,16 +51,40 @@ async fn traces_write_from_follower_to_leader_disk() {
     let name = |i: usize| cluster.node(i).name.clone();
     let client = &cluster.node(follower).client;
 
-    let untraced = client.request(Method::PUT, "v1/kv/secret-key", &[], "0").await.unwrap();
+    let untraced = client
+        .request(Method::PUT, "v1/kv/secret-key", &[], "0")
+        .await
+        .unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE}-b7ad6b7169203331-01");
-    let headers = [("traceparent", traceparent.as_str()), ("x-request-id", "r-1")];
-    let written = client.request(Method::PUT, "v1/kv/secret-key", &headers, "1").await.unwrap();
+    let headers = [
+        ("traceparent", traceparent.as_str()),
+        ("x-request-id", "r-1"),
+    ];
+    let written = client
+        .request(Method::PUT, "v1/kv/secret-key", &headers, "1")
+        .await
+        .unwrap();
     assert_eq!(written.status, 200, "{}", written.text());
-    assert!(written.header("traceresponse").starts_with(&format!("00-{TRACE}-")), "{:?}", written.headers);
+    assert!(
+        written
+            .header("traceresponse")
+            .starts_with(&format!("00-{TRACE}-")),
+        "{:?}",
+        written.headers
+    );
 
     let route = "PUT /v1/kv/{*key}";
-    let names = [route, "apply", "forward", "fsync", "propose", "replicate", "respond", "wait for batch"];
+    let names = [
+        route,
+        "apply",
+        "forward",
+        "fsync",
+        "propose",
+        "replicate",
+        "respond",
+        "wait for batch",
+    ];
     let spans = spans(&collector, TRACE, &names).await.unwrap();
     let span = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
     for (child, parent, node, kind) in [
@@ -62,12 +97,21 @@ async fn traces_write_from_follower_to_leader_disk() {
         ("fsync", "propose", leader, SpanKind::Internal),
     ] {
         let (child, parent) = (span(child), span(parent));
-        assert_eq!(child.parent_id, parent.id, "{child:?} is not a child of {parent:?}");
+        assert_eq!(
+            child.parent_id, parent.id,
+            "{child:?} is not a child of {parent:?}"
+        );
         assert_eq!((&child.node, child.kind), (&name(node), kind), "{child:?}");
         // All nodes share one clock. The leader's fsync may finish after its parent span.
         assert!(child.time_ns.0 <= child.time_ns.1, "{child:?}");
-        assert!(child.time_ns.0 >= parent.time_ns.0, "{child:?} starts before {parent:?}");
-        assert!(child.time_ns.1 <= parent.time_ns.1 || child.name == "fsync", "{child:?} ends after {parent:?}");
+        assert!(
+            child.time_ns.0 >= parent.time_ns.0,
+            "{child:?} starts before {parent:?}"
+        );
+        assert!(
+            child.time_ns.1 <= parent.time_ns.1 || child.name == "fsync",
+            "{child:?} ends after {parent:?}"
+        );
     }
     let request = span(route);
     assert_eq!(request.parent_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
@@ -80,11 +124,21 @@ async fn traces_write_from_follower_to_leader_disk() {
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
 
-    let metrics = client.request(Method::GET, "metrics", &[OPENMETRICS], "").await.unwrap();
-    assert!(metrics.header("content-type").starts_with("application/openmetrics-text"));
+    let metrics = client
+        .request(Method::GET, "metrics", &[OPENMETRICS], "")
+        .await
+        .unwrap();
+    assert!(
+        metrics
+            .header("content-type")
+            .starts_with("application/openmetrics-text")
+    );
     let text = metrics.text();
     let exemplar = text.lines().find(|line| line.contains(TRACE)).expect(&text);
-    assert!(exemplar.starts_with("hearth_http_request_duration_seconds_bucket{"), "{exemplar}");
+    assert!(
+        exemplar.starts_with("hearth_http_request_duration_seconds_bucket{"),
+        "{exemplar}"
+    );
     assert!(
         exemplar.contains("method=\"PUT\"") && exemplar.contains("route=\"/v1/kv/{*key}\""),
         "{exemplar}"
@@ -98,19 +152,38 @@ async fn flushes_spans_on_shutdown() {
     let mut cluster = start(1, &collector, "100").await.unwrap();
     let client = cluster.node(0).client.clone();
     let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
-    assert_eq!(client.request(unknown_method, "v1/kv/nothing", &[], "").await.unwrap().status, 405);
+    assert_eq!(
+        client
+            .request(unknown_method, "v1/kv/nothing", &[], "")
+            .await
+            .unwrap()
+            .status,
+        405
+    );
     let headers = [("x-request-id", "the-last")];
-    let read = client.request(Method::GET, "v1/kv/nothing", &headers, "").await.unwrap();
+    let read = client
+        .request(Method::GET, "v1/kv/nothing", &headers, "")
+        .await
+        .unwrap();
     assert_eq!(read.status, 404);
     assert!(cluster.terminate(0).await.unwrap().success());
     let spans = collector.spans(None);
     // Unknown methods share one span name, because clients could invent any number of them.
-    assert!(spans.iter().any(|span| span.name == "other /v1/kv/{*key}"), "{spans:?}");
+    assert!(
+        spans.iter().any(|span| span.name == "other /v1/kv/{*key}"),
+        "{spans:?}"
+    );
     assert!(!format!("{spans:?}").contains("MADEUP"), "{spans:?}");
-    let last =
-        spans.iter().find(|span| span.attributes.get("hearth.request_id").is_some_and(|id| id == "the-last"));
+    let last = spans.iter().find(|span| {
+        span.attributes
+            .get("hearth.request_id")
+            .is_some_and(|id| id == "the-last")
+    });
     let last = last.expect("the span of the last request");
     assert!(!last.has_failed && last.parent_id.is_empty(), "{last:?}");
-    let children = spans.iter().filter(|span| span.parent_id == last.id).map(|span| span.name.as_str());
+    let children = spans
+        .iter()
+        .filter(|span| span.parent_id == last.id)
+        .map(|span| span.name.as_str());
     assert_eq!(children.collect::<Vec<_>>(), ["read index", "respond"]);
 }

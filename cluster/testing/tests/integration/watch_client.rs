@@ -1,4 +1,5 @@
-//! The typed client's watch delivers each change exactly once and in order while nodes are killed, stopped or paused.
+//! The typed client's watch delivers each change exactly once and in order while nodes are killed,
+//! stopped or paused.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use hearth_cli::idempotency::IdempotencyKey;
 use hearth_cli::kv::{Delete, Put};
 use hearth_cli::options::Options as ClientOptions;
 use hearth_cli::txn::{Op, Txn};
-use hearth_cli::watch::{Change, Event, WatchUpdate, WatchOptions};
+use hearth_cli::watch::{Change, Event, WatchOptions, WatchUpdate};
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,7 +20,14 @@ const WRITERS: usize = 3;
 /// Number of writes per writer in each round.
 const WRITES: usize = 60;
 /// The sequence of faults applied to the node that serves the watch.
-const ROUNDS: [Outage; 6] = [Outage::Killed, Outage::Paused, Outage::Stopped, Outage::Killed, Outage::Paused, Outage::Killed];
+const ROUNDS: [Outage; 6] = [
+    Outage::Killed,
+    Outage::Paused,
+    Outage::Stopped,
+    Outage::Killed,
+    Outage::Paused,
+    Outage::Killed,
+];
 /// The key of the final write. A watcher that sees it has seen every change.
 const END_KEY: &str = "w/end";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,7 +53,12 @@ struct ChangeRecord {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_delivers_each_change_once_across_node_failures() {
     let flags = ["--watch-heartbeat-interval=200ms".to_owned()].to_vec();
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let (endpoint_sender, watched) = channel(None);
     let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
     let node = wait_watched(&cluster, &watched).await.unwrap();
@@ -72,34 +85,64 @@ async fn watch_delivers_each_change_once_across_node_failures() {
             Outage::Paused => {
                 let hung = Endpoint::from(cluster.node(node).http);
                 let has_moved = async || match watched.borrow().as_ref() {
-                    Some(endpoint) if *endpoint == hung => Err("still on the paused node".to_owned()),
+                    Some(endpoint) if *endpoint == hung => {
+                        Err("still on the paused node".to_owned())
+                    }
                     _ => Ok(()),
                 };
-                wait::until(WAIT_TIMEOUT, "the watch leaves the paused node", has_moved).await.unwrap();
+                wait::until(WAIT_TIMEOUT, "the watch leaves the paused node", has_moved)
+                    .await
+                    .unwrap();
                 cluster.resume(node).unwrap();
             }
             Outage::Killed | Outage::Stopped => cluster.restart(node).await.unwrap(),
         }
     }
-    let last = client(&cluster).unwrap().kv_put(END_KEY, "", &Put::default()).await.unwrap();
-    written.push(ChangeRecord { revision: last.revision, position: 0, key: END_KEY.into(), value: Some(String::new()) });
+    let last = client(&cluster)
+        .unwrap()
+        .kv_put(END_KEY, "", &Put::default())
+        .await
+        .unwrap();
+    written.push(ChangeRecord {
+        revision: last.revision,
+        position: 0,
+        key: END_KEY.into(),
+        value: Some(String::new()),
+    });
     written.sort();
     let (received, disconnects) = watcher.await.unwrap().unwrap();
     println!("{} changes, {disconnects} disconnects", received.len());
-    if let Some(at) = (0..written.len().max(received.len())).find(|at| written.get(*at) != received.get(*at)) {
-        panic!("change {at}: written {:?}, received {:?}", written.get(at), received.get(at));
+    if let Some(at) =
+        (0..written.len().max(received.len())).find(|at| written.get(*at) != received.get(*at))
+    {
+        panic!(
+            "change {at}: written {:?}, received {:?}",
+            written.get(at),
+            received.get(at)
+        );
     }
-    assert!(disconnects >= ROUNDS.len(), "the watched node failed {} times, but the watch detected only {disconnects}", ROUNDS.len());
+    assert!(
+        disconnects >= ROUNDS.len(),
+        "the watched node failed {} times, but the watch detected only {disconnects}",
+        ROUNDS.len()
+    );
 }
 
 /// Returns a client whose request timeout outlasts the failure of a node.
 fn client(cluster: &Cluster) -> Result<Client> {
-    let options = ClientOptions { request_timeout: Duration::from_secs(30), ..ClientOptions::default() };
+    let options = ClientOptions {
+        request_timeout: Duration::from_secs(30),
+        ..ClientOptions::default()
+    };
     Ok(Client::new(cluster.endpoints(), options)?)
 }
 
-/// Watches until [`END_KEY`], and publishes the endpoint that serves the stream. Returns the changes and the number of disconnects.
-fn watch(client: Client, watched: Sender<Option<Endpoint>>) -> JoinHandle<Result<(Vec<ChangeRecord>, usize), Error>> {
+/// Watches until [`END_KEY`], and publishes the endpoint that serves the stream. Returns the
+/// changes and the number of disconnects.
+fn watch(
+    client: Client,
+    watched: Sender<Option<Endpoint>>,
+) -> JoinHandle<Result<(Vec<ChangeRecord>, usize), Error>> {
     tokio::spawn(async move {
         let mut watch = client.watch(WatchOptions {
             prefix: "w/".into(),
@@ -128,23 +171,39 @@ fn watch(client: Client, watched: Sender<Option<Endpoint>>) -> JoinHandle<Result
 }
 
 fn record_from_event(event: Event, previous: Option<&ChangeRecord>) -> ChangeRecord {
-    let position = previous.filter(|record| record.revision == event.revision).map_or(0, |record| record.position + 1);
+    let position = previous
+        .filter(|record| record.revision == event.revision)
+        .map_or(0, |record| record.position + 1);
     let value = match event.change {
-        Change::Put(set) => set.value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
+        Change::Put(set) => set
+            .value
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
         Change::Delete | Change::Expire => None,
     };
-    ChangeRecord { revision: event.revision, position, key: event.key, value }
+    ChangeRecord {
+        revision: event.revision,
+        position,
+        key: event.key,
+        value,
+    }
 }
 
 /// Waits until a node serves the stream, and returns its index.
 async fn wait_watched(cluster: &Cluster, watched: &Receiver<Option<Endpoint>>) -> Result<usize> {
-    let endpoint =
-        wait::until(WAIT_TIMEOUT, "a stream", async || watched.borrow().clone().ok_or_else(|| "none".to_owned()));
+    let endpoint = wait::until(WAIT_TIMEOUT, "a stream", async || {
+        watched.borrow().clone().ok_or_else(|| "none".to_owned())
+    });
     let endpoint = endpoint.await?;
-    cluster.endpoints().iter().position(|candidate| *candidate == endpoint).context("no such node")
+    cluster
+        .endpoints()
+        .iter()
+        .position(|candidate| *candidate == endpoint)
+        .context("no such node")
 }
 
-/// Sends puts, deletes and transactions on the writer's own keys, numbered from `first`, and returns the resulting changes. Each write has an idempotency key, so its response reflects exactly what was applied.
+/// Sends puts, deletes and transactions on the writer's own keys, numbered from `first`, and
+/// returns the resulting changes. Each write has an idempotency key, so its response reflects
+/// exactly what was applied.
 async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<ChangeRecord>> {
     let mut written = Vec::new();
     for number in first..first + WRITES {
@@ -153,24 +212,55 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
         let value = number.to_string();
         if number % 10 == 9 {
             let second = format!("w/{writer}/t");
-            let txn = Txn::new().then(Op::put(&key, value.clone())).then(Op::put(&second, value.clone()));
-            let response = client.txn(&txn.then(Op::put("other", "x")), Some(&request_key)).await?;
+            let txn = Txn::new()
+                .then(Op::put(&key, value.clone()))
+                .then(Op::put(&second, value.clone()));
+            let response = client
+                .txn(&txn.then(Op::put("other", "x")), Some(&request_key))
+                .await?;
             for (position, key) in [key, second].into_iter().enumerate() {
-                written.push(ChangeRecord { revision: response.revision, position, key, value: Some(value.clone()) });
+                written.push(ChangeRecord {
+                    revision: response.revision,
+                    position,
+                    key,
+                    value: Some(value.clone()),
+                });
             }
         } else if number % 10 == 8 {
-            // Put the key first, then delete it in a transaction, because a plain delete does not return its revision.
-            let put = Put { idempotency_key: Some(request_key), ..Put::default() };
+            // Put the key first, then delete it in a transaction, because a plain delete does not
+            // return its revision.
+            let put = Put {
+                idempotency_key: Some(request_key),
+                ..Put::default()
+            };
             let response = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(ChangeRecord { revision: response.revision, position: 0, key: key.clone(), value: Some(value) });
+            written.push(ChangeRecord {
+                revision: response.revision,
+                position: 0,
+                key: key.clone(),
+                value: Some(value),
+            });
             let txn = Txn::new().then(Op::delete(&key));
             let request_key = format!("{writer}-{number}-delete").parse()?;
             let response = client.txn(&txn, Some(&request_key)).await?;
-            written.push(ChangeRecord { revision: response.revision, position: 0, key, value: None });
+            written.push(ChangeRecord {
+                revision: response.revision,
+                position: 0,
+                key,
+                value: None,
+            });
         } else {
-            let put = Put { idempotency_key: Some(request_key), ..Put::default() };
+            let put = Put {
+                idempotency_key: Some(request_key),
+                ..Put::default()
+            };
             let response = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(ChangeRecord { revision: response.revision, position: 0, key, value: Some(value) });
+            written.push(ChangeRecord {
+                revision: response.revision,
+                position: 0,
+                key,
+                value: Some(value),
+            });
         }
     }
     Ok(written)
@@ -179,22 +269,42 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
 #[tokio::test]
 async fn watch_from_compacted_revision_fails() {
     let flags = ["--watch-history-events=10".to_owned()].to_vec();
-    let mut cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
     let client = client(&cluster).unwrap();
     let mut first = 0;
     for number in 0..40 {
-        let written = client.kv_put("k", number.to_string(), &Put::default()).await.unwrap();
+        let written = client
+            .kv_put("k", number.to_string(), &Put::default())
+            .await
+            .unwrap();
         first = if number == 0 { written.revision } else { first };
     }
     assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
     // Each node has its own history, and a lagging node would still advance its oldest revision.
     cluster.wait_converged().await.unwrap();
-    let options = WatchOptions { after: Some(first.to_string()), ..WatchOptions::default() };
+    let options = WatchOptions {
+        after: Some(first.to_string()),
+        ..WatchOptions::default()
+    };
     let error = client.watch(options).next().await.unwrap_err();
-    let Error::Compacted { oldest: Some(oldest), .. } = error else { panic!("{error:?}") };
+    let Error::Compacted {
+        oldest: Some(oldest),
+        ..
+    } = error
+    else {
+        panic!("{error:?}")
+    };
     assert!(oldest > first, "{oldest} is not after {first}");
     // Watching from the oldest revision succeeds.
-    let options = WatchOptions { after: Some(oldest.to_string()), ..WatchOptions::default() };
+    let options = WatchOptions {
+        after: Some(oldest.to_string()),
+        ..WatchOptions::default()
+    };
     let event = client.watch(options).next_event().await.unwrap();
     assert!(event.revision > oldest, "{event:?}");
     assert_eq!(event.key, "k");

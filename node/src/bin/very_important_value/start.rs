@@ -1,8 +1,13 @@
 //! The freestanding implementation of the program, which uses no library.
 //!
-//! **Rationale.** Each first page fault of a new process costs about 10 µs on a virtual machine. Loading and initializing libc touches fifty pages and Rust's allocator sixty more, all for three system calls. This version is a static binary without relocations, and the kernel jumps directly to [`_start`]. It touches 5 pages and takes 0.17 ms from spawn to reaping instead of 0.77 ms.
+//! **Rationale.** Each first page fault of a new process costs about 10 µs on a virtual machine.
+//! Loading and initializing libc touches fifty pages and Rust's allocator sixty more, all for three
+//! system calls. This version is a static binary without relocations, and the kernel jumps directly
+//! to [`_start`]. It touches 5 pages and takes 0.17 ms from spawn to reaping instead of 0.77 ms.
 //!
-//! **Invariants.** This code must not allocate, panic, use thread-local variables or call into the standard library, because none of them is initialized. The build script makes the linker use this entry point and sets `freestanding` on the supported target, x86-64 Linux.
+//! **Invariants.** This code must not allocate, panic, use thread-local variables or call into the
+//! standard library, because none of them is initialized. The build script makes the linker use
+//! this entry point and sets `freestanding` on the supported target, x86-64 Linux.
 #![allow(unsafe_code, reason = "this program makes raw system calls")]
 
 use std::arch::{asm, naked_asm};
@@ -10,7 +15,8 @@ use std::ffi::c_char;
 
 use crate::steps::{self, LOCK_DEFAULT, LOCK_VARIABLE, STATUS_NO_RANDOMNESS, WAIT_SECONDS};
 
-/// The process entry point. The kernel has placed on the stack: the argument count, the arguments, a null pointer, the environment and a null pointer (System V ABI, AMD64 supplement, 3.4.1).
+/// The process entry point. The kernel has placed on the stack: the argument count, the arguments,
+/// a null pointer, the environment and a null pointer (System V ABI, AMD64 supplement, 3.4.1).
 #[unsafe(naked)]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _start() -> ! {
@@ -57,7 +63,8 @@ unsafe fn find_lock_variable(mut environment: *const *const c_char) -> Option<*c
 /// # Safety
 /// `entry` must be a C string.
 unsafe fn value_of(mut entry: *const c_char) -> Option<*const c_char> {
-    // SAFETY: the name contains no NUL byte, so the loop stops at the string's terminator at the latest.
+    // SAFETY: the name contains no NUL byte, so the loop stops at the string's terminator at the
+    // latest.
     unsafe {
         for byte in LOCK_VARIABLE.bytes() {
             if *entry != byte.cast_signed() {
@@ -71,13 +78,21 @@ unsafe fn value_of(mut entry: *const c_char) -> Option<*const c_char> {
 
 fn exists(path: *const c_char) -> bool {
     // SAFETY: the path is a C string.
-    unsafe { syscall(libc::SYS_access, path.addr(), libc::F_OK.cast_unsigned() as usize, 0) == 0 }
+    unsafe {
+        syscall(
+            libc::SYS_access,
+            path.addr(),
+            libc::F_OK.cast_unsigned() as usize,
+            0,
+        ) == 0
+    }
 }
 
 fn pause() {
     // Seconds and nanoseconds.
     let time = [WAIT_SECONDS, 0];
-    // SAFETY: a `timespec` consists of two 64-bit integers, and the pointer for the remaining time may be null.
+    // SAFETY: a `timespec` consists of two 64-bit integers, and the pointer for the remaining time
+    // may be null.
     unsafe { syscall(libc::SYS_nanosleep, time.as_ptr().addr(), 0, 0) };
 }
 
@@ -85,8 +100,17 @@ fn pause() {
 fn random_word() -> Option<u32> {
     let mut word = 0_u32;
     // SAFETY: the kernel writes only within `word`.
-    let written = unsafe { syscall(libc::SYS_getrandom, (&raw mut word).addr(), size_of::<u32>(), 0) };
-    usize::try_from(written).is_ok_and(|bytes| bytes == size_of::<u32>()).then_some(word)
+    let written = unsafe {
+        syscall(
+            libc::SYS_getrandom,
+            (&raw mut word).addr(),
+            size_of::<u32>(),
+            0,
+        )
+    };
+    usize::try_from(written)
+        .is_ok_and(|bytes| bytes == size_of::<u32>())
+        .then_some(word)
 }
 
 fn exit(status: u8) -> ! {

@@ -1,11 +1,16 @@
-//! The inner loop of [`Sampler::sum`](crate::compute::cpu::draws::Sampler::sum), implemented for each instruction set.
+//! The inner loop of [`Sampler::sum`](crate::compute::cpu::sampler::Sampler::sum), implemented for
+//! each instruction set.
 //!
-//! All kernels produce identical results from the same lanes and differ only in speed. A vector kernel is checked against the portable kernel on the current CPU before use, so that a bug in a rarely used kernel cannot cause wrong results.
+//! All kernels produce identical results from the same lanes and differ only in speed. A vector
+//! kernel is checked against the portable kernel on the current CPU before use, so that a bug in a
+//! rarely used kernel cannot cause wrong results.
 
 use std::fmt;
 use std::sync::OnceLock;
 
-use crate::compute::cpu::lanes::{Block, SAMPLE_MAX, LANES, Lanes, KernelFn, STEP_VALUES, STEPS_MAX, next};
+use crate::compute::cpu::lanes::{
+    Block, KernelFn, LANES, Lanes, SAMPLE_MAX, STEP_VALUES, STEPS_MAX, next,
+};
 #[cfg(target_arch = "x86_64")]
 use crate::compute::cpu::vector;
 
@@ -18,13 +23,19 @@ pub struct Kernel {
 
 impl Kernel {
     /// The kernel for any CPU. It processes eight bytes at a time in general-purpose registers.
-    pub const PORTABLE: Self = Self { name: "portable", run: portable };
+    pub const PORTABLE: Self = Self {
+        name: "portable",
+        run: portable,
+    };
 
     /// Returns all kernels this CPU supports, fastest first and portable last.
     pub fn available() -> Vec<Self> {
         let kernels = [
             #[cfg(target_arch = "x86_64")]
-            vector::avx512().map(|run| Self { name: "AVX-512", run }),
+            vector::avx512().map(|run| Self {
+                name: "AVX-512",
+                run,
+            }),
             #[cfg(target_arch = "x86_64")]
             vector::avx2().map(|run| Self { name: "AVX2", run }),
             Some(Self::PORTABLE),
@@ -37,7 +48,9 @@ impl Kernel {
         static FASTEST: OnceLock<Kernel> = OnceLock::new();
         let choose = || {
             let mut kernels = Self::available().into_iter();
-            kernels.find(|kernel| kernel.matches_portable()).unwrap_or(Self::PORTABLE)
+            kernels
+                .find(|kernel| kernel.matches_portable())
+                .unwrap_or(Self::PORTABLE)
         };
         *FASTEST.get_or_init(choose)
     }
@@ -55,22 +68,29 @@ impl Kernel {
         block
     }
 
-    /// Returns whether this kernel produces the same sums and states as the portable kernel for several step counts.
+    /// Returns whether this kernel produces the same sums and states as the portable kernel for
+    /// several step counts.
     fn matches_portable(self) -> bool {
         // Any state with well-mixed bits will do.
         let mut seed = 0x243f_6a88_85a3_08d3_u64;
         let mut lanes = Lanes(std::array::from_fn(|_| {
             std::array::from_fn(|_| {
-                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                seed = seed
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 seed ^ (seed >> 29)
             })
         }));
         let mut reference = lanes.clone();
         let agrees = [1, 2, 63, STEPS_MAX].into_iter().all(|steps| {
-            self.run_block(&mut lanes, steps) == Self::PORTABLE.run_block(&mut reference, steps) && lanes == reference
+            self.run_block(&mut lanes, steps) == Self::PORTABLE.run_block(&mut reference, steps)
+                && lanes == reference
         });
         if !agrees {
-            tracing::error!(kernel = self.name, "this /cpu kernel produces wrong results on this CPU and is disabled");
+            tracing::error!(
+                kernel = self.name,
+                "this /cpu kernel produces wrong results on this CPU and is disabled"
+            );
         }
         agrees
     }
@@ -82,9 +102,14 @@ impl fmt::Debug for Kernel {
     }
 }
 
-/// Processes one lane at a time so that its state stays in registers, and handles the eight bytes of a word at once (L. Lamport, "Multiple byte processing with full-word instructions", CACM 18(8), 1975).
+/// Processes one lane at a time so that its state stays in registers, and handles the eight bytes
+/// of a word at once (L. Lamport, "Multiple byte processing with full-word instructions", CACM
+/// 18(8), 1975).
 fn portable(lanes: &mut Lanes, steps: u32) -> Block {
-    let mut block = Block { sum: 0, rejected: 0 };
+    let mut block = Block {
+        sum: 0,
+        rejected: 0,
+    };
     for lane in 0..LANES {
         let mut words = lanes.0.map(|row| row[lane]);
         let mut remaining = steps;
@@ -125,7 +150,8 @@ const _: () = {
     assert!(WORDS_MAX * WORD_BYTES <= u8::MAX as u32);
 };
 
-/// Takes the low seven bits of each byte. Returns the values, with those above [`SAMPLE_MAX`] zeroed, and a word with a 1 in each rejected byte.
+/// Takes the low seven bits of each byte. Returns the values, with those above [`SAMPLE_MAX`]
+/// zeroed, and a word with a 1 in each rejected byte.
 #[inline(always)]
 fn accept(word: u64) -> (u64, u64) {
     let values = word & (0x7f * ONES);
@@ -136,7 +162,8 @@ fn accept(word: u64) -> (u64, u64) {
     (values & !(top - above), above)
 }
 
-/// Returns the sum of the four 16-bit quarters, which must fit in 16 bits. The multiplication accumulates it in the highest quarter.
+/// Returns the sum of the four 16-bit quarters, which must fit in 16 bits. The multiplication
+/// accumulates it in the highest quarter.
 #[allow(clippy::cast_possible_truncation, reason = "the shift leaves 16 bits")]
 fn add_quarters(word: u64) -> u32 {
     (word.wrapping_mul(0x0001_0001_0001_0001) >> 48) as u32

@@ -3,7 +3,8 @@
 /// Maximum sample value. Samples are uniform on `0..=SAMPLE_MAX`.
 pub const SAMPLE_MAX: u8 = 100;
 
-/// Number of parallel xoshiro256++ generators. See [`Sampler`](crate::compute::cpu::draws::Sampler).
+/// Number of parallel xoshiro256++ generators. See
+/// [`Sampler`](crate::compute::cpu::sampler::Sampler).
 pub(super) const LANES: usize = 8;
 
 /// Number of values per step, including rejected values.
@@ -19,8 +20,8 @@ const _: () = {
     assert!(SAMPLE_MAX <= 127 && SAMPLE_MAX as u32 * 2 <= u8::MAX as u32);
 };
 
-/// The state of the generators: word `w` of lane `l` is `0[w][l]`, so that a vector holds the same word of
-/// several lanes.
+/// The state of the generators: word `w` of lane `l` is `0[w][l]`, so that a vector holds the same
+/// word of several lanes.
 ///
 /// Invariant: no lane is all zeros, which is a fixed point of xoshiro.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +58,8 @@ impl Lanes {
     }
 }
 
-/// Runs one step of xoshiro256++, following the authors' reference code (prng.di.unimi.it/xoshiro256plusplus.c).
+/// Runs one step of xoshiro256++, following the authors' reference code
+/// (prng.di.unimi.it/xoshiro256plusplus.c).
 #[inline(always)]
 pub(super) fn next(s: &mut [u64; 4]) -> u64 {
     let result = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);

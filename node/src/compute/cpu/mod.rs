@@ -1,47 +1,59 @@
 //! `/cpu`: the sum of 100,000 random integers, freshly sampled for each response.
 //!
-//! Normally a sum is computed inline on the requesting thread. It takes 6 µs, half the cost of the request, and a handoff to another thread would cost almost as much. Dedicated worker threads with a lower priority than the async threads are used instead while the store is handling writes ([`CpuPriority::Background`]), on CPUs without vector instructions, and for batches. Callers then wait on the workers, which leaves the async threads free for consensus. For the same reason, precomputed results also go through the workers in that case.
+//! Normally a sum is computed inline on the requesting thread. It takes 6 µs, half the cost of the
+//! request, and a handoff to another thread would cost almost as much. Dedicated worker threads
+//! with a lower priority than the async threads are used instead while the store is handling writes
+//! ([`CpuPriority::Background`]), on CPUs without vector instructions, and for batches. Callers
+//! then wait on the workers, which leaves the async threads free for consensus. For the same
+//! reason, precomputed results also go through the workers in that case.
 
-pub mod draws;
 pub mod kernel;
 pub mod lanes;
+pub mod sampler;
 #[cfg(target_arch = "x86_64")]
 mod vector;
 
-use std::io;
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, TryLockError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::compute::cpu::draws::Sampler;
-use crate::compute::pool::{ComputeResult, ComputeMetrics, Pool, PoolConfig, Source};
+use crate::compute::cpu::sampler::Sampler;
+use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, PoolConfig, Source};
 use crate::compute::workers::{JobError, Workers, lower_priority};
 use crate::compute::{NICENESS, PRODUCER_NICENESS, PRODUCER_TICK};
 
 /// Number of sums the producer computes per batch, which takes half a millisecond.
 const BATCH: usize = 64;
 
-/// Maximum number of jobs a worker takes at once. They amount to at most one producer batch of work.
+/// Maximum number of jobs a worker takes at once. They amount to at most one producer batch of
+/// work.
 const WORKER_BATCH_JOBS: usize = 16;
 
 /// Maximum duration of a sum that may be computed on the async threads.
 const INLINE_DURATION_MAX: Duration = Duration::from_micros(20);
 
-/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async threads (the response and the client's next request), and nothing preempts them: without a pause they process it back to back until the 4 ms scheduler tick. Linux also does not pull waiting threads from other CPUs while a low-priority thread is runnable, but does when that thread sleeps.
+/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async
+/// threads (the response and the client's next request), and nothing preempts them: without a pause
+/// they process it back to back until the 4 ms scheduler tick. Linux also does not pull waiting
+/// threads from other CPUs while a low-priority thread is runnable, but does when that thread
+/// sleeps.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
 
-/// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has a resolution of one second.
+/// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has
+/// a resolution of one second.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Limits of `/cpu`.
 #[derive(Debug, Clone)]
 pub struct CpuConfig {
-    /// `compute.cpu.threads`: number of worker threads, at least 1. More threads than cores bring no benefit.
+    /// `compute.cpu.threads`: number of worker threads, at least 1. More threads than cores bring
+    /// no benefit.
     pub threads: usize,
-    /// `compute.cpu.waiting_max`: maximum number of queued sums. Further requests are rejected. One core computes about 100,000 sums per second.
+    /// `compute.cpu.waiting_max`: maximum number of queued sums. Further requests are rejected. One
+    /// core computes about 100,000 sums per second.
     pub waiting_max: usize,
     /// `compute.cpu.pool` and its limits.
     pub pool: PoolConfig,
@@ -98,7 +110,9 @@ pub struct Cpu {
     /// Each worker has its own generators, so workers never contend.
     workers: Arc<Workers<Sampler>>,
     pool: Arc<Pool<u32>>,
-    /// Samplers for inline use, one per async thread so that one is always free. Empty if sums are slow on this CPU. The std mutexes are held for one sum, never across an await, and are never waited on.
+    /// Samplers for inline use, one per async thread so that one is always free. Empty if sums are
+    /// slow on this CPU. The std mutexes are held for one sum, never across an await, and are never
+    /// waited on.
     inline_samplers: Vec<Mutex<Sampler>>,
 }
 
@@ -114,21 +128,39 @@ impl Cpu {
         if config.waiting_max == 0 {
             return Err(CpuSetupError::Zero("compute.cpu.waiting_max"));
         }
-        let draws: Result<Vec<_>, _> = (0..config.threads).map(|_| Sampler::from_system()).collect();
+        let draws: Result<Vec<_>, _> = (0..config.threads)
+            .map(|_| Sampler::from_system())
+            .collect();
         let draws = draws.map_err(CpuSetupError::Randomness)?;
-        let workers = Workers::start("cpu", NICENESS, config.waiting_max, WORKER_BATCH_JOBS, draws)
-            .map_err(CpuSetupError::Threads)?;
-        let (workers, pool) = (Arc::new(workers), Arc::new(Pool::new(config.pool, metrics.endpoint("cpu"))));
+        let workers = Workers::start(
+            "cpu",
+            NICENESS,
+            config.waiting_max,
+            WORKER_BATCH_JOBS,
+            draws,
+        )
+        .map_err(CpuSetupError::Threads)?;
+        let (workers, pool) = (
+            Arc::new(workers),
+            Arc::new(Pool::new(config.pool, metrics.endpoint("cpu"))),
+        );
         if config.pool.size > 0 {
             let draws = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
             let (workers, pool) = (workers.clone(), pool.clone());
             let producer = thread::Builder::new().name("cpu-ahead".to_owned());
-            producer.spawn(move || produce(&pool, &workers, draws)).map_err(CpuSetupError::Threads)?;
+            producer
+                .spawn(move || produce(&pool, &workers, draws))
+                .map_err(CpuSetupError::Threads)?;
         }
-        Ok(Self { workers, pool, inline_samplers: create_inline_samplers()? })
+        Ok(Self {
+            workers,
+            pool,
+            inline_samplers: create_inline_samplers()?,
+        })
     }
 
-    /// Returns a sum that is computed for this call, or precomputed and used only once. Fails immediately if the queue is full. Dropping the future removes the request from the queue.
+    /// Returns a sum that is computed for this call, or precomputed and used only once. Fails
+    /// immediately if the queue is full. Dropping the future removes the request from the queue.
     ///
     /// # Errors
     /// See [`CpuError`].
@@ -140,10 +172,20 @@ impl Cpu {
         }
         let pool = Arc::clone(&self.pool);
         let result = move |sampler: &mut Sampler| match pool.take() {
-            Some(value) => ComputeResult { value, source: Source::Pool },
-            None => ComputeResult { value: sampler.sum(), source: Source::Live },
+            Some(value) => ComputeResult {
+                value,
+                source: Source::Pool,
+            },
+            None => ComputeResult {
+                value: sampler.sum(),
+                source: Source::Live,
+            },
         };
-        let result = self.workers.run(1, priority.pause(), result).await.map_err(to_cpu_error)?;
+        let result = self
+            .workers
+            .run(1, priority.pause(), result)
+            .await
+            .map_err(to_cpu_error)?;
         if result.source == Source::Live {
             self.pool.count_live();
         }
@@ -153,7 +195,10 @@ impl Cpu {
     /// Returns a sum without using a worker thread. Never blocks.
     fn try_sum_inline(&self) -> Option<ComputeResult<u32>> {
         if let Some(value) = self.pool.take() {
-            return Some(ComputeResult { value, source: Source::Pool });
+            return Some(ComputeResult {
+                value,
+                source: Source::Pool,
+            });
         }
         for sampler in &self.inline_samplers {
             let mut sampler = match sampler.try_lock() {
@@ -163,20 +208,35 @@ impl Cpu {
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             };
             self.pool.count_live();
-            return Some(ComputeResult { value: sampler.sum(), source: Source::Live });
+            return Some(ComputeResult {
+                value: sampler.sum(),
+                source: Source::Live,
+            });
         }
         None
     }
 
-    /// Computes `count` sums for this call. The pool is reserved for single-sum requests and is not used.
+    /// Computes `count` sums for this call. The pool is reserved for single-sum requests and is not
+    /// used.
     ///
     /// # Errors
     /// See [`CpuError`].
-    pub async fn sums(&self, count: usize, priority: CpuPriority) -> Result<ComputeResult<Vec<u32>>, CpuError> {
+    pub async fn sums(
+        &self,
+        count: usize,
+        priority: CpuPriority,
+    ) -> Result<ComputeResult<Vec<u32>>, CpuError> {
         let sums = move |sampler: &mut Sampler| (0..count).map(|_| sampler.sum()).collect();
-        let value = self.workers.run(count, priority.pause(), sums).await.map_err(to_cpu_error)?;
+        let value = self
+            .workers
+            .run(count, priority.pause(), sums)
+            .await
+            .map_err(to_cpu_error)?;
         self.pool.count_live();
-        Ok(ComputeResult { value, source: Source::Live })
+        Ok(ComputeResult {
+            value,
+            source: Source::Live,
+        })
     }
 }
 
@@ -189,14 +249,19 @@ fn create_inline_samplers() -> Result<Vec<Mutex<Sampler>>, CpuSetupError> {
         started.elapsed()
     };
     // Use the fastest of several runs to exclude noise.
-    let fastest = std::iter::repeat_with(sum).take(10).min().unwrap_or_default();
+    let fastest = std::iter::repeat_with(sum)
+        .take(10)
+        .min()
+        .unwrap_or_default();
     if fastest > INLINE_DURATION_MAX {
         return Ok(Vec::new());
     }
     // One per Tokio worker thread.
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
     let sampler = (0..threads).map(|_| Sampler::from_system().map(Mutex::new));
-    sampler.collect::<Result<_, _>>().map_err(CpuSetupError::Randomness)
+    sampler
+        .collect::<Result<_, _>>()
+        .map_err(CpuSetupError::Randomness)
 }
 
 impl Drop for Cpu {
@@ -207,7 +272,9 @@ impl Drop for Cpu {
 
 fn to_cpu_error(rejection: JobError) -> CpuError {
     match rejection {
-        JobError::Full => CpuError::Overloaded { retry_after: RETRY_AFTER },
+        JobError::Full => CpuError::Overloaded {
+            retry_after: RETRY_AFTER,
+        },
         JobError::Lost => CpuError::WorkerExited,
     }
 }
@@ -219,8 +286,13 @@ fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
         let missing = pool.missing();
         let pause = if missing > 0 && workers.is_idle() {
             let started = thread_time();
-            pool.fill((0..missing.min(BATCH)).map(|_| sampler.sum()).collect::<Vec<_>>());
-            pool.config().pause_after(thread_time().saturating_sub(started))
+            pool.fill(
+                (0..missing.min(BATCH))
+                    .map(|_| sampler.sum())
+                    .collect::<Vec<_>>(),
+            );
+            pool.config()
+                .pause_after(thread_time().saturating_sub(started))
         } else {
             PRODUCER_TICK
         };
@@ -243,7 +315,15 @@ mod tests {
 
     fn cpu(pool: PoolConfig) -> Cpu {
         let metrics = ComputeMetrics::register(&Registry::new()).unwrap();
-        Cpu::new(&CpuConfig { threads: 2, waiting_max: 10, pool }, &metrics).unwrap()
+        Cpu::new(
+            &CpuConfig {
+                threads: 2,
+                waiting_max: 10,
+                pool,
+            },
+            &metrics,
+        )
+        .unwrap()
     }
 
     /// Returns whether `sum` is within ten standard deviations (9,220 each) of the mean.
@@ -254,10 +334,16 @@ mod tests {
     #[tokio::test]
     async fn sums_differ_and_are_plausible() {
         let cpu = cpu(PoolConfig::OFF);
-        let (one, two) = tokio::join!(cpu.sum(CpuPriority::Immediate), cpu.sum(CpuPriority::Background));
+        let (one, two) = tokio::join!(
+            cpu.sum(CpuPriority::Immediate),
+            cpu.sum(CpuPriority::Background)
+        );
         let (one, two) = (one.unwrap(), two.unwrap());
         // Equal sums have a probability of 1 in 30,000.
-        assert!(plausible(one.value) && plausible(two.value), "{one:?} {two:?}");
+        assert!(
+            plausible(one.value) && plausible(two.value),
+            "{one:?} {two:?}"
+        );
         let three = cpu.sum(CpuPriority::Immediate).await.unwrap();
         assert!(one != two || two != three);
         assert_eq!(three.source, Source::Live);
@@ -274,7 +360,8 @@ mod tests {
         // Simulate a CPU without vector instructions, which is too slow for inline sums.
         cpu.inline_samplers.clear();
         assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
-        cpu.inline_samplers.push(Mutex::new(Sampler::from_system().unwrap()));
+        cpu.inline_samplers
+            .push(Mutex::new(Sampler::from_system().unwrap()));
         assert!(ready(&cpu, CpuPriority::Immediate, &mut no_waker));
         assert!(!ready(&cpu, CpuPriority::Background, &mut no_waker));
         // A busy inline sampler is never waited for: the sum goes to a worker.
@@ -285,9 +372,16 @@ mod tests {
 
     #[tokio::test]
     async fn computes_batch_of_sums() {
-        let batch = cpu(PoolConfig::OFF).sums(1000, CpuPriority::Immediate).await.unwrap();
+        let batch = cpu(PoolConfig::OFF)
+            .sums(1000, CpuPriority::Immediate)
+            .await
+            .unwrap();
         assert_eq!((batch.value.len(), batch.source), (1000, Source::Live));
-        assert!(batch.value.iter().all(|sum| plausible(*sum)), "{:?}", batch.value);
+        assert!(
+            batch.value.iter().all(|sum| plausible(*sum)),
+            "{:?}",
+            batch.value
+        );
         let mut distinct = batch.value.clone();
         distinct.sort_unstable();
         distinct.dedup();
@@ -298,7 +392,11 @@ mod tests {
     #[tokio::test]
     async fn pool_refills_after_draining() {
         let size = 100;
-        let cpu = cpu(PoolConfig { size, age_max: Duration::from_secs(3600), cpu_percent: 100 });
+        let cpu = cpu(PoolConfig {
+            size,
+            age_max: Duration::from_secs(3600),
+            cpu_percent: 100,
+        });
         for _ in 0..3 {
             while cpu.pool.missing() > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;

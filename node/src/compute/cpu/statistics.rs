@@ -1,4 +1,5 @@
-//! Tests that the samples are uniform and identical on every instruction set. All seeds are fixed, so the tests are deterministic.
+//! Tests that the samples are uniform and identical on every instruction set. All seeds are fixed,
+//! so the tests are deterministic.
 
 use std::convert::Infallible;
 
@@ -13,14 +14,19 @@ fn raw(seed: u64) -> impl Iterator<Item = u8> {
 
 /// Returns the accepted samples for a seed.
 fn samples(seed: u64) -> impl Iterator<Item = u32> {
-    raw(seed).filter(|value| *value <= SAMPLE_MAX).map(u32::from)
+    raw(seed)
+        .filter(|value| *value <= SAMPLE_MAX)
+        .map(u32::from)
 }
 
 /// Computes a sum directly from the definition, starting at the current step of `lanes`.
 fn reference_sum(lanes: &mut Lanes) -> u32 {
     let (mut total, mut remaining) = (0, SAMPLES);
     while remaining > 0 {
-        for value in values(lanes.step()).filter(|value| *value <= SAMPLE_MAX).take(remaining as usize) {
+        for value in values(lanes.step())
+            .filter(|value| *value <= SAMPLE_MAX)
+            .take(remaining as usize)
+        {
             total += u32::from(value);
             remaining -= 1;
         }
@@ -32,7 +38,12 @@ fn reference_sum(lanes: &mut Lanes) -> u32 {
 #[test]
 fn generator_matches_xoshiro256_plus_plus() {
     let mut words = [1, 2, 3, 4];
-    let expected = [41_943_041, 58_720_359, 3_588_806_011_781_223, 3_591_011_842_654_386];
+    let expected = [
+        41_943_041,
+        58_720_359,
+        3_588_806_011_781_223,
+        3_591_011_842_654_386,
+    ];
     for expected in expected {
         assert_eq!(next(&mut words), expected);
     }
@@ -47,14 +58,22 @@ fn every_kernel_matches_reference_sum() {
             // Each sum continues from the state left by the previous sum.
             for number in 0..3 {
                 let expected = reference_sum(&mut lanes);
-                assert_eq!(sampler.sum(), expected, "{kernel:?}, seed {seed}, sum {number}");
-                assert_eq!(sampler.lanes, lanes, "{kernel:?}, seed {seed}, sum {number}");
+                assert_eq!(
+                    sampler.sum(),
+                    expected,
+                    "{kernel:?}, seed {seed}, sum {number}"
+                );
+                assert_eq!(
+                    sampler.lanes, lanes,
+                    "{kernel:?}, seed {seed}, sum {number}"
+                );
             }
         }
     }
 }
 
-/// Vector kernels count in bytes and add values in pairs, so extreme inputs would expose an overflow.
+/// Vector kernels count in bytes and add values in pairs, so extreme inputs would expose an
+/// overflow.
 #[test]
 fn every_kernel_handles_extreme_states() {
     for kernel in Kernel::available() {
@@ -71,7 +90,11 @@ fn every_kernel_handles_extreme_states() {
                 }
                 let mut reference = lanes.clone();
                 let block = kernel.run_block(&mut lanes, steps);
-                assert_eq!(block, Kernel::PORTABLE.run_block(&mut reference, steps), "{kernel:?} {steps} {seed}");
+                assert_eq!(
+                    block,
+                    Kernel::PORTABLE.run_block(&mut reference, steps),
+                    "{kernel:?} {steps} {seed}"
+                );
                 assert_eq!(lanes, reference, "{kernel:?} {steps} {seed}");
             }
         }
@@ -87,16 +110,29 @@ fn samples_are_uniform() {
     }
     let count = f64::from(COUNT);
     let moment = |f: &dyn Fn(f64) -> f64| -> f64 {
-        counts.iter().zip(0u32..).map(|(n, value)| f64::from(*n) * f(f64::from(value))).sum::<f64>() / count
+        counts
+            .iter()
+            .zip(0u32..)
+            .map(|(n, value)| f64::from(*n) * f(f64::from(value)))
+            .sum::<f64>()
+            / count
     };
     let mean = moment(&|value| value);
     let variance = moment(&|value| (value - mean).powi(2));
-    // The uniform distribution on 0..=100 has mean 50 and variance (101² - 1) / 12 = 850. Allow four standard errors.
+    // The uniform distribution on 0..=100 has mean 50 and variance (101² - 1) / 12 = 850. Allow
+    // four standard errors.
     assert!((mean - 50.0).abs() < 4.0 * (850.0 / count).sqrt(), "{mean}");
-    // Its fourth central moment is 850² * 1.8 (within 0.1%), so the sample variance has variance 850² * 0.8 / n.
-    assert!((variance - 850.0).abs() < 4.0 * 850.0 * (0.8 / count).sqrt(), "{variance}");
+    // Its fourth central moment is 850² * 1.8 (within 0.1%), so the sample variance has variance
+    // 850² * 0.8 / n.
+    assert!(
+        (variance - 850.0).abs() < 4.0 * 850.0 * (0.8 / count).sqrt(),
+        "{variance}"
+    );
     let expected = count / 101.0;
-    let chi_square: f64 = counts.iter().map(|n| (f64::from(*n) - expected).powi(2) / expected).sum();
+    let chi_square: f64 = counts
+        .iter()
+        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
+        .sum();
     // The 0.1 % and 99.9 % quantiles at 100 degrees of freedom.
     assert!((61.9..149.4).contains(&chi_square), "{chi_square}");
 }
@@ -105,10 +141,16 @@ fn samples_are_uniform() {
 #[test]
 fn rejection_rate_is_as_expected() {
     const COUNT: u32 = 2_000_000;
-    let rejected = raw(5).take(COUNT as usize).filter(|value| *value > SAMPLE_MAX).count() as f64;
+    let rejected = raw(5)
+        .take(COUNT as usize)
+        .filter(|value| *value > SAMPLE_MAX)
+        .count() as f64;
     let probability = 27.0 / 128.0;
     let deviation = (f64::from(COUNT) * probability * (1.0 - probability)).sqrt();
-    assert!((rejected - f64::from(COUNT) * probability).abs() < 4.0 * deviation, "{rejected}");
+    assert!(
+        (rejected - f64::from(COUNT) * probability).abs() < 4.0 * deviation,
+        "{rejected}"
+    );
 }
 
 #[test]
@@ -120,7 +162,10 @@ fn neighbouring_samples_are_uncorrelated() {
         let pairs = values.iter().zip(&values[lag..]).take(COUNT);
         let covariance = pairs.map(|(a, b)| (a - 50.0) * (b - 50.0)).sum::<f64>() / COUNT as f64;
         // Four standard errors around zero correlation.
-        assert!((covariance / 850.0).abs() < 4.0 / (COUNT as f64).sqrt(), "lag {lag}: {covariance}");
+        assert!(
+            (covariance / 850.0).abs() < 4.0 / (COUNT as f64).sqrt(),
+            "lag {lag}: {covariance}"
+        );
     }
 }
 
@@ -135,10 +180,17 @@ fn pairs_of_samples_are_uniform() {
         counts[(a * 101 + b) as usize] += 1;
     }
     let expected = f64::from(PER_CELL);
-    let chi_square: f64 = counts.iter().map(|n| (f64::from(*n) - expected).powi(2) / expected).sum();
-    // With this many degrees of freedom f, the statistic is nearly normal with mean f and variance 2f. Allow four standard deviations.
+    let chi_square: f64 = counts
+        .iter()
+        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
+        .sum();
+    // With this many degrees of freedom f, the statistic is nearly normal with mean f and variance
+    // 2f. Allow four standard deviations.
     let freedom = 101.0 * 101.0 - 1.0;
-    assert!((chi_square - freedom).abs() < 4.0 * f64::sqrt(2.0 * freedom), "{chi_square}");
+    assert!(
+        (chi_square - freedom).abs() < 4.0 * f64::sqrt(2.0 * freedom),
+        "{chi_square}"
+    );
 }
 
 fn sums(kernel: Kernel, seed: u64, count: usize) -> Vec<f64> {
@@ -152,15 +204,23 @@ fn sums_have_expected_mean_and_variance() {
     for (kernel, seed) in Kernel::available().into_iter().zip(30..) {
         let sums = sums(kernel, seed, SUMS as usize);
         let mean = sums.iter().sum::<f64>() / f64::from(SUMS);
-        let variance = sums.iter().map(|sum| (sum - mean).powi(2)).sum::<f64>() / f64::from(SUMS - 1);
+        let variance =
+            sums.iter().map(|sum| (sum - mean).powi(2)).sum::<f64>() / f64::from(SUMS - 1);
         let expected = 850.0 * f64::from(SAMPLES);
-        assert!((mean - 5_000_000.0).abs() < 4.0 * (expected / f64::from(SUMS)).sqrt(), "{kernel:?} {mean}");
+        assert!(
+            (mean - 5_000_000.0).abs() < 4.0 * (expected / f64::from(SUMS)).sqrt(),
+            "{kernel:?} {mean}"
+        );
         let error = (variance / expected - 1.0).abs();
-        assert!(error < 4.0 * (2.0 / f64::from(SUMS)).sqrt(), "{kernel:?} {variance}");
+        assert!(
+            error < 4.0 * (2.0 / f64::from(SUMS)).sqrt(),
+            "{kernel:?} {variance}"
+        );
     }
 }
 
-/// Runs a two-sample Kolmogorov-Smirnov test of each kernel against the portable kernel. The seeds differ, because equal seeds would produce equal sums.
+/// Runs a two-sample Kolmogorov-Smirnov test of each kernel against the portable kernel. The seeds
+/// differ, because equal seeds would produce equal sums.
 #[test]
 fn sums_of_every_kernel_have_the_same_distribution() {
     const SUMS: usize = 1000;
@@ -169,14 +229,18 @@ fn sums_of_every_kernel_have_the_same_distribution() {
     for (kernel, seed) in Kernel::available().into_iter().zip(41..) {
         let mut others = sums(kernel, seed, SUMS);
         others.sort_by(f64::total_cmp);
-        let cdf = |sorted: &[f64], at: f64| sorted.partition_point(|sum| *sum <= at) as f64 / SUMS as f64;
+        let cdf =
+            |sorted: &[f64], at: f64| sorted.partition_point(|sum| *sum <= at) as f64 / SUMS as f64;
         let distance = portable
             .iter()
             .chain(&others)
             .map(|at| (cdf(&portable, *at) - cdf(&others, *at)).abs())
             .fold(0.0, f64::max);
         // The critical value at the 0.1% level is 1.95 * sqrt(2 / n).
-        assert!(distance < 1.95 * (2.0 / SUMS as f64).sqrt(), "{kernel:?}: {distance}");
+        assert!(
+            distance < 1.95 * (2.0 / SUMS as f64).sqrt(),
+            "{kernel:?}: {distance}"
+        );
     }
 }
 
@@ -186,12 +250,17 @@ fn detects_modulo_bias() {
     const COUNT: u32 = 101_000;
     let mut counts = [0u32; 101];
     let mut sampler = Sampler::from_seed(1, Kernel::PORTABLE);
-    let bytes = std::iter::repeat_with(|| sampler.lanes.step()).flatten().flat_map(u64::to_le_bytes);
+    let bytes = std::iter::repeat_with(|| sampler.lanes.step())
+        .flatten()
+        .flat_map(u64::to_le_bytes);
     for byte in bytes.take(COUNT as usize) {
         counts[usize::from(byte % 101)] += 1;
     }
     let expected = f64::from(COUNT) / 101.0;
-    let chi_square: f64 = counts.iter().map(|n| (f64::from(*n) - expected).powi(2) / expected).sum();
+    let chi_square: f64 = counts
+        .iter()
+        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
+        .sum();
     assert!(chi_square > 1000.0, "{chi_square}");
 }
 

@@ -1,12 +1,14 @@
 //! The AVX2 and AVX-512 kernels.
 //!
-//! Calling a function compiled for an instruction set is `unsafe`, because the CPU must support it. Such calls are confined to the two functions that detect the CPU features first, and the kernels are not reachable in any other way.
+//! Calling a function compiled for an instruction set is `unsafe`, because the CPU must support it.
+//! Such calls are confined to the two functions that detect the CPU features first, and the kernels
+//! are not reachable in any other way.
 #![allow(unsafe_code, reason = "instruction sets are checked at run time")]
 
 use std::arch::is_x86_feature_detected;
 use std::arch::x86_64::*;
 
-use crate::compute::cpu::lanes::{Block, SAMPLE_MAX, LANES, Lanes, KernelFn};
+use crate::compute::cpu::lanes::{Block, KernelFn, LANES, Lanes, SAMPLE_MAX};
 
 /// Returns the AVX-512 kernel if this CPU supports AVX-512F and AVX-512BW.
 pub(super) fn avx512() -> Option<KernelFn> {
@@ -55,13 +57,19 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
         let values = _mm512_and_si512(result, bits);
         let keep = _mm512_cmple_epi8_mask(values, max);
         kept += keep.count_ones();
-        sums = _mm512_add_epi64(sums, _mm512_sad_epu8(_mm512_maskz_mov_epi8(keep, values), zero));
+        sums = _mm512_add_epi64(
+            sums,
+            _mm512_sad_epu8(_mm512_maskz_mov_epi8(keep, values), zero),
+        );
     }
     for (row, vector) in lanes.0.iter_mut().zip([s0, s1, s2, s3]) {
         // SAFETY: the row and the vector are both 64 bytes, and the store needs no alignment.
         unsafe { _mm512_storeu_si512(row.as_mut_ptr().cast(), vector) };
     }
-    Block { sum: sum_parts(&[_mm512_reduce_add_epi64(sums)]), rejected: steps * 64 - kept }
+    Block {
+        sum: sum_parts(&[_mm512_reduce_add_epi64(sums)]),
+        rejected: steps * 64 - kept,
+    }
 }
 
 /// Processes four lanes in each of two vectors, so that work on one hides the latency of the other.
@@ -69,7 +77,8 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
 fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
     let mut state: [[__m256i; 4]; 2] = std::array::from_fn(|half| {
         lanes.0.each_ref().map(|row| {
-            // SAFETY: the row is 64 bytes, each half reads 32 of them, and the load needs no alignment.
+            // SAFETY: the row is 64 bytes, each half reads 32 of them, and the load needs no
+            // alignment.
             unsafe { _mm256_loadu_si256(row.as_ptr().add(half * 4).cast()) }
         })
     });
@@ -83,7 +92,8 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
         for ((kept, rejected), state) in kept.iter_mut().zip(&mut rejected).zip(&mut state) {
             let [s0, s1, s2, s3] = *state;
             let sum = _mm256_add_epi64(s0, s3);
-            let rotated = _mm256_or_si256(_mm256_slli_epi64::<23>(sum), _mm256_srli_epi64::<41>(sum));
+            let rotated =
+                _mm256_or_si256(_mm256_slli_epi64::<23>(sum), _mm256_srli_epi64::<41>(sum));
             let result = _mm256_add_epi64(rotated, s0);
             let t = _mm256_slli_epi64::<17>(s1);
             let s2 = _mm256_xor_si256(s2, s0);
@@ -101,16 +111,23 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
             *kept = _mm256_andnot_si256(above, values);
         }
         // The sum of two accepted values fits in a byte.
-        sums = _mm256_add_epi64(sums, _mm256_sad_epu8(_mm256_add_epi8(kept[0], kept[1]), zero));
+        sums = _mm256_add_epi64(
+            sums,
+            _mm256_sad_epu8(_mm256_add_epi8(kept[0], kept[1]), zero),
+        );
     }
     for (half, state) in state.into_iter().enumerate() {
         for (row, vector) in lanes.0.iter_mut().zip(state) {
-            // SAFETY: the row is 64 bytes, each half writes 32 of them, and the store needs no alignment.
+            // SAFETY: the row is 64 bytes, each half writes 32 of them, and the store needs no
+            // alignment.
             unsafe { _mm256_storeu_si256(row.as_mut_ptr().add(half * 4).cast(), vector) };
         }
     }
     let rejected = rejected.map(|counts| _mm256_sad_epu8(counts, zero));
-    Block { sum: horizontal_sum(sums), rejected: horizontal_sum(_mm256_add_epi64(rejected[0], rejected[1])) }
+    Block {
+        sum: horizontal_sum(sums),
+        rejected: horizontal_sum(_mm256_add_epi64(rejected[0], rejected[1])),
+    }
 }
 
 #[target_feature(enable = "avx2")]

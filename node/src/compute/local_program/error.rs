@@ -41,7 +41,8 @@ pub enum LocalProgramError {
         /// The operating system error.
         source: io::Error,
     },
-    /// The process could not be spawned or monitored for lack of processes, memory or file descriptors.
+    /// The process could not be spawned or monitored for lack of processes, memory or file
+    /// descriptors.
     #[error("the program could not be started: {0}")]
     Spawn(#[source] io::Error),
     /// The program was terminated by a signal that the node did not send.
@@ -62,7 +63,8 @@ pub enum LocalProgramError {
         /// The limit: 1024 times the configured `output_bytes_max`.
         bytes: u64,
     },
-    /// The outcome is unknown, because this process is shutting down or something else reaped the program.
+    /// The outcome is unknown, because this process is shutting down or something else reaped the
+    /// program.
     #[error("the program's exit status was lost: {0}")]
     Lost(#[source] io::Error),
 }
@@ -84,9 +86,13 @@ pub enum LocalProgramSetupError {
 impl LocalProgramError {
     /// Classifies a spawn error by what the operator needs to fix.
     pub(super) fn from_spawn_error(config: &LocalProgramConfig, source: io::Error) -> Self {
-        // Spawning reports a single error for all of its steps. A stat of `dir/.` needs the same permissions as entering `dir`.
+        // Spawning reports a single error for all of its steps. A stat of `dir/.` needs the same
+        // permissions as entering `dir`.
         if let Err(source) = std::fs::metadata(config.working_dir.join(".")) {
-            return Self::WorkingDir { path: config.working_dir.clone(), source };
+            return Self::WorkingDir {
+                path: config.working_dir.clone(),
+                source,
+            };
         }
         let path = config.program.clone();
         match source.raw_os_error().map(Errno::from_raw_os_error) {

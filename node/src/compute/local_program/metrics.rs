@@ -67,19 +67,22 @@ impl Metrics {
         )?;
         let waiting = IntGauge::new(
             "hearth_local_program_waiting",
-            "Number of requests queued for a local program run. Limited by compute.local_program.waiting_max.",
+            "Number of requests queued for a local program run. Limited by \
+             compute.local_program.waiting_max.",
         )?;
         let duration_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "hearth_local_program_duration_seconds",
-                "Time from starting a local program until it exited or the node decided to kill it.",
+                "Time from starting a local program until it exited or the node decided to kill \
+                 it.",
             )
             .buckets(prometheus::exponential_buckets(0.001, 2.0, 15)?),
         )?;
         let exits = IntCounterVec::new(
             Opts::new(
                 "hearth_local_program_exits_total",
-                "Number of local program runs, including precomputed runs and rejected requests, by outcome.",
+                "Number of local program runs, including precomputed runs and rejected requests, \
+                 by outcome.",
             ),
             &["outcome"],
         )?;
@@ -91,7 +94,12 @@ impl Metrics {
         registry.register(Box::new(waiting.clone()))?;
         registry.register(Box::new(duration_seconds.clone()))?;
         registry.register(Box::new(exits.clone()))?;
-        Ok(Self { running, waiting, duration_seconds, exits })
+        Ok(Self {
+            running,
+            waiting,
+            duration_seconds,
+            exits,
+        })
     }
 
     pub(super) fn count(&self, outcome: Outcome) {
@@ -108,10 +116,14 @@ impl Metrics {
         RunningGuard(self.running.clone())
     }
 
-    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless it was served.
+    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless
+    /// it was served.
     pub(super) fn waiting(&self) -> WaitingGuard<'_> {
         self.waiting.inc();
-        WaitingGuard { metrics: self, served: false }
+        WaitingGuard {
+            metrics: self,
+            served: false,
+        }
     }
 }
 

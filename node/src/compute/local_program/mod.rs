@@ -1,21 +1,29 @@
 //! `/local_program`: runs a fixed executable and returns its exit status.
 //!
-//! A request takes an admission permit (or is rejected) and waits for a run permit. A dedicated task then supervises the program until it exits, times out or exceeds the output limit, or the request is cancelled. The task owns the program, so dropping the request's future leaks nothing.
+//! A request takes an admission permit (or is rejected) and waits for a run permit. A dedicated
+//! task then supervises the program until it exits, times out or exceeds the output limit, or the
+//! request is cancelled. The task owns the program, so dropping the request's future leaks nothing.
 //!
 //! Invariants:
-//! - The program, arguments and environment are fixed. No shell, search path or request data is involved.
-//! - At most `running_max` programs exist, including zombies and programs being killed, and at most `waiting_max` requests are queued. Processes left in a program's group are killed with it, and reaped by [`crate::orphans`] if they are reparented to this process.
+//! - The program, arguments and environment are fixed. No shell, search path or request data is
+//!   involved.
+//! - At most `running_max` programs exist, including zombies and programs being killed, and at most
+//!   `waiting_max` requests are queued. Processes left in a program's group are killed with it, and
+//!   reaped by [`crate::reaper`] if they are reparented to this process.
 //! - The process group is killed and the program reaped before its permits are released.
 //! - The response does not wait for leftover processes, even if they hold the output pipe open.
-//! - Precomputed runs have a lower priority, and leave at least half of the run permits to requests.
+//! - Precomputed runs have a lower priority, and leave at least half of the run permits to
+//!   requests.
 //!
-//! Known limitations: a program that moves to another process group or session escapes the kill. If this process is killed by SIGKILL, running programs continue until they exit. Requires Linux 5.3 or later (`pidfd_open`).
+//! Known limitations: a program that moves to another process group or session escapes the kill. If
+//! this process is killed by SIGKILL, running programs continue until they exit. Requires Linux 5.3
+//! or later (`pidfd_open`).
 
-mod ahead;
 pub mod config;
 pub mod error;
 mod metrics;
 mod output;
+mod precompute;
 mod process;
 mod runs;
 
@@ -31,7 +39,7 @@ use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::{LocalProgramError, LocalProgramSetupError};
 use crate::compute::local_program::metrics::{Metrics, Outcome};
 use crate::compute::local_program::runs::{Exit, RunPurpose, RunnerState, Slot};
-use crate::compute::pool::{ComputeResult, ComputeMetrics, Pool, Source};
+use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, Source};
 use crate::compute::workers::Workers;
 use crate::compute::{NICENESS, PRODUCER_NICENESS};
 
@@ -47,9 +55,11 @@ pub struct LocalProgram {
 }
 
 impl LocalProgram {
-    /// Validates the configuration and registers the `hearth_local_program_…` metrics. The program's existence is checked on each run.
+    /// Validates the configuration and registers the `hearth_local_program_…` metrics. The
+    /// program's existence is checked on each run.
     ///
-    /// If a pool is configured, this must be called within a Tokio runtime, where the producer runs until the last clone is dropped.
+    /// If a pool is configured, this must be called within a Tokio runtime, where the producer runs
+    /// until the last clone is dropped.
     ///
     /// # Errors
     /// See [`LocalProgramSetupError`].
@@ -61,60 +71,96 @@ impl LocalProgram {
         config.check()?;
         // Descriptors inherited from a supervisor may lack close-on-exec.
         if let Err(error) = crate::sys::mark_close_on_exec() {
-            warn!(%error, "cannot set close-on-exec on inherited file descriptors; local programs may inherit them");
+            warn!(%error, "cannot set close-on-exec on inherited file descriptors; local programs may \
+                inherit them");
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let spawner_count = config.running_max.min(SPAWNERS_PER_CORE * cores);
-        let start_precompute_spawner =
-            |precompute_limit| Workers::start("program-ahead", PRODUCER_NICENESS, precompute_limit, 1, vec![()]);
+        let start_precompute_spawner = |precompute_limit| {
+            Workers::start(
+                "program-ahead",
+                PRODUCER_NICENESS,
+                precompute_limit,
+                1,
+                vec![()],
+            )
+        };
         let precompute_limit = config.precompute_max();
         let shared = RunnerState {
             metrics: Metrics::new(registry)?,
             admission_permits: Arc::new(Semaphore::new(config.running_max + config.waiting_max)),
             run_permits: Arc::new(Semaphore::new(config.running_max)),
             average_run_ms: AtomicU64::new(0),
-            spawners: Workers::start("local-program", NICENESS, config.running_max, 1, vec![(); spawner_count])?,
-            precompute_spawner: (precompute_limit > 0).then(|| start_precompute_spawner(precompute_limit)).transpose()?,
+            spawners: Workers::start(
+                "local-program",
+                NICENESS,
+                config.running_max,
+                1,
+                vec![(); spawner_count],
+            )?,
+            precompute_spawner: (precompute_limit > 0)
+                .then(|| start_precompute_spawner(precompute_limit))
+                .transpose()?,
             pool: Pool::new(config.pool, metrics.endpoint("local_program")),
             config,
         };
         let (shared, owner) = (Arc::new(shared), Arc::new(()));
         if precompute_limit > 0 {
-            tokio::spawn(ahead::produce(shared.clone(), Arc::downgrade(&owner)));
+            tokio::spawn(precompute::produce(shared.clone(), Arc::downgrade(&owner)));
         }
-        Ok(Self { shared, _owner: owner })
+        Ok(Self {
+            shared,
+            _owner: owner,
+        })
     }
 
     /// Returns an exit status from the pool or from a new run. Each status is returned only once.
     ///
-    /// Fails immediately if the queue is full, and otherwise waits for a run permit. Dropping the future releases the permits and kills the program if it is running. Requires a Tokio runtime with I/O and time enabled.
+    /// Fails immediately if the queue is full, and otherwise waits for a run permit. Dropping the
+    /// future releases the permits and kills the program if it is running. Requires a Tokio runtime
+    /// with I/O and time enabled.
     ///
     /// # Errors
     /// See [`LocalProgramError`].
     pub async fn run(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
         let shared = &self.shared;
         if let Some(value) = shared.pool.take() {
-            return Ok(ComputeResult { value, source: Source::Pool });
+            return Ok(ComputeResult {
+                value,
+                source: Source::Pool,
+            });
         }
         let value = self.run_now().await?.status;
         shared.pool.count_live();
-        Ok(ComputeResult { value, source: Source::Live })
+        Ok(ComputeResult {
+            value,
+            source: Source::Live,
+        })
     }
 
     async fn run_now(&self) -> Result<Exit, LocalProgramError> {
         let shared = &self.shared;
         let Ok(admission) = shared.admission_permits.clone().try_acquire_owned() else {
             shared.metrics.count(Outcome::Overloaded);
-            return Err(LocalProgramError::Overloaded { retry_after: shared.retry_after() });
+            return Err(LocalProgramError::Overloaded {
+                retry_after: shared.retry_after(),
+            });
         };
         let waiting = shared.metrics.waiting();
         let run_permit = shared.run_permits.clone().acquire_owned().await;
         waiting.mark_served();
-        let Ok(run_permit) = run_permit else { return Err(LocalProgramError::lost("the queue is closed")) };
+        let Ok(run_permit) = run_permit else {
+            return Err(LocalProgramError::lost("the queue is closed"));
+        };
         let (reply, response) = oneshot::channel();
-        let slot = Slot { _admission_permit: Some(admission), _run_permit: run_permit };
+        let slot = Slot {
+            _admission_permit: Some(admission),
+            _run_permit: run_permit,
+        };
         tokio::spawn(shared.clone().supervise(slot, RunPurpose::Request, reply));
-        response.await.unwrap_or_else(|_| Err(LocalProgramError::lost("the node is shutting down")))
+        response
+            .await
+            .unwrap_or_else(|_| Err(LocalProgramError::lost("the node is shutting down")))
     }
 }
 

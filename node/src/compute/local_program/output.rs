@@ -1,10 +1,12 @@
-//! Captures a program's output. It is read continuously so that the program never blocks, and discarded beyond a limit.
+//! Captures a program's output. It is read continuously so that the program never blocks, and
+//! discarded beyond a limit.
 
 use std::io;
 
 use tokio::net::unix::pipe;
 
-/// A program that writes this multiple of the retained size is considered a runaway and killed, because reading indefinitely would occupy a CPU. This is 64 MiB if 64 KiB are retained.
+/// A program that writes this multiple of the retained size is considered a runaway and killed,
+/// because reading indefinitely would occupy a CPU. This is 64 MiB if 64 KiB are retained.
 const OUTPUT_LIMIT_FACTOR: u64 = 1024;
 
 /// Size of a read, a quarter of the default Linux pipe capacity.
@@ -25,10 +27,17 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn new(reader: pipe::Receiver, kept_max: usize) -> Self {
-        Self { reader, kept: Vec::new(), kept_max, total_bytes: 0 }
+        Self {
+            reader,
+            kept: Vec::new(),
+            kept_max,
+            total_bytes: 0,
+        }
     }
 
-    /// Reads until the program exceeds the output limit, and returns that limit in bytes. Never returns if the program closes its output or a read fails, because only its exit matters then. Cancel safe.
+    /// Reads until the program exceeds the output limit, and returns that limit in bytes. Never
+    /// returns if the program closes its output or a read fails, because only its exit matters
+    /// then. Cancel safe.
     pub(super) async fn read_until_limit(&mut self) -> u64 {
         while self.reader.readable().await.is_ok() {
             match self.read() {
@@ -44,7 +53,8 @@ impl Output {
 
     /// Returns the beginning of the output as text. Call this after the program has exited.
     pub(super) fn text(mut self) -> String {
-        // The last output may still be in the pipe. The size limit ends the loop if a leftover process keeps writing.
+        // The last output may still be in the pipe. The size limit ends the loop if a leftover
+        // process keeps writing.
         while self.kept.len() < self.kept_max && self.read().is_ok_and(|bytes| bytes > 0) {}
         String::from_utf8_lossy(&self.kept).into_owned()
     }

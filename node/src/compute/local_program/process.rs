@@ -18,18 +18,25 @@ use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::output::Output;
 use crate::sys;
 
-/// Maximum time that dropping a [`Group`] blocks for the killed program to exit. SIGKILL takes effect in microseconds unless the process is stuck in the kernel, which must not hang the node.
-const DROP_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+/// Maximum time that dropping a [`Group`] blocks for the killed program to exit. SIGKILL takes
+/// effect in microseconds unless the process is stuck in the kernel, which must not hang the node.
+const DROP_WAIT: Timespec = Timespec {
+    tv_sec: 1,
+    tv_nsec: 0,
+};
 
 /// The process group of a spawned program.
 ///
 /// Invariants:
-/// - Until `reaped` is set, the program is a child of this process, possibly a zombie. Its PID, which is also the group ID, therefore cannot be reused, and a kill always reaches the right group.
+/// - Until `reaped` is set, the program is a child of this process, possibly a zombie. Its PID,
+///   which is also the group ID, therefore cannot be reused, and a kill always reaches the right
+///   group.
 /// - The group is always killed and the program reaped, at the latest on drop.
 struct Group {
     /// The PID of the program, which is also its group ID.
     id: Pid,
-    /// Becomes readable when the program exits, even if other processes hold its output open. `None` if the kernel provided no such descriptor.
+    /// Becomes readable when the program exits, even if other processes hold its output open.
+    /// `None` if the kernel provided no such descriptor.
     exit_fd: Option<Arc<OwnedFd>>,
     /// True once the exit status has been collected.
     reaped: bool,
@@ -45,18 +52,29 @@ pub(super) struct SpawnedProcess {
 impl SpawnedProcess {
     /// Starts the program.
     ///
-    /// Blocks until the new process has called `exec`, about 0.1 ms. The standard library uses `posix_spawn` unless an unsupported option is requested (a pre-exec closure, another user, another root). glibc's `posix_spawn` shares memory with the child like `vfork`, so unlike `fork` its cost does not grow with the size of this process. It supports setting the group, directory, environment and descriptors. All descriptors of this process are close-on-exec, including those created here.
+    /// Blocks until the new process has called `exec`, about 0.1 ms. The standard library uses
+    /// `posix_spawn` unless an unsupported option is requested (a pre-exec closure, another user,
+    /// another root). glibc's `posix_spawn` shares memory with the child like `vfork`, so unlike
+    /// `fork` its cost does not grow with the size of this process. It supports setting the group,
+    /// directory, environment and descriptors. All descriptors of this process are close-on-exec,
+    /// including those created here.
     ///
-    /// `posix_spawn` cannot set resource limits, so on Linux the parent sets them just after the `exec`. A process forked within those microseconds would keep the node's limits. An intermediate launcher would close that gap, but would cost as much as the program itself.
+    /// `posix_spawn` cannot set resource limits, so on Linux the parent sets them just after the
+    /// `exec`. A process forked within those microseconds would keep the node's limits. An
+    /// intermediate launcher would close that gap, but would cost as much as the program itself.
     ///
-    /// This takes no runtime locks, because the calling thread has a low priority and could be preempted while holding one.
+    /// This takes no runtime locks, because the calling thread has a low priority and could be
+    /// preempted while holding one.
     ///
     /// # Errors
-    /// Returns [`LocalProgramError::Lost`] if the program was started, and kills it. Any other error means that it never started.
+    /// Returns [`LocalProgramError::Lost`] if the program was started, and kills it. Any other
+    /// error means that it never started.
     pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
-        let (group, output) =
-            Self::spawn(config).map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
-        Self { group, output }.prepare(config).map_err(LocalProgramError::Lost)
+        let (group, output) = Self::spawn(config)
+            .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
+        Self { group, output }
+            .prepare(config)
+            .map_err(LocalProgramError::Lost)
     }
 
     fn spawn(config: &LocalProgramConfig) -> io::Result<(Group, OwnedFd)> {
@@ -74,7 +92,14 @@ impl SpawnedProcess {
         sys::limit_before_spawn(&mut command, &limits(config));
         let child = command.spawn()?;
         // Dropping the command closes this process's copies of the write end.
-        Ok((Group { id: Pid::from_child(&child), exit_fd: None, reaped: false }, output.into()))
+        Ok((
+            Group {
+                id: Pid::from_child(&child),
+                exit_fd: None,
+                reaped: false,
+            },
+            output.into(),
+        ))
     }
 
     /// Sets the program's resource limits and opens its exit notifier.
@@ -84,14 +109,24 @@ impl SpawnedProcess {
         Ok(self)
     }
 
-    /// Registers the program and its output with the runtime. At most `kept_bytes_max` bytes of output are retained.
+    /// Registers the program and its output with the runtime. At most `kept_bytes_max` bytes of
+    /// output are retained.
     ///
     /// Must be called within a Tokio runtime.
     pub(super) fn register(self, kept_bytes_max: usize) -> io::Result<(Process, Output)> {
         let Self { group, output } = self;
-        let exit_fd = group.exit_fd.clone().ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
+        let exit_fd = group
+            .exit_fd
+            .clone()
+            .ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
         let output = Output::new(pipe::Receiver::from_owned_fd(output)?, kept_bytes_max);
-        Ok((Process { exited: register_exit_fd(exit_fd)?, group }, output))
+        Ok((
+            Process {
+                exited: register_exit_fd(exit_fd)?,
+                group,
+            },
+            output,
+        ))
     }
 }
 
@@ -108,7 +143,8 @@ impl Process {
         self.group.id
     }
 
-    /// Waits until the program has exited. It remains a zombie until [`Process::reap`]. Cancel safe.
+    /// Waits until the program has exited. It remains a zombie until [`Process::reap`]. Cancel
+    /// safe.
     pub(super) async fn exited(&self) -> io::Result<()> {
         // Readiness is never cleared, because exiting is final.
         self.exited.readable().await.map(|_| ())
@@ -136,7 +172,8 @@ impl Group {
 
     /// Collects the status of the program, which has exited.
     fn collect(&mut self) -> io::Result<ProcessExit> {
-        // An error means that something else reaped the program. The PID may be reused in either case.
+        // An error means that something else reaped the program. The PID may be reused in either
+        // case.
         self.reaped = true;
         wait(self.id)?.ok_or_else(|| io::Error::other("the program exited but has no exit status"))
     }
@@ -151,13 +188,21 @@ pub(super) struct ProcessExit {
     pub(super) cpu_time: Duration,
 }
 
-/// Reaps a child if it has exited. Neither the standard library nor rustix reports a child's resource usage.
+/// Reaps a child if it has exited. Neither the standard library nor rustix reports a child's
+/// resource usage.
 fn wait(id: Pid) -> io::Result<Option<ProcessExit>> {
     let mut status = 0;
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: both pointers refer to locals that outlive the call.
-    let reaped = unsafe { libc::wait4(id.as_raw_pid(), &raw mut status, libc::WNOHANG, usage.as_mut_ptr()) };
+    let reaped = unsafe {
+        libc::wait4(
+            id.as_raw_pid(),
+            &raw mut status,
+            libc::WNOHANG,
+            usage.as_mut_ptr(),
+        )
+    };
     match reaped {
         0 => return Ok(None),
         -1 => return Err(io::Error::last_os_error()),
@@ -171,7 +216,10 @@ fn wait(id: Pid) -> io::Result<Option<ProcessExit>> {
         seconds + Duration::from_micros(u64::try_from(time.tv_usec).unwrap_or_default())
     };
     let used = time(usage.ru_utime) + time(usage.ru_stime);
-    Ok(Some(ProcessExit { status: ExitStatus::from_raw(status), cpu_time: used }))
+    Ok(Some(ProcessExit {
+        status: ExitStatus::from_raw(status),
+        cpu_time: used,
+    }))
 }
 
 /// Returns the resource limits of the program. Its children inherit them.
@@ -185,15 +233,22 @@ fn limits(config: &LocalProgramConfig) -> [(Resource, u64); 4] {
 }
 
 impl Drop for Group {
-    /// The program is still running here only if it could not be registered, the runtime is shutting down, or the runtime's driver has failed.
+    /// The program is still running here only if it could not be registered, the runtime is
+    /// shutting down, or the runtime's driver has failed.
     fn drop(&mut self) {
         if self.reaped {
             return;
         }
         self.kill();
         let _ = match &self.exit_fd {
-            Some(exit_fd) => poll(&mut [PollFd::new(exit_fd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop),
-            None => waitid(WaitId::Pid(self.id), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).map(drop),
+            Some(exit_fd) => {
+                poll(&mut [PollFd::new(exit_fd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop)
+            }
+            None => waitid(
+                WaitId::Pid(self.id),
+                WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
+            )
+            .map(drop),
         };
         let _ = self.collect();
     }
@@ -201,7 +256,8 @@ impl Drop for Group {
 
 fn register_exit_fd(exit_fd: Arc<OwnedFd>) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
     #[allow(unsafe_code, reason = "the safe constructors are deprecated")]
-    // SAFETY: an OwnedFd stays open and refers to the same descriptor for as long as the AsyncFd shares it, and nothing replaces the AsyncFd's inner value.
+    // SAFETY: an OwnedFd stays open and refers to the same descriptor for as long as the AsyncFd
+    // shares it, and nothing replaces the AsyncFd's inner value.
     let registered = unsafe { AsyncFd::register_with_interest(exit_fd, Interest::READABLE) };
     registered.map_err(io::Error::from)
 }

@@ -1,4 +1,5 @@
-//! Supervision of each run, from acquiring a run permit until the program is reaped, and the state that runs share.
+//! Supervision of each run, from acquiring a run permit until the program is reaped, and the state
+//! that runs share.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -15,18 +16,20 @@ use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::metrics::{Metrics, Outcome};
 use crate::compute::local_program::output::Output;
-use crate::compute::local_program::process::{ProcessExit, Process, SpawnedProcess};
+use crate::compute::local_program::process::{Process, ProcessExit, SpawnedProcess};
 use crate::compute::pool::Pool;
 use crate::compute::workers::Workers;
 
-/// Minimum retry delay suggested to a rejected caller. `Retry-After` has a resolution of one second.
+/// Minimum retry delay suggested to a rejected caller. `Retry-After` has a resolution of one
+/// second.
 const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 
 /// State shared by requests and supervisor tasks.
 pub(super) struct RunnerState {
     pub(super) config: LocalProgramConfig,
     pub(super) metrics: Metrics,
-    /// Admission permits, covering both running and queued requests. A request that gets no permit is rejected.
+    /// Admission permits, covering both running and queued requests. A request that gets no permit
+    /// is rejected.
     pub(super) admission_permits: Arc<Semaphore>,
     /// Permits to start a program, granted in FIFO order.
     pub(super) run_permits: Arc<Semaphore>,
@@ -40,7 +43,8 @@ pub(super) struct RunnerState {
     pub(super) pool: Pool<u8>,
 }
 
-/// A run permit and, for a request, its admission permit. Both are released when the program is reaped.
+/// A run permit and, for a request, its admission permit. Both are released when the program is
+/// reaped.
 pub(super) struct Slot {
     pub(super) _admission_permit: Option<OwnedSemaphorePermit>,
     pub(super) _run_permit: OwnedSemaphorePermit,
@@ -78,7 +82,12 @@ enum StopReason {
 
 impl RunnerState {
     /// Starts the program and supervises it until it is reaped.
-    pub(super) async fn supervise(self: Arc<Self>, slot: Slot, purpose: RunPurpose, mut reply: Reply) {
+    pub(super) async fn supervise(
+        self: Arc<Self>,
+        slot: Slot,
+        purpose: RunPurpose,
+        mut reply: Reply,
+    ) {
         let running = self.metrics.running();
         let start = Instant::now();
         let (process, mut output) = match self.start(purpose).await {
@@ -91,21 +100,30 @@ impl RunnerState {
             }
         };
         let id = process.id();
-        let reason = wait_for_stop(&process, &mut output, start + self.config.timeout, &mut reply).await;
+        let reason = wait_for_stop(
+            &process,
+            &mut output,
+            start + self.config.timeout,
+            &mut reply,
+        )
+        .await;
         let elapsed = start.elapsed();
         self.metrics.record_duration(elapsed);
         self.update_average(elapsed);
         let error = match reason {
             StopReason::Exited => {
                 let result = self.interpret_exit(process.reap().await, id, output);
-                // Release the permits before replying, so that an immediate follow-up request is not rejected.
+                // Release the permits before replying, so that an immediate follow-up request is
+                // not rejected.
                 drop((running, slot));
                 let _ = reply.send(result);
                 return;
             }
             StopReason::TimedOut => {
                 self.metrics.count(Outcome::Timeout);
-                LocalProgramError::Timeout { after: self.config.timeout }
+                LocalProgramError::Timeout {
+                    after: self.config.timeout,
+                }
             }
             StopReason::OutputLimit(bytes) => {
                 self.metrics.count(Outcome::OutputLimit);
@@ -118,7 +136,8 @@ impl RunnerState {
         };
         process.kill();
         debug!(%error, process = id.as_raw_pid(), output = output.text(), "killed the local program");
-        // Reply before releasing the permits: the program may be slow to die, and counts against the limit until then.
+        // Reply before releasing the permits: the program may be slow to die, and counts against
+        // the limit until then.
         let _ = reply.send(Err(error));
         if let Err(error) = process.reap().await {
             warn!(%error, process = id.as_raw_pid(), "cannot reap the local program");
@@ -132,11 +151,17 @@ impl RunnerState {
             return None;
         }
         let run_permit = Arc::clone(&self.run_permits).try_acquire_owned().ok()?;
-        Some(Slot { _admission_permit: None, _run_permit: run_permit })
+        Some(Slot {
+            _admission_permit: None,
+            _run_permit: run_permit,
+        })
     }
 
     /// Starts the program, on a thread that may block.
-    async fn start(self: &Arc<Self>, purpose: RunPurpose) -> Result<(Process, Output), LocalProgramError> {
+    async fn start(
+        self: &Arc<Self>,
+        purpose: RunPurpose,
+    ) -> Result<(Process, Output), LocalProgramError> {
         let shared = self.clone();
         let start = move |_: &mut ()| SpawnedProcess::start(&shared.config);
         let workers = match (purpose, &self.precompute_spawner) {
@@ -148,23 +173,41 @@ impl RunnerState {
             .run(1, Duration::ZERO, start)
             .await
             .map_err(|_| LocalProgramError::lost("the spawner thread exited"))?;
-        started?.register(self.config.output_bytes_max).map_err(LocalProgramError::Lost)
+        started?
+            .register(self.config.output_bytes_max)
+            .map_err(LocalProgramError::Lost)
     }
 
     /// Converts the wait status of a program into the caller's result.
-    fn interpret_exit(&self, exit: io::Result<ProcessExit>, id: Pid, output: Output) -> Result<Exit, LocalProgramError> {
-        let ProcessExit { status, cpu_time: used } = exit.map_err(|error| {
+    fn interpret_exit(
+        &self,
+        exit: io::Result<ProcessExit>,
+        id: Pid,
+        output: Output,
+    ) -> Result<Exit, LocalProgramError> {
+        let ProcessExit {
+            status,
+            cpu_time: used,
+        } = exit.map_err(|error| {
             self.metrics.count(Outcome::Lost);
             LocalProgramError::Lost(error)
         })?;
         // An exit code has eight bits. A program without an exit code was terminated by a signal.
         if let Some(status) = status.code().and_then(|code| u8::try_from(code).ok()) {
             self.metrics.count(Outcome::Ok);
-            return Ok(Exit { status, cpu_time: used });
+            return Ok(Exit {
+                status,
+                cpu_time: used,
+            });
         }
         self.metrics.count(Outcome::Signal);
         let signal = status.signal().unwrap_or_default();
-        debug!(signal, process = id.as_raw_pid(), output = output.text(), "the local program was terminated by a signal");
+        debug!(
+            signal,
+            process = id.as_raw_pid(),
+            output = output.text(),
+            "the local program was terminated by a signal"
+        );
         Err(LocalProgramError::Signal { signal })
     }
 
@@ -173,7 +216,8 @@ impl RunnerState {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX / 8);
         let old_ms = self.average_run_ms.load(Ordering::Relaxed);
         // Concurrent updates may overwrite each other, which is acceptable for an estimate.
-        self.average_run_ms.store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
+        self.average_run_ms
+            .store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
     }
 
     /// Estimates the time until the currently queued requests have been served.
@@ -185,8 +229,14 @@ impl RunnerState {
     }
 }
 
-/// Waits for the first event that ends a run. The program is not reaped: it is still alive or a zombie.
-async fn wait_for_stop(process: &Process, output: &mut Output, deadline: Instant, reply: &mut Reply) -> StopReason {
+/// Waits for the first event that ends a run. The program is not reaped: it is still alive or a
+/// zombie.
+async fn wait_for_stop(
+    process: &Process,
+    output: &mut Output,
+    deadline: Instant,
+    reply: &mut Reply,
+) -> StopReason {
     tokio::select! {
         // Poll in this order, so that a program that exits just in time reports its exit status.
         biased;

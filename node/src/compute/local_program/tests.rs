@@ -1,4 +1,5 @@
-//! Tests with real programs, mostly shell scripts. They poll for conditions with a timeout instead of sleeping.
+//! Tests with real programs, mostly shell scripts. They poll for conditions with a timeout instead
+//! of sleeping.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -48,11 +49,16 @@ impl Fixture {
     fn new(config: LocalProgramConfig) -> Self {
         let registry = Registry::new();
         let metrics = ComputeMetrics::register(&registry).unwrap();
-        Self { program: LocalProgram::new(config, &registry, &metrics).unwrap(), registry }
+        Self {
+            program: LocalProgram::new(config, &registry, &metrics).unwrap(),
+            registry,
+        }
     }
 
     async fn result(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
-        tokio::time::timeout(TIMEOUT, self.program.run()).await.expect("the run timed out")
+        tokio::time::timeout(TIMEOUT, self.program.run())
+            .await
+            .expect("the run timed out")
     }
 
     async fn run(&self) -> Result<u8, LocalProgramError> {
@@ -62,16 +68,25 @@ impl Fixture {
     /// Returns the value of a metric, named as in the Prometheus text format.
     fn metric(&self, name: &str) -> u64 {
         let text = hearth_monitoring::registry::encode(&self.registry).unwrap();
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("{name} in {text}")).parse().unwrap()
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("{name} in {text}"))
+            .parse()
+            .unwrap()
     }
 
     fn exits(&self, outcome: &str) -> u64 {
-        self.metric(&format!("hearth_local_program_exits_total{{outcome=\"{outcome}\"}}"))
+        self.metric(&format!(
+            "hearth_local_program_exits_total{{outcome=\"{outcome}\"}}"
+        ))
     }
 
     async fn wait_idle(&self) {
-        wait_until("nothing runs", || self.metric("hearth_local_program_running") == 0).await;
+        wait_until("nothing runs", || {
+            self.metric("hearth_local_program_running") == 0
+        })
+        .await;
     }
 }
 
@@ -79,14 +94,24 @@ impl Fixture {
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 /// Waits until a script has completely written a PID to `file`, and returns it.
 async fn written_pid(file: &Path) -> Pid {
-    let pid = || fs::read_to_string(file).ok()?.strip_suffix('\n')?.parse().ok().and_then(Pid::from_raw);
+    let pid = || {
+        fs::read_to_string(file)
+            .ok()?
+            .strip_suffix('\n')?
+            .parse()
+            .ok()
+            .and_then(Pid::from_raw)
+    };
     wait_until("the script writes its process id", || pid().is_some()).await;
     pid().unwrap()
 }
@@ -96,7 +121,8 @@ fn exists(pid: Pid) -> bool {
     test_kill_process(pid).is_ok()
 }
 
-/// Returns a script that writes its PID to `leader` and a background child's PID to `child`, and then runs `then`. The child holds stdout open and would live for minutes.
+/// Returns a script that writes its PID to `leader` and a background child's PID to `child`, and
+/// then runs `then`. The child holds stdout open and would live for minutes.
 fn forking_script(dir: &TempDir, then: &str) -> (LocalProgramConfig, PathBuf, PathBuf) {
     let (leader, child) = (dir.path().join("leader"), dir.path().join("child"));
     let script = format!(
@@ -117,7 +143,10 @@ async fn returns_every_exit_status() {
 async fn assert_statuses_are_returned(statuses: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("status");
-    let fixture = Fixture::new(shell(&format!("read status < {}; exit $status", file.display())));
+    let fixture = Fixture::new(shell(&format!(
+        "read status < {}; exit $status",
+        file.display()
+    )));
     for &status in statuses {
         fs::write(&file, format!("{status}\n")).unwrap();
         assert_eq!(fixture.run().await.unwrap(), status);
@@ -131,34 +160,68 @@ async fn classifies_spawn_errors() {
     let dir = tempfile::tempdir().unwrap();
     let script = |name: &str, text: &str, mode| {
         let path = dir.path().join(name);
-        // If this process opened the file for writing, another test's child could inherit the descriptor
-        // and make exec fail with ETXTBSY.
+        // If this process opened the file for writing, another test's child could inherit the
+        // descriptor and make exec fail with ETXTBSY.
         let mut write = std::process::Command::new("/bin/sh");
-        assert!(write.args(["-c", r#"printf %s "$0" > "$1""#, text]).arg(&path).status().unwrap().success());
+        assert!(
+            write
+                .args(["-c", r#"printf %s "$0" > "$1""#, text])
+                .arg(&path)
+                .status()
+                .unwrap()
+                .success()
+        );
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         path
     };
     use LocalProgramError::{Missing, NotExecutable, WorkingDir};
     let absent = dir.path().join("absent");
     let error = Fixture::new(config(&absent, &[])).run().await.unwrap_err();
-    assert!(matches!(&error, Missing { path, .. } if *path == absent), "{error}");
-    assert!(error.to_string().starts_with(&format!("{} does not exist", absent.display())), "{error}");
+    assert!(
+        matches!(&error, Missing { path, .. } if *path == absent),
+        "{error}"
+    );
+    assert!(
+        error
+            .to_string()
+            .starts_with(&format!("{} does not exist", absent.display())),
+        "{error}"
+    );
 
-    let error = Fixture::new(config(script("a", "#!/no/such/shell\n", 0o755), &[])).run().await.unwrap_err();
+    let error = Fixture::new(config(script("a", "#!/no/such/shell\n", 0o755), &[]))
+        .run()
+        .await
+        .unwrap_err();
     assert!(matches!(error, Missing { .. }), "{error}");
-    let error = Fixture::new(config(script("b", "#!/bin/sh\n", 0o644), &[])).run().await.unwrap_err();
+    let error = Fixture::new(config(script("b", "#!/bin/sh\n", 0o644), &[]))
+        .run()
+        .await
+        .unwrap_err();
     assert!(matches!(error, NotExecutable { .. }), "{error}");
-    // A file without a shebang is not run as a script, except on macOS, where `execvp` falls back to a shell.
+    // A file without a shebang is not run as a script, except on macOS, where `execvp` falls back
+    // to a shell.
     if cfg!(target_os = "linux") {
-        let error = Fixture::new(config(script("c", "exit 7\n", 0o755), &[])).run().await.unwrap_err();
+        let error = Fixture::new(config(script("c", "exit 7\n", 0o755), &[]))
+            .run()
+            .await
+            .unwrap_err();
         assert!(matches!(error, NotExecutable { .. }), "{error}");
     }
-    let error = Fixture::new(config(dir.path(), &[])).run().await.unwrap_err();
+    let error = Fixture::new(config(dir.path(), &[]))
+        .run()
+        .await
+        .unwrap_err();
     assert!(matches!(error, NotExecutable { .. }), "{error}");
 
-    let bad_dir = Fixture::new(LocalProgramConfig { working_dir: absent.clone(), ..shell("exit 0") });
+    let bad_dir = Fixture::new(LocalProgramConfig {
+        working_dir: absent.clone(),
+        ..shell("exit 0")
+    });
     let error = bad_dir.run().await.unwrap_err();
-    assert!(matches!(&error, WorkingDir { path, .. } if *path == absent), "{error}");
+    assert!(
+        matches!(&error, WorkingDir { path, .. } if *path == absent),
+        "{error}"
+    );
     assert_eq!(bad_dir.exits("spawn_error"), 1);
     bad_dir.wait_idle().await;
 }
@@ -168,24 +231,103 @@ fn invalid_setting_error_names_the_key() {
     let good = shell("exit 0");
     let zero = "\0".to_owned();
     let table = [
-        (LocalProgramConfig { program: "sh".into(), ..good.clone() }, "path"),
-        (LocalProgramConfig { program: "".into(), ..good.clone() }, "path"),
-        (LocalProgramConfig { working_dir: ".".into(), ..good.clone() }, "working_dir"),
-        (LocalProgramConfig { args: vec![zero.clone()], ..good.clone() }, "args"),
-        (LocalProgramConfig { env: vec![("A=B".to_owned(), String::new())], ..good.clone() }, "env"),
-        (LocalProgramConfig { env: vec![(String::new(), String::new())], ..good.clone() }, "env"),
-        (LocalProgramConfig { env: vec![("A".to_owned(), zero)], ..good.clone() }, "env"),
-        (LocalProgramConfig { timeout: Duration::ZERO, ..good.clone() }, "timeout"),
-        (LocalProgramConfig { running_max: 0, ..good.clone() }, "running_max"),
-        (LocalProgramConfig { waiting_max: usize::MAX, ..good.clone() }, "waiting_max"),
-        (LocalProgramConfig { pool: pool(1), running_max: 3, ..good.clone() }, "pool"),
-        (LocalProgramConfig { output_bytes_max: 0, ..good }, "output_bytes_max"),
+        (
+            LocalProgramConfig {
+                program: "sh".into(),
+                ..good.clone()
+            },
+            "path",
+        ),
+        (
+            LocalProgramConfig {
+                program: "".into(),
+                ..good.clone()
+            },
+            "path",
+        ),
+        (
+            LocalProgramConfig {
+                working_dir: ".".into(),
+                ..good.clone()
+            },
+            "working_dir",
+        ),
+        (
+            LocalProgramConfig {
+                args: vec![zero.clone()],
+                ..good.clone()
+            },
+            "args",
+        ),
+        (
+            LocalProgramConfig {
+                env: vec![("A=B".to_owned(), String::new())],
+                ..good.clone()
+            },
+            "env",
+        ),
+        (
+            LocalProgramConfig {
+                env: vec![(String::new(), String::new())],
+                ..good.clone()
+            },
+            "env",
+        ),
+        (
+            LocalProgramConfig {
+                env: vec![("A".to_owned(), zero)],
+                ..good.clone()
+            },
+            "env",
+        ),
+        (
+            LocalProgramConfig {
+                timeout: Duration::ZERO,
+                ..good.clone()
+            },
+            "timeout",
+        ),
+        (
+            LocalProgramConfig {
+                running_max: 0,
+                ..good.clone()
+            },
+            "running_max",
+        ),
+        (
+            LocalProgramConfig {
+                waiting_max: usize::MAX,
+                ..good.clone()
+            },
+            "waiting_max",
+        ),
+        (
+            LocalProgramConfig {
+                pool: pool(1),
+                running_max: 3,
+                ..good.clone()
+            },
+            "pool",
+        ),
+        (
+            LocalProgramConfig {
+                output_bytes_max: 0,
+                ..good
+            },
+            "output_bytes_max",
+        ),
     ];
     for (config, key) in table {
         let registry = Registry::new();
         let metrics = ComputeMetrics::register(&registry).unwrap();
-        let error = LocalProgram::new(config, &registry, &metrics).err().unwrap().to_string();
-        assert!(error.starts_with(&format!("compute.local_program.{key}: ")), "{error}");
+        let error = LocalProgram::new(config, &registry, &metrics)
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            error.starts_with(&format!("compute.local_program.{key}: ")),
+            "{error}"
+        );
     }
 }
 
@@ -202,11 +344,16 @@ async fn program_gets_only_configured_environment() {
     let own_stat = fs::read_to_string("/proc/self/stat").unwrap();
     let nice: i32 = own_stat.split(' ').nth(18).unwrap().parse().unwrap();
     let mut config = shell(&script);
-    config.args.extend(["sh".to_owned(), "$HOME".to_owned(), "; exit 9".to_owned()]);
+    config
+        .args
+        .extend(["sh".to_owned(), "$HOME".to_owned(), "; exit 9".to_owned()]);
     for env in [vec![], vec![("A".to_owned(), "b c".to_owned())]] {
         let environment = if env.is_empty() { "" } else { "A=b c\n" };
-        let fixture =
-            Fixture::new(LocalProgramConfig { env, working_dir: dir.path().into(), ..config.clone() });
+        let fixture = Fixture::new(LocalProgramConfig {
+            env,
+            working_dir: dir.path().into(),
+            ..config.clone()
+        });
         assert_eq!(fixture.run().await.unwrap(), 0);
         let actual = fs::read_to_string(&out).unwrap();
         let pid = actual.lines().last().unwrap();
@@ -233,13 +380,19 @@ async fn no_descriptor_is_inherited() {
     let _leak = rustix::io::dup(fs::File::open("/").unwrap().as_fd()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
-    // The glob also matches the descriptor the shell uses to list the directory, which is closed by the time readlink runs.
-    let script = format!("exec > {}; /bin/readlink /proc/$$/fd/*; exit 0", out.display());
+    // The glob also matches the descriptor the shell uses to list the directory, which is closed by
+    // the time readlink runs.
+    let script = format!(
+        "exec > {}; /bin/readlink /proc/$$/fd/*; exit 0",
+        out.display()
+    );
     assert_eq!(Fixture::new(shell(&script)).run().await.unwrap(), 0);
     let listing = fs::read_to_string(&out).unwrap();
     let mut targets: Vec<&str> = listing.lines().collect();
     targets.sort_unstable();
-    let [input, output, pipe] = targets.as_slice() else { panic!("{listing}") };
+    let [input, output, pipe] = targets.as_slice() else {
+        panic!("{listing}")
+    };
     assert_eq!((*input, Path::new(output)), ("/dev/null", out.as_path()));
     assert!(pipe.starts_with("pipe:"), "{listing}");
 }
@@ -261,8 +414,14 @@ async fn timeout_kills_program_and_children() {
         pids
     });
     let error = result.unwrap().unwrap_err();
-    assert!(matches!(error, LocalProgramError::Timeout { after } if after == timeout), "{error}");
-    wait_until("both are dead", || !is_running(leader) && !is_running(child)).await;
+    assert!(
+        matches!(error, LocalProgramError::Timeout { after } if after == timeout),
+        "{error}"
+    );
+    wait_until("both are dead", || {
+        !is_running(leader) && !is_running(child)
+    })
+    .await;
     wait_until("the program is reaped", || !exists(leader)).await;
     assert_eq!(fixture.exits("timeout"), 1);
     fixture.wait_idle().await;
@@ -291,7 +450,10 @@ async fn dropping_future_kills_and_reaps() {
     let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
     assert_eq!(fixture.metric("hearth_local_program_running"), 1);
     caller.abort();
-    wait_until("both are dead", || !is_running(leader) && !is_running(child)).await;
+    wait_until("both are dead", || {
+        !is_running(leader) && !is_running(child)
+    })
+    .await;
     wait_until("the program is reaped", || !exists(leader)).await;
     fixture.wait_idle().await;
     assert_eq!(fixture.exits("cancelled"), 1);
@@ -311,7 +473,9 @@ fn runtime_shutdown_kills_and_reaps() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     // The low-priority thread that started the program may not have handed it to the runtime yet.
     runtime.block_on(wait_until("the program is reaped", || !exists(leader)));
-    runtime.block_on(wait_until("the forked process is dead", || !is_running(child)));
+    runtime.block_on(wait_until("the forked process is dead", || {
+        !is_running(child)
+    }));
 }
 
 #[tokio::test]
@@ -324,10 +488,14 @@ async fn output_is_read_and_discarded() {
 
 #[tokio::test]
 async fn kills_program_that_exceeds_output_limit() {
-    let fixture =
-        Fixture::new(shell("echo $$; while :; do echo 0123456789012345678901234567890123456789; done"));
+    let fixture = Fixture::new(shell(
+        "echo $$; while :; do echo 0123456789012345678901234567890123456789; done",
+    ));
     let error = fixture.run().await.unwrap_err();
-    assert!(matches!(error, LocalProgramError::OutputLimit { bytes } if bytes == 1024 * 1024), "{error}");
+    assert!(
+        matches!(error, LocalProgramError::OutputLimit { bytes } if bytes == 1024 * 1024),
+        "{error}"
+    );
     fixture.wait_idle().await;
     assert_eq!(fixture.exits("flood"), 1);
 }
@@ -343,7 +511,10 @@ async fn death_by_signal_is_not_an_exit_status() {
     for signal in [6, 9, 11, 15] {
         let fixture = Fixture::new(shell(&format!("kill -{signal} $$")));
         let error = fixture.run().await.unwrap_err();
-        assert!(matches!(error, LocalProgramError::Signal { signal: actual } if actual == signal), "{error}");
+        assert!(
+            matches!(error, LocalProgramError::Signal { signal: actual } if actual == signal),
+            "{error}"
+        );
         assert_eq!(fixture.exits("signal"), 1);
     }
 }
@@ -358,7 +529,11 @@ async fn rejects_requests_beyond_limits() {
         runs.display(),
         lock.display()
     );
-    let fixture = Fixture::new(LocalProgramConfig { running_max: 2, waiting_max: 3, ..shell(&script) });
+    let fixture = Fixture::new(LocalProgramConfig {
+        running_max: 2,
+        waiting_max: 3,
+        ..shell(&script)
+    });
     let call = || {
         let program = fixture.program.clone();
         tokio::spawn(async move { program.run().await })
@@ -367,7 +542,9 @@ async fn rejects_requests_beyond_limits() {
     let started = || fs::read_to_string(&runs).unwrap_or_default().len();
     wait_until("two programs are running", || started() == 2).await;
     let error = fixture.run().await.unwrap_err();
-    let LocalProgramError::Overloaded { retry_after } = error else { panic!("{error}") };
+    let LocalProgramError::Overloaded { retry_after } = error else {
+        panic!("{error}")
+    };
     assert!(retry_after >= Duration::from_secs(1));
     assert_eq!(fixture.metric("hearth_local_program_running"), 2);
     assert_eq!(fixture.metric("hearth_local_program_waiting"), 3);
@@ -375,20 +552,33 @@ async fn rejects_requests_beyond_limits() {
 
     // Cancelling a queued request frees capacity for another.
     callers[4].abort();
-    wait_until("the request is cancelled", || fixture.exits("cancelled") == 1).await;
+    wait_until("the request is cancelled", || {
+        fixture.exits("cancelled") == 1
+    })
+    .await;
     let another = call();
     fs::write(&lock, "").unwrap();
     for caller in callers.into_iter().take(4).chain([another]) {
         assert_eq!(caller.await.unwrap().unwrap().value, 8);
     }
-    assert_eq!((fixture.exits("overloaded"), fixture.exits("ok"), started()), (1, 5, 5));
-    assert_eq!(fixture.metric("hearth_local_program_duration_seconds_count"), 5);
+    assert_eq!(
+        (fixture.exits("overloaded"), fixture.exits("ok"), started()),
+        (1, 5, 5)
+    );
+    assert_eq!(
+        fixture.metric("hearth_local_program_duration_seconds_count"),
+        5
+    );
     assert_eq!(fixture.metric("hearth_local_program_waiting"), 0);
     fixture.wait_idle().await;
 }
 
 fn pool(size: usize) -> PoolConfig {
-    PoolConfig { size, age_max: Duration::from_secs(3600), cpu_percent: 100 }
+    PoolConfig {
+        size,
+        age_max: Duration::from_secs(3600),
+        cpu_percent: 100,
+    }
 }
 
 const READY: &str = "hearth_compute_pool_ready{endpoint=\"local_program\"}";
@@ -398,16 +588,32 @@ async fn returns_each_precomputed_status_once() {
     let dir = tempfile::tempdir().unwrap();
     let runs = dir.path().join("runs");
     // The n-th run exits with n.
-    let script = format!("echo >> {runs}; exit $(/usr/bin/wc -l < {runs})", runs = runs.display());
+    let script = format!(
+        "echo >> {runs}; exit $(/usr/bin/wc -l < {runs})",
+        runs = runs.display()
+    );
     // Run one at a time, so that no two runs see the same count.
-    let fixture = Fixture::new(LocalProgramConfig { pool: pool(3), running_max: 4, ..shell(&script) });
+    let fixture = Fixture::new(LocalProgramConfig {
+        pool: pool(3),
+        running_max: 4,
+        ..shell(&script)
+    });
     wait_until("three results are pooled", || fixture.metric(READY) == 3).await;
     for expected in 1..=3 {
         let result = fixture.result().await.unwrap();
-        assert_eq!(result, ComputeResult { value: expected, source: Source::Pool });
+        assert_eq!(
+            result,
+            ComputeResult {
+                value: expected,
+                source: Source::Pool
+            }
+        );
     }
     // The drained pool refills.
-    wait_until("three results are pooled again", || fixture.metric(READY) == 3).await;
+    wait_until("three results are pooled again", || {
+        fixture.metric(READY) == 3
+    })
+    .await;
     assert_eq!(fixture.result().await.unwrap().source, Source::Pool);
     let source = "hearth_compute_source_total{endpoint=\"local_program\",source=\"pool\"}";
     assert_eq!(fixture.metric(source), 4);
@@ -419,12 +625,22 @@ async fn precompute_runs_are_limited_and_low_priority() {
     let dir = tempfile::tempdir().unwrap();
     let (lock, niceness_file) = (dir.path().join("lock"), dir.path().join("seen"));
     let script = format!(
-        "/usr/bin/cut -d' ' -f19 /proc/$$/stat >> {}; until [ -e {} ]; do /bin/sleep 0.01; done; exit 8",
+        "/usr/bin/cut -d' ' -f19 /proc/$$/stat >> {}; until [ -e {} ]; do /bin/sleep 0.01; done; \
+         exit 8",
         niceness_file.display(),
         lock.display()
     );
-    let fixture = Fixture::new(LocalProgramConfig { pool: pool(100), running_max: 8, ..shell(&script) });
-    let lines = || fs::read_to_string(&niceness_file).unwrap_or_default().lines().count();
+    let fixture = Fixture::new(LocalProgramConfig {
+        pool: pool(100),
+        running_max: 8,
+        ..shell(&script)
+    });
+    let lines = || {
+        fs::read_to_string(&niceness_file)
+            .unwrap_or_default()
+            .lines()
+            .count()
+    };
     wait_until("two precompute runs have started", || lines() == 2).await;
     // Requests are not delayed: six more programs start immediately.
     let call = || {
@@ -441,16 +657,28 @@ async fn precompute_runs_are_limited_and_low_priority() {
     assert_eq!(niceness[2..], [(own + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {
-        assert_eq!(caller.await.unwrap().unwrap(), ComputeResult { value: 8, source: Source::Live });
+        assert_eq!(
+            caller.await.unwrap().unwrap(),
+            ComputeResult {
+                value: 8,
+                source: Source::Live
+            }
+        );
     }
 }
 
 #[tokio::test]
 async fn failed_precompute_run_is_not_pooled() {
-    let fixture = Fixture::new(LocalProgramConfig { pool: pool(3), ..shell("kill -9 $$") });
+    let fixture = Fixture::new(LocalProgramConfig {
+        pool: pool(3),
+        ..shell("kill -9 $$")
+    });
     wait_until("a run has failed", || fixture.exits("signal") >= 1).await;
     let error = fixture.run().await.unwrap_err();
-    assert!(matches!(error, LocalProgramError::Signal { signal: 9 }), "{error}");
+    assert!(
+        matches!(error, LocalProgramError::Signal { signal: 9 }),
+        "{error}"
+    );
     assert_eq!(fixture.metric(READY), 0);
 }
 
@@ -458,11 +686,17 @@ async fn failed_precompute_run_is_not_pooled() {
 async fn dropping_last_handle_kills_precompute_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (config, leader, child) = forking_script(&dir, "wait");
-    let fixture = Fixture::new(LocalProgramConfig { pool: pool(1), ..config });
+    let fixture = Fixture::new(LocalProgramConfig {
+        pool: pool(1),
+        ..config
+    });
     let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
     assert!(is_running(leader) && is_running(child));
     drop(fixture);
-    wait_until("both are dead", || !is_running(leader) && !is_running(child)).await;
+    wait_until("both are dead", || {
+        !is_running(leader) && !is_running(child)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -470,7 +704,7 @@ async fn dropping_last_handle_kills_precompute_runs() {
 async fn limits_are_set() {
     // The limits are set after the program starts, so it polls until it sees them.
     let script = "until [ \"$(ulimit -n) $(ulimit -d) $(ulimit -f) $(ulimit -c)\" = '77 524288 2048 0' ]; \
-                  do /bin/sleep 0.01; done; exit 6";
+        do /bin/sleep 0.01; done; exit 6";
     let limits = LocalProgramConfig {
         memory_bytes_max: 512 << 20,
         files_max: 77,

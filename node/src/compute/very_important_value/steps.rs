@@ -1,6 +1,7 @@
 //! The program's logic without its system calls, shared by both implementations.
 //!
-//! One implementation links no library (`src/bin/very_important_value/start.rs`), so this module may only do arithmetic and call the closures it is given, and must not panic.
+//! One implementation links no library (`src/bin/very_important_value/start.rs`), so this module
+//! may only do arithmetic and call the closures it is given, and must not panic.
 
 /// The lock file used if neither an argument nor `VERY_IMPORTANT_LOCK` specifies one.
 pub const LOCK_DEFAULT: &std::ffi::CStr = c"/tmp/very_important_value.lock";
@@ -38,7 +39,10 @@ pub fn sample(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
     loop {
         let word = word()?;
         if word < ACCEPTED {
-            #[allow(clippy::cast_possible_truncation, reason = "a remainder below 100 fits")]
+            #[allow(
+                clippy::cast_possible_truncation,
+                reason = "a remainder below 100 fits"
+            )]
             return Some((word % VALUES) as u8);
         }
     }
@@ -46,9 +50,10 @@ pub fn sample(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::rngs::Xoshiro256PlusPlus;
     use rand::{Rng, SeedableRng};
+
+    use super::*;
 
     /// Returns the number of waits if the lock file appears during wait number `appears`.
     fn waits(appears: u32) -> u32 {
@@ -59,7 +64,10 @@ mod tests {
 
     #[test]
     fn waits_at_most_three_times_for_lock_file() {
-        assert_eq!([waits(0), waits(1), waits(2), waits(3), waits(4)], [0, 1, 2, 3, 3]);
+        assert_eq!(
+            [waits(0), waits(1), waits(2), waits(3), waits(4)],
+            [0, 1, 2, 3, 3]
+        );
     }
 
     #[test]
@@ -79,7 +87,10 @@ mod tests {
             counts[usize::from(sample(|| Some(rng.next_u32())).unwrap())] += 1;
         }
         let expected = f64::from(SAMPLES / VALUES);
-        let chi_square: f64 = counts.iter().map(|&n| (f64::from(n) - expected).powi(2) / expected).sum();
+        let chi_square: f64 = counts
+            .iter()
+            .map(|&n| (f64::from(n) - expected).powi(2) / expected)
+            .sum();
         // The 0.1 % and 99.9 % quantiles at 99 degrees of freedom.
         assert!((60.9..148.3).contains(&chi_square), "{chi_square}");
     }

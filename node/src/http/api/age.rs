@@ -1,4 +1,5 @@
-//! `/age`: age lists keyed by name. Paths and bodies are compatible with the service that Hearth replaces.
+//! `/age`: age lists keyed by name. Paths and bodies are compatible with the service that Hearth
+//! replaces.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,13 +21,15 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema,
 
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{JSON_BYTES_MAX, ReceivedBody, JsonInteger, strip_bom, receive};
+use crate::http::request::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
 use crate::http::request::caller::Caller;
-use crate::http::request::conditions::{self, ReadPreconditions, ReadConditions, PreconditionResult, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
 use crate::http::request::parameters::reject_query;
+use crate::http::request::preconditions::{
+    PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
+};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path};
+use crate::http::request::{RequestHead, path, preconditions};
 
 errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge, LockLost, BodyTooLarge,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
@@ -35,7 +38,8 @@ errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, Precondition
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// The result of appending an age.
-#[derive(Debug, Serialize, ToSchema)] #[schema(as = Appended)]
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Appended)]
 pub(crate) struct AppendResponse {
     name: String,
     #[schema(minimum = 0, maximum = 150)]
@@ -46,8 +50,13 @@ pub(crate) struct AppendResponse {
 }
 
 /// The name and the age to append. Other fields are ignored.
-#[derive(ToSchema)] #[schema(as = Append)]
-#[allow(dead_code, reason = "only documents the schema; a custom parser is used because serde would not name the invalid field")]
+#[derive(ToSchema)]
+#[schema(as = Append)]
+#[allow(
+    dead_code,
+    reason = "only documents the schema; a custom parser is used because serde would not name the \
+        invalid field"
+)]
 pub(crate) struct AppendRequest {
     /// The name of the list, 1 to 256 bytes.
     #[schema(min_length = 1, max_length = 256)]
@@ -59,10 +68,13 @@ pub(crate) struct AppendRequest {
 
 /// Returns the schema of an age: an integer or a string of digits.
 fn age_schema() -> Schema {
-    let number =
-        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(AGE_YEARS_MAX));
-    let digits =
-        ObjectBuilder::new().schema_type(Type::String).pattern(Some("^0*([0-9]{1,2}|1[0-4][0-9]|150)$"));
+    let number = ObjectBuilder::new()
+        .schema_type(Type::Integer)
+        .minimum(Some(0))
+        .maximum(Some(AGE_YEARS_MAX));
+    let digits = ObjectBuilder::new()
+        .schema_type(Type::String)
+        .pattern(Some("^0*([0-9]{1,2}|1[0-4][0-9]|150)$"));
     OneOfBuilder::new().item(number).item(digits).build().into()
 }
 
@@ -72,11 +84,17 @@ struct Ages;
 impl utoipa::PartialSchema for Ages {
     fn schema() -> RefOr<Schema> {
         let name = ObjectBuilder::new().schema_type(Type::String);
-        let age =
-            ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(AGE_YEARS_MAX));
-        // This is really a tuple, but utoipa emits tuples in JSON Schema draft 7 form, which is invalid in OpenAPI 3.1.
+        let age = ObjectBuilder::new()
+            .schema_type(Type::Integer)
+            .minimum(Some(0))
+            .maximum(Some(AGE_YEARS_MAX));
+        // This is really a tuple, but utoipa emits tuples in JSON Schema draft 7 form, which is
+        // invalid in OpenAPI 3.1.
         let either = OneOfBuilder::new().item(name).item(age);
-        let pair = ArrayBuilder::new().items(either).min_items(Some(2)).max_items(Some(2));
+        let pair = ArrayBuilder::new()
+            .items(either)
+            .min_items(Some(2))
+            .max_items(Some(2));
         ArrayBuilder::new().items(pair).into()
     }
 }
@@ -86,8 +104,8 @@ impl ToSchema for Ages {}
 /// Maximum size of a chunk of a list response.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Encodes a list of ages as JSON, chunk by chunk. Every row repeats the name, so the response can be hundreds
-/// of times larger than the list.
+/// Encodes a list of ages as JSON, chunk by chunk. Every row repeats the name, so the response can
+/// be hundreds of times larger than the list.
 struct AgeRows {
     /// The name as a JSON string.
     name: String,
@@ -107,7 +125,11 @@ impl AgeRows {
 
     fn next_chunk(&mut self) -> String {
         let mut chunk = String::new();
-        for age in self.list.iter_from(self.position).take(CHUNK_BYTES / self.row_bytes()) {
+        for age in self
+            .list
+            .iter_from(self.position)
+            .take(CHUNK_BYTES / self.row_bytes())
+        {
             let separator = if self.position == 0 { '[' } else { ',' };
             // Writing to a string cannot fail.
             let _ = write!(chunk, "{separator}[{},{age}]", self.name);
@@ -135,18 +157,33 @@ pub(crate) async fn append(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let ReceivedBody { bytes, reservation } = receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
+    let ReceivedBody { bytes, reservation } =
+        receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse(&bytes)?;
     caller.check([("name", name.as_str())])?;
-    let op = Op::AgeAppend { name: name.clone(), age };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let op = Op::AgeAppend {
+        name: name.clone(),
+        age,
+    };
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     drop(reservation);
-    Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
+    Ok((
+        headers,
+        Json(AppendResponse {
+            name,
+            age,
+            revision: written.revision,
+        }),
+    )
+        .into_response())
 }
 
 /// List the ages for a name
 ///
-/// Returns `[name, age]` pairs in the order they were appended. The result is empty for an unknown name.
+/// Returns `[name, age]` pairs in the order they were appended. The result is empty for an unknown
+/// name.
 #[utoipa::path(
     get, path = "/age/{name}", tag = "ages", operation_id = "age_list",
     params(
@@ -176,18 +213,39 @@ pub(crate) async fn list(
     }
     match conditions.evaluate(list.map(AgeList::revision)) {
         PreconditionResult::Send => {}
-        PreconditionResult::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
-        PreconditionResult::Failed => return Err(precondition_failed(&name, list.map(AgeList::revision), headers)),
+        PreconditionResult::NotModified => {
+            return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+        }
+        PreconditionResult::Failed => {
+            return Err(precondition_failed(
+                &name,
+                list.map(AgeList::revision),
+                headers,
+            ));
+        }
     }
     let json = [(CONTENT_TYPE, "application/json")];
-    let Some(list) = list.cloned() else { return Ok((headers, json, "[]").into_response()) };
+    let Some(list) = list.cloned() else {
+        return Ok((headers, json, "[]").into_response());
+    };
     drop(view);
-    let mut rows = AgeRows { name: Value::String(name).to_string(), list, position: 0 };
+    let mut rows = AgeRows {
+        name: Value::String(name).to_string(),
+        list,
+        position: 0,
+    };
     let bytes = rows.list.len() * rows.row_bytes();
-    let reservation =
-        store.buffers.reserve_read(caller.name(), bytes.min(CHUNK_BYTES) + rows.list.len()).await?;
+    let reservation = store
+        .buffers
+        .reserve_read(caller.name(), bytes.min(CHUNK_BYTES) + rows.list.len())
+        .await?;
     if bytes <= CHUNK_BYTES {
-        return Ok((headers, json, reservation.into_body(rows.next_chunk().into())).into_response());
+        return Ok((
+            headers,
+            json,
+            reservation.into_body(rows.next_chunk().into()),
+        )
+            .into_response());
     }
     let chunks = stream::unfold((rows, reservation), |(mut rows, reservation)| async {
         // A fast reader must not monopolize the worker thread.
@@ -214,12 +272,17 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
     reject_query(&uri)?;
-    let only_if = conditions::write_preconditions(&headers)?;
+    let only_if = preconditions::write_preconditions(&headers)?;
     let op = match only_if.is_empty() {
         true => Op::AgeDelete { name: name.clone() },
-        false => Op::AgeDeleteIf { name: name.clone(), only_if },
+        false => Op::AgeDeleteIf {
+            name: name.clone(),
+            only_if,
+        },
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     match written.reply {
         Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),
@@ -265,7 +328,8 @@ impl<'de> Visitor<'de> for Fields {
     }
 }
 
-/// Parses the name and age from a request body. For backward compatibility, the age may be a string of digits.
+/// Parses the name and age from a request body. For backward compatibility, the age may be a string
+/// of digits.
 fn parse(body: &[u8]) -> Result<(String, u8), Problem> {
     let invalid_body = |detail: String| Problem::new(Code::InvalidBody, detail);
     let Fields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
@@ -281,18 +345,24 @@ fn parse(body: &[u8]) -> Result<(String, u8), Problem> {
         None => return Err(Problem::new(Code::InvalidName, "name: missing")),
     };
     let age = match fields.remove("age") {
-        Some(Value::Number(number)) => JsonInteger::<u64>::try_from(number).ok().map(|whole| whole.0),
+        Some(Value::Number(number)) => JsonInteger::<u64>::try_from(number)
+            .ok()
+            .map(|whole| whole.0),
         Some(Value::String(digits)) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             digits.parse().ok()
         }
         Some(_) => None,
         None => return Err(Problem::new(Code::InvalidAge, "age: missing")),
     };
-    match age.and_then(|age| u8::try_from(age).ok()).filter(|age| *age <= AGE_YEARS_MAX) {
+    match age
+        .and_then(|age| u8::try_from(age).ok())
+        .filter(|age| *age <= AGE_YEARS_MAX)
+    {
         Some(age) => Ok((name, age)),
-        None => {
-            Err(Problem::new(Code::InvalidAge, format!("age: must be an integer from 0 to {AGE_YEARS_MAX}")))
-        }
+        None => Err(Problem::new(
+            Code::InvalidAge,
+            format!("age: must be an integer from 0 to {AGE_YEARS_MAX}"),
+        )),
     }
 }
 
@@ -309,24 +379,45 @@ mod tests {
         let long = format!(r#"{{"name":"{}","age":1}}"#, "n".repeat(257));
         let cases = [
             (r#"{"name":"Lukas","age":31}"#, Ok(("Lukas", 31))),
-            (r#"{"age":"31","name":"Lukas","more":null}"#, Ok(("Lukas", 31))),
-            (r#"{"name":"'; DROP TABLE ages;--","age":0}"#, Ok(("'; DROP TABLE ages;--", 0))),
+            (
+                r#"{"age":"31","name":"Lukas","more":null}"#,
+                Ok(("Lukas", 31)),
+            ),
+            (
+                r#"{"name":"'; DROP TABLE ages;--","age":0}"#,
+                Ok(("'; DROP TABLE ages;--", 0)),
+            ),
             (r#"{"name":"a/\"b\\🔥","age":150}"#, Ok(("a/\"b\\🔥", 150))),
             (r#"{"name":"n","age":31.0}"#, Ok(("n", 31))),
-            (r#"{"name":"n","age":151}"#, Err("age: must be an integer from 0 to 150")),
+            (
+                r#"{"name":"n","age":151}"#,
+                Err("age: must be an integer from 0 to 150"),
+            ),
             (r#"{"name":"n","age":-1}"#, Err("age: must be")),
             (r#"{"name":"n","age":1.5}"#, Err("age: must be")),
             (r#"{"name":"n","age":"x"}"#, Err("age: must be")),
             (r#"{"name":"n","age":""}"#, Err("age: must be")),
             (r#"{"name":"n","age":null}"#, Err("age: must be")),
-            (r#"{"name":"n","age":99999999999999999999}"#, Err("age: must be")),
+            (
+                r#"{"name":"n","age":99999999999999999999}"#,
+                Err("age: must be"),
+            ),
             (r#"{"name":"n"}"#, Err("age: missing")),
             (r#"{"age":1}"#, Err("name: missing")),
             (r#"{"name":1,"age":1}"#, Err("name: must be a string")),
-            (r#"{"name":"","age":1}"#, Err("name: 0 bytes; must be 1 to 256")),
+            (
+                r#"{"name":"","age":1}"#,
+                Err("name: 0 bytes; must be 1 to 256"),
+            ),
             (&long, Err("name: 257 bytes; must be 1 to 256")),
-            (r#"["n",1]"#, Err("expected a JSON object with name and age")),
-            (r#"{"name":"a","age":1,"n\u0061me":"b"}"#, Err("body: duplicate field `name`")),
+            (
+                r#"["n",1]"#,
+                Err("expected a JSON object with name and age"),
+            ),
+            (
+                r#"{"name":"a","age":1,"n\u0061me":"b"}"#,
+                Err("body: duplicate field `name`"),
+            ),
             (r#"{"name":"#, Err("body: invalid JSON")),
             ("", Err("body: invalid JSON")),
         ];

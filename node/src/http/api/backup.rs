@@ -23,7 +23,9 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
 /// Back up the store
 ///
-/// Streams a consistent copy of all data except the membership: keys with their revisions and TTLs, age lists, and the responses cached for idempotency keys. Use `hearth backup restore` to create a new cluster from it. The last line is a checksum. A response without it is incomplete.
+/// Streams a consistent copy of all data except the membership: keys with their revisions and TTLs,
+/// age lists, and the responses cached for idempotency keys. Use `hearth backup restore` to create
+/// a new cluster from it. The last line is a checksum. A response without it is incomplete.
 #[utoipa::path(
     get, path = "/v1/backup", tag = "cluster", operation_id = "backup",
     params(ReadQuery),
@@ -40,11 +42,23 @@ pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem
     let (view, mut headers) = view(&caller, consistency).await?;
     let (writer, chunks) = ChunkWriter::new();
     let write_task = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    Ok((headers, Body::new(BackupBody { chunks, write_task, _permit: permit })).into_response())
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("application/octet-stream"),
+    );
+    Ok((
+        headers,
+        Body::new(BackupBody {
+            chunks,
+            write_task,
+            _permit: permit,
+        }),
+    )
+        .into_response())
 }
 
-/// The response body. If writing the backup fails, the body is aborted instead of being ended normally.
+/// The response body. If writing the backup fails, the body is aborted instead of being ended
+/// normally.
 struct BackupBody {
     chunks: mpsc::Receiver<Bytes>,
     /// Resolves after the last chunk. `None` once it has resolved.
@@ -63,7 +77,9 @@ impl HttpBody for BackupBody {
         if let Some(chunk) = ready!(self.chunks.poll_recv(cx)) {
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
-        let Some(write_task) = &mut self.write_task else { return Poll::Ready(None) };
+        let Some(write_task) = &mut self.write_task else {
+            return Poll::Ready(None);
+        };
         let result = ready!(write_task.as_mut().poll(cx));
         self.write_task = None;
         Poll::Ready(result.err().map(|error| {

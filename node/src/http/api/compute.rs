@@ -29,7 +29,10 @@ errors!(LocalProgramErrors: InvalidParameter, Overloaded, ProgramNotStarted, Pro
 /// The query parameters of `/cpu`, parsed by [`count`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct CpuQuery {
     /// Number of sums to return. If set, the response is an array, even for a count of 1.
     #[param(minimum = 1, maximum = 1000)]
@@ -41,9 +44,16 @@ struct Sums;
 
 impl PartialSchema for Sums {
     fn schema() -> RefOr<Schema> {
-        let sum =
-            || ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(10_000_000));
-        let sums = ArrayBuilder::new().items(sum()).min_items(Some(1)).max_items(Some(COUNT_MAX));
+        let sum = || {
+            ObjectBuilder::new()
+                .schema_type(Type::Integer)
+                .minimum(Some(0))
+                .maximum(Some(10_000_000))
+        };
+        let sums = ArrayBuilder::new()
+            .items(sum())
+            .min_items(Some(1))
+            .max_items(Some(COUNT_MAX));
         OneOfBuilder::new().item(sum()).item(sums).into()
     }
 }
@@ -52,7 +62,8 @@ impl ToSchema for Sums {}
 
 /// Compute a sum of random integers
 ///
-/// Returns the sum of 100,000 integers, each sampled uniformly from 0 to 100. Every sum is sampled independently and returned only once.
+/// Returns the sum of 100,000 integers, each sampled uniformly from 0 to 100. Every sum is sampled
+/// independently and returned only once.
 #[utoipa::path(
     get, path = "/cpu", tag = "compute", operation_id = "cpu",
     params(CpuQuery),
@@ -65,13 +76,16 @@ impl ToSchema for Sums {}
 pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     match parse_count(&uri)? {
         None => Ok(json_response(app.compute.cpu.sum(app.urgency()).await?)),
-        Some(count) => Ok(json_response(app.compute.cpu.sums(count, app.urgency()).await?)),
+        Some(count) => Ok(json_response(
+            app.compute.cpu.sums(count, app.urgency()).await?,
+        )),
     }
 }
 
 /// Run the configured program
 ///
-/// Returns the program's exit status. If the program started but returned no exit status, it may have had side effects, and the error's outcome is `unknown`.
+/// Returns the program's exit status. If the program started but returned no exit status, it may
+/// have had side effects, and the error's outcome is `unknown`.
 #[utoipa::path(
     get, path = "/local_program", tag = "compute", operation_id = "local_program",
     responses(
@@ -80,7 +94,10 @@ pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Respons
         LocalProgramErrors,
     ),
 )]
-pub(crate) async fn local_program(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn local_program(
+    State(app): State<Arc<App>>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     reject_query(&uri)?;
     Ok(json_response(app.compute.local_program.run().await?))
 }
@@ -94,15 +111,25 @@ fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
 fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
     let reject = |detail: String| Err(Problem::new(Code::InvalidParameter, detail));
     let mut count = None;
-    for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+    for pair in uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty())
+    {
         let ("count", text) = pair.split_once('=').unwrap_or((pair, "")) else {
-            return reject(format!("{pair}: unknown parameter; only count is supported"));
+            return reject(format!(
+                "{pair}: unknown parameter; only count is supported"
+            ));
         };
         let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-        let number =
-            digits.and_then(|text| text.parse().ok()).filter(|number| (1..=COUNT_MAX).contains(number));
+        let number = digits
+            .and_then(|text| text.parse().ok())
+            .filter(|number| (1..=COUNT_MAX).contains(number));
         let Some(number) = number else {
-            return reject(format!("count: {text:?} is not a number from 1 to {COUNT_MAX}"));
+            return reject(format!(
+                "count: {text:?} is not a number from 1 to {COUNT_MAX}"
+            ));
         };
         if count.replace(number).is_some() {
             return reject("count: specified more than once".to_owned());
@@ -122,19 +149,31 @@ mod tests {
             ("/cpu?", Ok(None)),
             ("/cpu?count=1", Ok(Some(1))),
             ("/cpu?count=1000", Ok(Some(1000))),
-            ("/cpu?count=0", Err("count: \\\"0\\\" is not a number from 1 to 1000")),
+            (
+                "/cpu?count=0",
+                Err("count: \\\"0\\\" is not a number from 1 to 1000"),
+            ),
             ("/cpu?count=1001", Err("count: ")),
             ("/cpu?count=-1", Err("count: ")),
             ("/cpu?count=", Err("count: ")),
             ("/cpu?count", Err("count: ")),
-            ("/cpu?count=1&count=1", Err("count: specified more than once")),
-            ("/cpu?cuont=3", Err("cuont=3: unknown parameter; only count is supported")),
+            (
+                "/cpu?count=1&count=1",
+                Err("count: specified more than once"),
+            ),
+            (
+                "/cpu?cuont=3",
+                Err("cuont=3: unknown parameter; only count is supported"),
+            ),
         ];
         for (uri, expected) in cases {
             match (parse_count(&uri.parse().unwrap()), expected) {
                 (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
                 (Err(problem), Err(expected)) => {
-                    assert!(format!("{problem:?}").contains(expected), "{uri}: {problem:?}")
+                    assert!(
+                        format!("{problem:?}").contains(expected),
+                        "{uri}: {problem:?}"
+                    )
                 }
                 (actual, _) => panic!("{uri}: {actual:?}"),
             }

@@ -1,6 +1,7 @@
 //! `/`: the web console, served when a node's address is opened in a browser.
 //!
-//! The console uses the same API and tokens as any other client, and has no extra permissions. Keys and values are untrusted, so it always renders them as text, never as markup.
+//! The console uses the same API and tokens as any other client, and has no extra permissions. Keys
+//! and values are untrusted, so it always renders them as text, never as markup.
 
 use axum::http::Uri;
 use axum::response::Response;
@@ -32,9 +33,16 @@ mod tests {
 
     #[test]
     fn page_loads_no_external_resources_and_injects_no_markup() {
-        for word in
-            ["http://", "https://", "src=", "@import", "url(", "innerHTML", "insertAdjacentHTML", "eval("]
-        {
+        for word in [
+            "http://",
+            "https://",
+            "src=",
+            "@import",
+            "url(",
+            "innerHTML",
+            "insertAdjacentHTML",
+            "eval(",
+        ] {
             assert!(!PAGE.contains(word), "{word} in console.html");
         }
     }

@@ -13,9 +13,11 @@ use crate::http::problem::Problem;
 use crate::http::request::parameters::reject_query;
 
 const PAGE: &str = include_str!("docs.html");
-/// The content security policy of built-in pages. It allows only inline scripts and styles, and requests to this node.
+/// The content security policy of built-in pages. It allows only inline scripts and styles, and
+/// requests to this node.
 const PAGE_POLICY: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src \
+     'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
 
 errors!(DocsErrors: InvalidParameter);
@@ -46,7 +48,10 @@ pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
 /// Returns a built-in HTML page with its security headers.
 pub(crate) fn html(page: &'static str) -> Response {
     let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
+        (
+            CONTENT_TYPE,
+            HeaderValue::from_static("text/html; charset=utf-8"),
+        ),
         (CONTENT_SECURITY_POLICY, PAGE_POLICY),
         (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
     ];

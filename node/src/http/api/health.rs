@@ -18,30 +18,49 @@ errors!(HealthErrors: InvalidParameter);
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown ones"
+)]
 struct ReportQuery {
-    /// Print a line for every check, not only for failing checks. `?verbose` without a value means `true`.
+    /// Print a line for every check, not only for failing checks. `?verbose` without a value means
+    /// `true`.
     verbose: Option<bool>,
 }
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown ones"
+)]
 struct ExcludeQuery {
-    /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and deletes still work when the disk is full.
+    /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
+    /// deletes still work when the disk is full.
     #[param(pattern = "^(running|store|member|leader|caught_up|fsync|state|disk)$")]
     exclude: Option<String>,
 }
 
-/// The names of the `/readyz` checks, in the order of [`checks`]. `node/tests/integration/openapi.rs` verifies that the list is complete.
-const CHECKS: [&str; 8] = ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk"];
+/// The names of the `/readyz` checks, in the order of [`checks`].
+/// `node/tests/integration/openapi.rs` verifies that the list is complete.
+const CHECKS: [&str; 8] = [
+    "running",
+    "store",
+    "member",
+    "leader",
+    "caught_up",
+    "fsync",
+    "state",
+    "disk",
+];
 
 /// Maximum number of committed but unapplied entries for a node to count as caught up.
 const APPLY_LAG_MAX: u64 = 10_000;
 
 /// Maximum time since the last response from a leader for this node to count as ready.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Timeout for contacting the leader if it has not responded recently. Shorter than a load balancer's health check timeout.
+/// Timeout for contacting the leader if it has not responded recently. Shorter than a load
+/// balancer's health check timeout.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Check liveness
@@ -57,7 +76,8 @@ pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
 
 /// Check readiness
 ///
-/// Checks whether this node can serve store requests, and lists the failing checks. With `verbose`, every check has a line: `[+]name ok` or `[-]name failed: reason`.
+/// Checks whether this node can serve store requests, and lists the failing checks. With `verbose`,
+/// every check has a line: `[+]name ok` or `[-]name failed: reason`.
 #[utoipa::path(
     get, path = "/readyz", tag = "health", operation_id = "readyz",
     params(ReportQuery, ExcludeQuery),
@@ -72,7 +92,10 @@ pub(crate) async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Respo
     let is_verbose = is_verbose(&params)?;
     let excluded: Vec<&str> = params.all("exclude").collect();
     if let Some(unknown) = excluded.iter().find(|name| !CHECKS.contains(name)) {
-        return Err(invalid(format!("exclude: {unknown:?} is not one of {}", CHECKS.join(", "))));
+        return Err(invalid(format!(
+            "exclude: {unknown:?} is not one of {}",
+            CHECKS.join(", ")
+        )));
     }
     let mut checks = ready_checks(&app).await;
     checks.retain(|(name, _)| !excluded.contains(name));
@@ -89,9 +112,14 @@ fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
 /// Runs all `/readyz` checks.
 async fn ready_checks(app: &App) -> Vec<Check> {
     let mut checks = checks(app);
-    let is_member = checks.iter().all(|(name, result)| *name != "member" || result.is_ok());
+    let is_member = checks
+        .iter()
+        .all(|(name, result)| *name != "member" || result.is_ok());
     if is_member && let Some(reason) = leader_contact_error(app).await {
-        for (_, result) in checks.iter_mut().filter(|(name, result)| *name == "leader" && result.is_ok()) {
+        for (_, result) in checks
+            .iter_mut()
+            .filter(|(name, result)| *name == "leader" && result.is_ok())
+        {
             *result = Err(reason.clone());
         }
     }
@@ -105,7 +133,8 @@ pub(crate) async fn readiness(app: &App) -> String {
 
 /// Check whether this node is the leader
 ///
-/// A leader that has lost contact with a quorum does not count. The body is the name of the leader, or `none`.
+/// A leader that has lost contact with a quorum does not count. The body is the name of the leader,
+/// or `none`.
 #[utoipa::path(
     get, path = "/leader", tag = "health", operation_id = "leader",
     responses(
@@ -128,14 +157,18 @@ pub(crate) async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Resp
     Ok((status, format!("{name}\n")).into_response())
 }
 
-/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader dates from the last election, and no new election happens without a quorum, so only a request can detect the loss.
+/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
+/// dates from the last election, and no new election happens without a quorum, so only a request
+/// can detect the loss.
 async fn leader_contact_error(app: &App) -> Option<String> {
     let store: &Store = app.store.get()?;
     match tokio::time::timeout(LEADER_TIMEOUT, store.view_within(LEADER_SILENCE_MAX)).await {
         // The `state` check reports quarantine.
         Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
+        Err(_) => Some(format!(
+            "no leader with a quorum responded within {LEADER_TIMEOUT:?}"
+        )),
     }
 }
 
@@ -143,12 +176,16 @@ type Check = (&'static str, Result<(), String>);
 
 fn checks(app: &App) -> Vec<Check> {
     let verdict = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
-    let mut checks = vec![("running", verdict(!app.is_stopping(), "the node is stopping"))];
+    let mut checks = vec![(
+        "running",
+        verdict(!app.is_stopping(), "the node is stopping"),
+    )];
     let Some(store) = app.store.get() else {
         checks.push((
             "store",
             Err(
-                "waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the state"
+                "waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
+                 state"
                     .to_owned(),
             ),
         ));
@@ -163,20 +200,36 @@ fn checks(app: &App) -> Vec<Check> {
         return checks;
     }
     checks.push(("member", Ok(())));
-    checks.push(("leader", verdict(status.leader.is_some(), "no leader is known")));
+    checks.push((
+        "leader",
+        verdict(status.leader.is_some(), "no leader is known"),
+    ));
     let caught_up = match (status.is_caught_up, status.apply_lag) {
         (false, _) => Err("entries committed before startup are not applied yet".to_owned()),
-        (true, lag) if lag > APPLY_LAG_MAX => Err(format!("{lag} committed entries are not applied yet")),
+        (true, lag) if lag > APPLY_LAG_MAX => {
+            Err(format!("{lag} committed entries are not applied yet"))
+        }
         (true, _) => Ok(()),
     };
     checks.push(("caught_up", caught_up));
     let stall = status.fsync_stall.map_or(Ok(()), |duration| {
-        Err(format!("an fsync of the log has been blocked for {:.1} s", duration.as_secs_f64()))
+        Err(format!(
+            "an fsync of the log has been blocked for {:.1} s",
+            duration.as_secs_f64()
+        ))
     });
     checks.push(("fsync", stall));
-    let state = status.quarantine.map_or(Ok(()), |difference| Err(difference.to_string()));
+    let state = status
+        .quarantine
+        .map_or(Ok(()), |difference| Err(difference.to_string()));
     checks.push(("state", state));
-    checks.push(("disk", verdict(!status.is_disk_low, "free space is below storage.disk_free_min")));
+    checks.push((
+        "disk",
+        verdict(
+            !status.is_disk_low,
+            "free space is below storage.disk_free_min",
+        ),
+    ));
     checks
 }
 
@@ -189,7 +242,9 @@ fn format_check((name, result): &Check) -> String {
 
 fn report(is_verbose: bool, checks: &[Check]) -> Response {
     let failing = checks.iter().any(|(_, result)| result.is_err());
-    let reported = checks.iter().filter(|(_, result)| is_verbose || result.is_err());
+    let reported = checks
+        .iter()
+        .filter(|(_, result)| is_verbose || result.is_err());
     let mut text: String = reported.map(format_check).collect();
     if failing {
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();

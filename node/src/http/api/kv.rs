@@ -1,4 +1,5 @@
-//! `/v1/kv/{key}`: reads, writes and deletes a single key. Keys are UTF-8, and values are arbitrary bytes.
+//! `/v1/kv/{key}`: reads, writes and deletes a single key. Keys are UTF-8, and values are arbitrary
+//! bytes.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -15,18 +16,24 @@ use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::conditions::{self, ReadPreconditions, ReadConditions, PreconditionResult, WriteConditions, etag};
 use crate::http::request::consistency::{Consistency, ReadQuery, view};
 use crate::http::request::parameters::{Parameters, invalid, reject_query};
+use crate::http::request::preconditions::{
+    PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
+};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path, session};
+use crate::http::request::{RequestHead, path, preconditions, session};
 
 /// The media type of a value that was written without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
-/// Sandboxes a value that is opened in a browser. Otherwise anyone who can write a key could store a page that runs with this node's origin.
+/// Sandboxes a value that is opened in a browser. Otherwise anyone who can write a key could store
+/// a page that runs with this node's origin.
 const VALUE_POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; sandbox");
-/// Prevents other sites from loading a value as a script, image or stylesheet, which could leak its contents. The CSP and `nosniff` headers alone do not stop Chromium 156 from running a value with a script media type in a `<script>` tag.
-const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+/// Prevents other sites from loading a value as a script, image or stylesheet, which could leak its
+/// contents. The CSP and `nosniff` headers alone do not stop Chromium 156 from running a value with
+/// a script media type in a `<script>` tag.
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-resource-policy");
 /// Time until the key expires, in the format of `?ttl=`.
 const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
 /// The session that the key is attached to.
@@ -46,26 +53,36 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
 /// The query parameters of a put.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct PutQuery {
-    /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted, the key does not expire, and any previous TTL is cleared.
+    /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted,
+    /// the key does not expire, and any previous TTL is cleared.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
-    /// The session to attach the key to. The key is deleted when the session ends. Cannot be combined with `ttl`.
+    /// The session to attach the key to. The key is deleted when the session ends. Cannot be
+    /// combined with `ttl`.
     #[param(minimum = 1)]
     session: Option<u64>,
 }
 
-/// A duration of integers with units, such as `1h30m`. The total must be greater than 0 and at most 100 years.
+/// A duration of integers with units, such as `1h30m`. The total must be greater than 0 and at most
+/// 100 years.
 #[derive(ToSchema)]
 #[schema(
     pattern = "^(0+(ms|s|m|h|d|w|y))*0*[1-9][0-9]{0,11}(ms|s|m|h|d|w|y)((0*[1-9][0-9]{0,11}|0+)(ms|s|m|h|d|w|y))*$"
 )]
-#[allow(dead_code, reason = "documents the format; `checked_ttl` rejects everything else")]
+#[allow(
+    dead_code,
+    reason = "documents the format; `checked_ttl` rejects everything else"
+)]
 pub(crate) struct TimeToLive(String);
 
 /// The result of a put.
-#[derive(Debug, Serialize, ToSchema)] #[schema(as = Put)]
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Put)]
 pub(crate) struct PutResponse {
     key: String,
     /// The key's revision, which is also its ETag.
@@ -109,19 +126,32 @@ pub(crate) async fn get(
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
     let (view, mut headers) = view(&caller, consistency).await?;
-    let Some(record) = view.keys.get(key.as_str()) else { return Err(not_found(&key, headers)) };
+    let Some(record) = view.keys.get(key.as_str()) else {
+        return Err(not_found(&key, headers));
+    };
     headers.insert(ETAG, etag(record.revision));
     if let Some(session) = record.session() {
         headers.insert(HEARTH_SESSION, HeaderValue::from(session));
     }
     if let Some(expires_in_ms) = record.expires_in_ms(store.clock_ms(&view)) {
         let text = HeaderValue::try_from(format!("{expires_in_ms}ms"));
-        headers.insert(HEARTH_EXPIRES_IN, text.unwrap_or_else(|_| HeaderValue::from(expires_in_ms)));
+        headers.insert(
+            HEARTH_EXPIRES_IN,
+            text.unwrap_or_else(|_| HeaderValue::from(expires_in_ms)),
+        );
     }
     match conditions.evaluate(Some(record.revision)) {
         PreconditionResult::Send => {}
-        PreconditionResult::NotModified => return Ok(build_response(StatusCode::NOT_MODIFIED, headers, Bytes::new())),
-        PreconditionResult::Failed => return Err(precondition_failed(&key, Some(record.revision), headers)),
+        PreconditionResult::NotModified => {
+            return Ok(build_response(
+                StatusCode::NOT_MODIFIED,
+                headers,
+                Bytes::new(),
+            ));
+        }
+        PreconditionResult::Failed => {
+            return Err(precondition_failed(&key, Some(record.revision), headers));
+        }
     }
     let content_type = match &*record.content_type {
         "" => CONTENT_TYPE_DEFAULT,
@@ -133,19 +163,27 @@ pub(crate) async fn get(
     headers.insert(CONTENT_TYPE, content_type);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, VALUE_POLICY);
-    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    headers.insert(
+        CROSS_ORIGIN_RESOURCE_POLICY,
+        HeaderValue::from_static("same-origin"),
+    );
     let mut value = record.to_value();
     drop(view);
     // An unread response keeps its value in memory after the key is overwritten.
     if value.len() > UNCHARGED_BYTES_MAX {
-        value = store.buffers.reserve_read(caller.name(), value.len()).await?.into_body(value);
+        value = store
+            .buffers
+            .reserve_read(caller.name(), value.len())
+            .await?
+            .into_body(value);
     }
     Ok(build_response(StatusCode::OK, headers, value))
 }
 
 /// Write a key
 ///
-/// The request body is the value: up to 1 MiB of arbitrary bytes. Its Content-Type is stored with it.
+/// The request body is the value: up to 1 MiB of arbitrary bytes. Its Content-Type is stored with
+/// it.
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(
@@ -169,36 +207,73 @@ pub(crate) async fn put(
     let key = path::key(&uri)?;
     let params = Parameters::parse(&uri, &["ttl", "session"])?;
     let ttl_ms = params.duration("ttl")?.map(checked_ttl).transpose()?;
-    let in_session = params.get("session").map(|id| session::parse_id("session", id)).transpose()?;
+    let in_session = params
+        .get("session")
+        .map(|id| session::parse_id("session", id))
+        .transpose()?;
     if in_session.is_some() && ttl_ms.is_some() {
-        return Err(invalid("session: cannot be combined with ttl, because the key expires with its session".to_owned()));
+        return Err(invalid(
+            "session: cannot be combined with ttl, because the key expires with its session"
+                .to_owned(),
+        ));
     }
-    let only_if = conditions::write_preconditions(&headers)?;
+    let only_if = preconditions::write_preconditions(&headers)?;
     let content_type = content_type(&headers)?;
-    let ReceivedBody { bytes: value, reservation } =
-        receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
+    let ReceivedBody {
+        bytes: value,
+        reservation,
+    } = receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
     let op = match (in_session, ttl_ms, only_if.as_slice()) {
-        (Some(session), ..) => {
-            Op::PutInSession { key: key.as_str().into(), value, content_type, session, only_if }
-        }
-        (None, None, []) => Op::Put { key: key.as_str().into(), value, content_type },
-        _ => Op::PutWith { key: key.as_str().into(), value, content_type, ttl_ms, only_if },
+        (Some(session), ..) => Op::PutInSession {
+            key: key.as_str().into(),
+            value,
+            content_type,
+            session,
+            only_if,
+        },
+        (None, None, []) => Op::Put {
+            key: key.as_str().into(),
+            value,
+            content_type,
+        },
+        _ => Op::PutWith {
+            key: key.as_str().into(),
+            value,
+            content_type,
+            ttl_ms,
+            only_if,
+        },
     };
-    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     drop(reservation);
     let created = match written.reply {
         Reply::Written { created } => created,
-        Reply::PreconditionFailed { current } => return Err(precondition_failed(&key, current, headers)),
+        Reply::PreconditionFailed { current } => {
+            return Err(precondition_failed(&key, current, headers));
+        }
         Reply::SessionFailed(rejection) => {
-            return Err(session::rejection_problem(in_session.unwrap_or_default(), rejection).with_headers(headers));
+            return Err(
+                session::rejection_problem(in_session.unwrap_or_default(), rejection)
+                    .with_headers(headers),
+            );
         }
         _ => return Err(Problem::unexpected_response()),
     };
     headers.insert(ETAG, etag(written.revision));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let body = PutResponse { key, revision: written.revision, created };
+    let body = PutResponse {
+        key,
+        revision: written.revision,
+        created,
+    };
     let body = serde_json::to_vec(&body).map_err(|error| Problem::serialization_failed(&error))?;
-    let status = if created { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if created {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     Ok(build_response(status, headers, body.into()))
 }
 
@@ -217,14 +292,25 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     reject_query(&uri)?;
-    let only_if = conditions::write_preconditions(&headers)?;
+    let only_if = preconditions::write_preconditions(&headers)?;
     let op = match only_if.is_empty() {
-        true => Op::Delete { key: key.as_str().into() },
-        false => Op::DeleteIf { key: key.as_str().into(), only_if },
+        true => Op::Delete {
+            key: key.as_str().into(),
+        },
+        false => Op::DeleteIf {
+            key: key.as_str().into(),
+            only_if,
+        },
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     match written.reply {
-        Reply::Deleted { existed: true } => Ok(build_response(StatusCode::NO_CONTENT, headers, Bytes::new())),
+        Reply::Deleted { existed: true } => Ok(build_response(
+            StatusCode::NO_CONTENT,
+            headers,
+            Bytes::new(),
+        )),
         Reply::Deleted { existed: false } => Err(not_found(&key, headers)),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
         _ => Err(Problem::unexpected_response()),
@@ -241,8 +327,11 @@ fn build_response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Respon
 
 /// Validates the range of a TTL and converts it to milliseconds.
 pub(crate) fn checked_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
-    let ms = u64::try_from(ttl.as_millis()).ok().filter(|_| ttl <= TTL_MAX);
-    ms.and_then(NonZeroU64::new).ok_or_else(|| invalid("ttl: must be between 1ms and 100 years".to_owned()))
+    let ms = u64::try_from(ttl.as_millis())
+        .ok()
+        .filter(|_| ttl <= TTL_MAX);
+    ms.and_then(NonZeroU64::new)
+        .ok_or_else(|| invalid("ttl: must be between 1ms and 100 years".to_owned()))
 }
 
 fn not_found(key: &str, headers: HeaderMap) -> Problem {
@@ -261,8 +350,13 @@ fn precondition_failed(key: &str, current: Option<u64>, mut headers: HeaderMap) 
 }
 
 fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
-    let Some(header) = headers.get(CONTENT_TYPE) else { return Ok(String::new()) };
-    let text = header.to_str().map_err(|_| "not visible ASCII").and_then(checked_content_type);
+    let Some(header) = headers.get(CONTENT_TYPE) else {
+        return Ok(String::new());
+    };
+    let text = header
+        .to_str()
+        .map_err(|_| "not visible ASCII")
+        .and_then(checked_content_type);
     text.map_err(|reason| Problem::new(Code::InvalidHeader, format!("Content-Type: {reason}")))
 }
 
@@ -272,7 +366,10 @@ pub(crate) fn checked_content_type(text: &str) -> Result<String, &'static str> {
     if text.len() > CONTENT_TYPE_BYTES_MAX {
         return Err("longer than 256 bytes");
     }
-    if !text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+    if !text
+        .bytes()
+        .all(|byte| byte == b' ' || byte.is_ascii_graphic())
+    {
         return Err("not visible ASCII");
     }
     Ok(text.to_owned())

@@ -7,7 +7,6 @@ use hearth_raft::{INTERNAL_KEY_PREFIX, Op, PREFIX_KEYS_MAX, Record, Reply};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{Base64, HEARTH_REVISION, data_headers, json_string_bytes, take_page};
 use crate::http::app::pacer::Cost;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
@@ -17,11 +16,13 @@ use crate::http::request::consistency::{Consistency, ReadQuery, view};
 use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
+use crate::http::response::{Base64, HEARTH_REVISION, data_headers, json_string_bytes, take_page};
 
 /// Maximum number of keys per page.
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
-/// Upper bounds on the JSON size of a page without its items, and of an item without its key, media type and value.
+/// Upper bounds on the JSON size of a page without its items, and of an item without its key, media
+/// type and value.
 const PAGE_JSON_BYTES: usize = 64;
 const ITEM_JSON_BYTES: usize = 200;
 /// Maximum number of keys that a prefix delete counts before it is paced.
@@ -34,7 +35,10 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
 /// The query parameters of a list request, in addition to [`ReadQuery`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct ListQuery {
     /// The key prefix, up to 1,024 bytes. If omitted, all keys are listed.
     #[param(max_length = 1024)]
@@ -50,14 +54,18 @@ pub(crate) struct ListQuery {
     /// Whether to list the keys in descending order.
     #[param(default = false)]
     reverse: Option<bool>,
-    /// Minimum revision that the response must reflect. Pass the first page's revision so that no later page is older, regardless of which node serves it.
+    /// Minimum revision that the response must reflect. Pass the first page's revision so that no
+    /// later page is older, regardless of which node serves it.
     at: Option<u64>,
 }
 
 /// The query parameters of a prefix delete.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct DeleteQuery {
     /// The prefix of the keys to delete, 1 to 1,024 bytes.
     #[param(min_length = 1, max_length = 1024)]
@@ -103,15 +111,19 @@ impl Page<'_> {
     /// Returns an upper bound on the page's size as JSON.
     fn json_bytes(&self) -> usize {
         let item = |item: &Item<'_>| {
-            let texts = json_string_bytes(item.key) + item.content_type.map_or(0, json_string_bytes);
+            let texts =
+                json_string_bytes(item.key) + item.content_type.map_or(0, json_string_bytes);
             ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_bytes)
         };
-        PAGE_JSON_BYTES + self.next.map_or(0, json_string_bytes) + self.items.iter().map(item).sum::<usize>()
+        PAGE_JSON_BYTES
+            + self.next.map_or(0, json_string_bytes)
+            + self.items.iter().map(item).sum::<usize>()
     }
 }
 
 /// The result of a prefix delete.
-#[derive(Debug, Serialize, ToSchema)] #[schema(as = PrefixDeleted)]
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = PrefixDeleted)]
 pub(crate) struct DeletePrefixResponse {
     /// Number of keys deleted.
     deleted: u64,
@@ -122,7 +134,9 @@ pub(crate) struct DeletePrefixResponse {
 
 /// List keys
 ///
-/// Returns the keys that start with `prefix`, in byte order, starting after `after`. To paginate, pass each page's `next` as `after`. Every key that exists throughout the pagination is returned exactly once.
+/// Returns the keys that start with `prefix`, in byte order, starting after `after`. To paginate,
+/// pass each page's `next` as `after`. Every key that exists throughout the pagination is returned
+/// exactly once.
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
     params(ListQuery, ReadQuery),
@@ -133,9 +147,17 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
     let request = PageRequest {
-        prefix: path::validate_key("prefix", params.get("prefix").unwrap_or_default().to_owned())?,
+        prefix: path::validate_key(
+            "prefix",
+            params.get("prefix").unwrap_or_default().to_owned(),
+        )?,
         after: params.get("after"),
-        limit: usize::try_from(params.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1),
+        limit: usize::try_from(
+            params
+                .number("limit", 1, LIMIT_MAX)?
+                .unwrap_or(LIMIT_DEFAULT),
+        )
+        .unwrap_or(1),
         values: params.flag("values")?,
         reverse: params.flag("reverse")?,
     };
@@ -146,8 +168,9 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         drop(view);
         view = caller.view_from(at).await?;
     }
-    let (view, reservation) =
-        caller.reserve_response(view, |view| page(view, 0, &request).json_bytes()).await?;
+    let (view, reservation) = caller
+        .reserve_response(view, |view| page(view, 0, &request).json_bytes())
+        .await?;
     headers.insert(HEARTH_REVISION, view.revision().into());
     let page = page(&view, store.clock_ms(&view), &request);
     Ok((headers, reservation.into_response(&page, Format::Json)?).into_response())
@@ -171,21 +194,38 @@ fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, request: &'a PageReques
             Some(before) => Box::new(view.with_prefix_before(prefix, before)),
             None => Box::new(view.with_prefix_reversed(prefix)),
         };
-        let rest = view.with_prefix_before(prefix, request.after.unwrap_or(INTERNAL_KEY_PREFIX).min(INTERNAL_KEY_PREFIX));
-        Box::new(keys.take_while(|(key, _)| key.as_str() > INTERNAL_KEYS_END).chain(rest))
+        let rest = view.with_prefix_before(
+            prefix,
+            request
+                .after
+                .unwrap_or(INTERNAL_KEY_PREFIX)
+                .min(INTERNAL_KEY_PREFIX),
+        );
+        Box::new(
+            keys.take_while(|(key, _)| key.as_str() > INTERNAL_KEYS_END)
+                .chain(rest),
+        )
     } else {
         let after = request.after.unwrap_or_default();
         let rest = view.with_prefix_after(prefix, after.max(INTERNAL_KEYS_END));
         Box::new(
-            view.with_prefix_after(prefix, after).take_while(|(key, _)| key.as_str() < INTERNAL_KEY_PREFIX).chain(rest),
+            view.with_prefix_after(prefix, after)
+                .take_while(|(key, _)| key.as_str() < INTERNAL_KEY_PREFIX)
+                .chain(rest),
         )
     };
     let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, request.values));
     let (items, _) = take_page(&mut keys, request.limit, |item| {
-        item.key.len() + item.content_type.map_or(0, str::len) + if request.values { item.size } else { 0 }
+        item.key.len()
+            + item.content_type.map_or(0, str::len)
+            + if request.values { item.size } else { 0 }
     });
     let next = keys.next().and_then(|_| items.last()).map(|last| last.key);
-    Page { revision: view.revision(), items, next }
+    Page {
+        revision: view.revision(),
+        items,
+        next,
+    }
 }
 
 fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> Item<'a> {
@@ -203,7 +243,8 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> It
 
 /// Delete keys by prefix
 ///
-/// Atomically deletes all keys with the prefix. If there are more keys than one command may delete, nothing is deleted.
+/// Atomically deletes all keys with the prefix. If there are more keys than one command may delete,
+/// nothing is deleted.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
@@ -215,29 +256,53 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let params = Parameters::parse(&uri, &["prefix"])?;
     let prefix = match params.get("prefix") {
-        None | Some("") => return Err(invalid("prefix: missing or empty. Specify the prefix of the keys to delete".to_owned())),
+        None | Some("") => {
+            return Err(invalid(
+                "prefix: missing or empty. Specify the prefix of the keys to delete".to_owned(),
+            ));
+        }
         Some(prefix) => path::validate_key("prefix", prefix.to_owned())?,
     };
     let too_large = |keys_max: u64| {
-        let detail = format!("prefix: {prefix:?} matches more than {keys_max} keys. Delete them in parts, using longer prefixes");
+        let detail = format!(
+            "prefix: {prefix:?} matches more than {keys_max} keys. Delete them in parts, using \
+             longer prefixes"
+        );
         Problem::new(Code::PrefixTooLarge, detail)
     };
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
-    let keys = caller.linearizable_view().await?.count_prefix(&prefix, COUNTED_BEFORE_PACING);
+    let keys = caller
+        .linearizable_view()
+        .await?
+        .count_prefix(&prefix, COUNTED_BEFORE_PACING);
     caller.pace(Cost(keys)).await?;
     if keys == COUNTED_BEFORE_PACING {
         // Rejecting the request here costs one scan on one node, and does not delay the log.
         let store = caller.store().await?;
         let view = caller.view_from(0).await?;
-        let is_retry = options.key.as_ref().is_some_and(|key| view.has_cached_reply(caller.name(), key));
+        let is_retry = options
+            .key
+            .as_ref()
+            .is_some_and(|key| view.has_cached_reply(caller.name(), key));
         if !is_retry && view.count_prefix(&prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
-            return Err(too_large(PREFIX_KEYS_MAX as u64).with_headers(data_headers(store, view.revision())));
+            return Err(too_large(PREFIX_KEYS_MAX as u64)
+                .with_headers(data_headers(store, view.revision())));
         }
     }
-    let (written, headers) = options.write(&caller, &Op::DeletePrefix { prefix: prefix.clone() }).await?;
+    let (written, headers) = options
+        .write(
+            &caller,
+            &Op::DeletePrefix {
+                prefix: prefix.clone(),
+            },
+        )
+        .await?;
     match written.reply {
         Reply::PrefixDeleted { keys } => {
-            let body = Json(DeletePrefixResponse { deleted: keys, revision: written.revision });
+            let body = Json(DeletePrefixResponse {
+                deleted: keys,
+                revision: written.revision,
+            });
             Ok((headers, body).into_response())
         }
         Reply::PrefixTooLarge { keys_max } => Err(too_large(keys_max).with_headers(headers)),

@@ -18,31 +18,49 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter);
 
 /// Get this node's metrics
 ///
-/// Uses the Prometheus text format. If tracing is enabled and the client accepts OpenMetrics, the response uses that format instead and includes traces of slow and fast requests as exemplars.
+/// Uses the Prometheus text format. If tracing is enabled and the client accepts OpenMetrics, the
+/// response uses that format instead and includes traces of slow and fast requests as exemplars.
 #[utoipa::path(
     get, path = "/metrics", tag = "health", operation_id = "metrics",
     responses((status = 200, description = "All metric families", body = String, content_type = "text/plain"), ScrapeErrors),
 )]
-pub(crate) async fn scrape(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, Problem> {
+pub(crate) async fn scrape(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let app = &caller.app;
-    let reservation = app.diagnostic_buffers.reserve(caller.name(), RESPONSE_BYTES).await?;
+    let reservation = app
+        .diagnostic_buffers
+        .reserve(caller.name(), RESPONSE_BYTES)
+        .await?;
     let failed = |error: &dyn std::error::Error| Problem::new(Code::Internal, error.to_string());
     if app.tracer.is_some() && accepts_openmetrics(&headers) {
         refresh(app);
         let text = exemplars::encode(&app.registry.gather(), &app.http_metrics.exemplars);
         let text = text.map_err(|error| failed(&error))?;
-        return Ok(
-            ([(CONTENT_TYPE, exemplars::CONTENT_TYPE)], reservation.into_body(text.into())).into_response()
-        );
+        return Ok((
+            [(CONTENT_TYPE, exemplars::CONTENT_TYPE)],
+            reservation.into_body(text.into()),
+        )
+            .into_response());
     }
     let text = encode_all(app).map_err(|error| failed(&error))?;
-    Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], reservation.into_body(text.into())).into_response())
+    Ok((
+        [(CONTENT_TYPE, registry::CONTENT_TYPE)],
+        reservation.into_body(text.into()),
+    )
+        .into_response())
 }
 
-/// Returns whether the scraper accepts OpenMetrics. Quality values are ignored, because Prometheus prefers it whenever it lists it.
+/// Returns whether the scraper accepts OpenMetrics. Quality values are ignored, because Prometheus
+/// prefers it whenever it lists it.
 fn accepts_openmetrics(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let accepted = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     accepted
         .flat_map(|value| value.split(','))
         .any(|kind| kind.trim().starts_with("application/openmetrics-text"))

@@ -11,7 +11,6 @@ use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store, lock_of_ke
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{data_headers, json_string_bytes, take_page};
 use crate::http::api::kv::TimeToLive;
 use crate::http::app::pacer::Cost;
 use crate::http::format::Format;
@@ -22,6 +21,7 @@ use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid, reject_query};
 use crate::http::request::session::{not_found, parse_id};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
+use crate::http::response::{data_headers, json_string_bytes, take_page};
 
 /// Default session TTL.
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
@@ -43,9 +43,13 @@ errors!(EndErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost, I
 /// Query parameters for opening a session.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct OpenQuery {
-    /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed for this long. Defaults to 10 seconds.
+    /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed
+    /// for this long. Defaults to 10 seconds.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
     /// A human-readable name for the session, up to 256 bytes.
@@ -56,7 +60,10 @@ pub(crate) struct OpenQuery {
 /// Query parameters for listing sessions.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct ListQuery {
     /// The session ID after which to start: the `next` value of the previous page.
     after: Option<u64>,
@@ -114,27 +121,62 @@ impl<'a> Session<'a> {
             }
         }
         let name = String::from_utf8_lossy(session.about);
-        Self { session: session.id, ttl_ms: session.ttl_ms, name, owner: session.owner, keys, locks }
+        Self {
+            session: session.id,
+            ttl_ms: session.ttl_ms,
+            name,
+            owner: session.owner,
+            keys,
+            locks,
+        }
     }
 
-    /// Returns an upper bound on the JSON size. Each key is also charged, to limit the number of keys counted for one page.
+    /// Returns an upper bound on the JSON size. Each key is also charged, to limit the number of
+    /// keys counted for one page.
     fn size_bytes(&self) -> usize {
-        let texts = [&*self.name, self.owner].into_iter().chain(self.locks.iter().copied());
-        200 + 64 * self.keys + texts.map(|text| json_string_bytes(text) + 64).sum::<usize>()
+        let texts = [&*self.name, self.owner]
+            .into_iter()
+            .chain(self.locks.iter().copied());
+        200 + 64 * self.keys
+            + texts
+                .map(|text| json_string_bytes(text) + 64)
+                .sum::<usize>()
     }
 }
 
 /// Returns a page of the sessions that `caller` may use, and its size in bytes.
-fn page<'a>(view: &'a State, caller: &Caller, after: u64, limit: usize) -> (SessionPage<'a>, usize) {
-    let visible = view.sessions_after(after).filter(|session| caller.may_use_session_of(session.owner));
+fn page<'a>(
+    view: &'a State,
+    caller: &Caller,
+    after: u64,
+    limit: usize,
+) -> (SessionPage<'a>, usize) {
+    let visible = view
+        .sessions_after(after)
+        .filter(|session| caller.may_use_session_of(session.owner));
     let mut sessions = visible.map(|session| Session::new(view, &session));
     let (items, bytes) = take_page(&mut sessions, limit, Session::size_bytes);
-    let next = sessions.next().and_then(|_| items.last()).map(|last| last.session);
-    (SessionPage { revision: view.revision(), items, next }, bytes)
+    let next = sessions
+        .next()
+        .and_then(|_| items.last())
+        .map(|last| last.session);
+    (
+        SessionPage {
+            revision: view.revision(),
+            items,
+            next,
+        },
+        bytes,
+    )
 }
 
-/// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not use it.
-fn find<'a>(view: &'a State, caller: &Caller, id: u64) -> Result<hearth_raft::Session<'a>, Problem> {
+/// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not
+/// use it.
+fn find<'a>(
+    view: &'a State,
+    caller: &Caller,
+    id: u64,
+) -> Result<hearth_raft::Session<'a>, Problem> {
     let session = view.session(id).ok_or_else(|| not_found(id))?;
     if !caller.may_use_session_of(session.owner) {
         return Err(Rejection::ForeignSession(id).into());
@@ -144,7 +186,9 @@ fn find<'a>(view: &'a State, caller: &Caller, id: u64) -> Result<hearth_raft::Se
 
 /// Open a session
 ///
-/// A session stays alive as long as it is renewed within its TTL. When it ends, keys written with `?session=` are deleted, and its locks and queue entries are released. A leader change or a stalled leader disk never shortens the TTL.
+/// A session stays alive as long as it is renewed within its TTL. When it ends, keys written with
+/// `?session=` are deleted, and its locks and queue entries are released. A leader change or a
+/// stalled leader disk never shortens the TTL.
 #[utoipa::path(
     post, path = "/v1/sessions", tag = "sessions", operation_id = "session_open",
     params(OpenQuery, WriteHeaders),
@@ -160,24 +204,43 @@ pub(crate) async fn open(
 ) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
-    let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ms| SESSION_TTL_MS.contains(ms));
+    let ttl_ms = u64::try_from(ttl.as_millis())
+        .ok()
+        .filter(|ms| SESSION_TTL_MS.contains(ms));
     let ttl_ms = ttl_ms.ok_or_else(|| invalid("ttl: must be between 1s and 1d".to_owned()))?;
     let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > NAME_BYTES_MAX {
-        return Err(invalid(format!("name: {} bytes; the limit is {NAME_BYTES_MAX}", name.len())));
+        return Err(invalid(format!(
+            "name: {} bytes; the limit is {NAME_BYTES_MAX}",
+            name.len()
+        )));
     }
-    let op = Op::OpenSession { ttl_ms, metadata: name.into() };
-    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let op = Op::OpenSession {
+        ttl_ms,
+        metadata: name.into(),
+    };
+    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     let id = written.revision;
     if let Ok(path) = HeaderValue::try_from(format!("/v1/sessions/{id}")) {
         headers.insert(LOCATION, path);
     }
-    Ok((StatusCode::CREATED, headers, Json(OpenedSession { session: id, ttl_ms })).into_response())
+    Ok((
+        StatusCode::CREATED,
+        headers,
+        Json(OpenedSession {
+            session: id,
+            ttl_ms,
+        }),
+    )
+        .into_response())
 }
 
 /// List sessions
 ///
-/// Lists sessions, oldest first. A token that is restricted to key prefixes sees only its own sessions.
+/// Lists sessions, oldest first. A token that is restricted to key prefixes sees only its own
+/// sessions.
 #[utoipa::path(
     get, path = "/v1/sessions", tag = "sessions", operation_id = "session_list",
     params(ListQuery),
@@ -186,18 +249,30 @@ pub(crate) async fn open(
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["after", "limit"])?;
     let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
-    let limit = usize::try_from(query.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
+    let limit = usize::try_from(
+        query
+            .number("limit", 1, LIMIT_MAX)?
+            .unwrap_or(LIMIT_DEFAULT),
+    )
+    .unwrap_or(1);
     let store = caller.store().await?;
-    if caller.principal().is_some_and(|principal| principal.restricted) {
+    if caller
+        .principal()
+        .is_some_and(|principal| principal.restricted)
+    {
         // The page may have to skip the sessions of all other principals.
-        let cost =
-            Cost(usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST).unwrap_or(usize::MAX));
+        let cost = Cost(
+            usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST)
+                .unwrap_or(usize::MAX),
+        );
         caller.pace(cost).await?;
     }
     let view = caller.linearizable_view().await?;
-    let (view, reservation) =
-        caller.reserve_response(view, |view| page(view, &caller, after, limit).1).await?;
-    let response = reservation.into_response(&page(&view, &caller, after, limit).0, Format::Json)?;
+    let (view, reservation) = caller
+        .reserve_response(view, |view| page(view, &caller, after, limit).1)
+        .await?;
+    let response =
+        reservation.into_response(&page(&view, &caller, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -212,17 +287,21 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let id = path_session_id(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
-    let size_bytes =
-        |view: &State| find(view, &caller, id).map_or(0, |session| Session::new(view, &session).size_bytes());
+    let size_bytes = |view: &State| {
+        find(view, &caller, id).map_or(0, |session| Session::new(view, &session).size_bytes())
+    };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
-    let response =
-        reservation.into_response(&Session::new(&view, &find(&view, &caller, id)?), Format::Json)?;
+    let response = reservation.into_response(
+        &Session::new(&view, &find(&view, &caller, id)?),
+        Format::Json,
+    )?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
 /// Renew a session
 ///
-/// Extends the session to its full TTL, counted from the moment the request was sent. Renewals are cheap because they write nothing to the log.
+/// Extends the session to its full TTL, counted from the moment the request was sent. Renewals are
+/// cheap because they write nothing to the log.
 #[utoipa::path(
     post, path = "/v1/sessions/{id}/keepalive", tag = "sessions", operation_id = "session_keepalive",
     params(("id" = u64, Path, description = "The session ID")),
@@ -232,15 +311,22 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;
     let store = caller.store().await?;
-    // Renewals bypass the log, so they are authorized like a linearizable read. They also bypass the read
-    // budget, so that overload does not make sessions expire.
-    if caller.principal().is_some_and(|principal| principal.restricted || principal.token_id.is_some()) {
+    // Renewals bypass the log, so they are authorized like a linearizable read. They also bypass
+    // the read budget, so that overload does not make sessions expire.
+    if caller
+        .principal()
+        .is_some_and(|principal| principal.restricted || principal.token_id.is_some())
+    {
         let view = Store::linearizable_view(store).await?;
         caller.revalidate()?;
         find(&view, &caller, id)?;
     }
     match store.renew_session(id).await? {
-        true => Ok((StatusCode::NO_CONTENT, data_headers(store, store.revision())).into_response()),
+        true => Ok((
+            StatusCode::NO_CONTENT,
+            data_headers(store, store.revision()),
+        )
+            .into_response()),
         false => Err(not_found(id)),
     }
 }
@@ -259,10 +345,20 @@ pub(crate) async fn end(
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;
-    let keys = caller.store().await?.unchecked_view().attached_keys(id).count();
+    let keys = caller
+        .store()
+        .await?
+        .unchecked_view()
+        .attached_keys(id)
+        .count();
     caller.pace(Cost(keys)).await?;
-    let op = Op::EndSession { session: id, expired: false };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let op = Op::EndSession {
+        session: id,
+        expired: false,
+    };
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(not_found(id).with_headers(headers)),

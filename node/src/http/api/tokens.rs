@@ -25,7 +25,7 @@ use crate::http::request::parameters::{parse_duration, reject_query};
 use crate::http::request::path::percent_decode;
 use crate::http::request::write::WriteOptions;
 use crate::security::grant::{Grant, Role};
-use crate::security::tokens::{TokenRecord, Token};
+use crate::security::tokens::{Token, TokenRecord};
 
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;
@@ -46,7 +46,8 @@ pub(crate) struct NewToken {
     name: String,
     /// The token's role. Each role includes the permissions of the previous ones.
     role: Role,
-    /// The key and name prefixes that the token may access. Empty means no restriction. Not allowed for `admin`.
+    /// The key and name prefixes that the token may access. Empty means no restriction. Not allowed
+    /// for `admin`.
     #[serde(default)]
     #[schema(max_items = 32, min_length = 1, max_length = 1024)]
     prefixes: Vec<String>,
@@ -69,7 +70,8 @@ pub(crate) struct CreatedToken {
 pub(crate) struct TokenInfo {
     id: String,
     name: String,
-    /// Null if the token was created by a newer release, in which case this node does not accept it.
+    /// Null if the token was created by a newer release, in which case this node does not accept
+    /// it.
     role: Option<Role>,
     prefixes: Vec<String>,
     /// Time until the token expires. Null if it is valid until revoked.
@@ -87,7 +89,8 @@ enum TokenSource {
     Cluster,
     /// In this node's `security.tokens` file.
     Configuration,
-    /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry is not shown.
+    /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry is
+    /// not shown.
     Certificate,
 }
 
@@ -107,12 +110,17 @@ pub(crate) struct TokenList {
     request_body(content = NewToken),
     responses((status = 201, description = "The token, with its secret", body = CreatedToken), CreateErrors),
 )]
-pub(crate) async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
+pub(crate) async fn create(
+    caller: Caller,
+    head: RequestHead,
+    body: Body,
+) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     if caller.app.access.is_none() {
-        // Otherwise, anyone who can reach the node now could keep access after authentication is enabled.
-        let detail =
-            "cannot create a token while authentication is disabled. Set security.tokens first, for example with hearth security init";
+        // Otherwise, anyone who can reach the node now could keep access after authentication is
+        // enabled.
+        let detail = "cannot create a token while authentication is disabled. Set security.tokens first, \
+            for example with hearth security init";
         return Err(Problem::new(Code::Impossible, detail));
     }
     let (grant, ttl_ms) = read::<NewToken>(&caller, &head, body).await?.validate()?;
@@ -120,13 +128,36 @@ pub(crate) async fn create(caller: Caller, head: RequestHead, body: Body) -> Res
         return Err(Rejection::TokenNameTaken.into());
     }
     let token = Token::generate();
-    let stored =
-        serde_json::to_vec(&TokenRecord::new(grant.clone(), &token)).map_err(|error| Problem::serialization_failed(&error))?;
-    let op = Op::CreateToken { id: token.id.clone(), name: grant.name.clone(), ttl_ms, data: stored.into() };
-    WriteOptions::new(&caller, &head.headers, head.sent)?.write(&caller, &op).await?;
-    let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
-    let about = TokenInfo::new(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), TokenSource::Cluster);
-    Ok((StatusCode::CREATED, object, Json(CreatedToken { about, token: token.reveal() })).into_response())
+    let stored = serde_json::to_vec(&TokenRecord::new(grant.clone(), &token))
+        .map_err(|error| Problem::serialization_failed(&error))?;
+    let op = Op::CreateToken {
+        id: token.id.clone(),
+        name: grant.name.clone(),
+        ttl_ms,
+        data: stored.into(),
+    };
+    WriteOptions::new(&caller, &head.headers, head.sent)?
+        .write(&caller, &op)
+        .await?;
+    let object = Extension(AuditObject(format!(
+        "token {}, role {}",
+        grant.name, grant.role
+    )));
+    let about = TokenInfo::new(
+        token.id.clone(),
+        grant,
+        ttl_ms.map(NonZeroU64::get),
+        TokenSource::Cluster,
+    );
+    Ok((
+        StatusCode::CREATED,
+        object,
+        Json(CreatedToken {
+            about,
+            token: token.reveal(),
+        }),
+    )
+        .into_response())
 }
 
 /// List tokens
@@ -140,14 +171,19 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     reject_query(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
-    let size_bytes =
-        |view: &hearth_raft::State| view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum();
+    let size_bytes = |view: &hearth_raft::State| {
+        view.tokens()
+            .map(|token| ITEM_BYTES + 2 * token.data.len())
+            .sum()
+    };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
     let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
     for token in view.tokens() {
         let id = token.id.to_owned();
-        let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
+        let remaining_ms = token
+            .expires_at_ms
+            .map(|at_ms| at_ms.saturating_sub(clock_ms));
         items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
             Ok(stored) => TokenInfo::new(id, stored.grant, remaining_ms, TokenSource::Cluster),
             Err(_) => TokenInfo {
@@ -162,7 +198,13 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         });
     }
     items.sort_by(|a, b| a.name.cmp(&b.name));
-    reservation.into_response(&TokenList { revision: view.revision(), items }, Format::Json)
+    reservation.into_response(
+        &TokenList {
+            revision: view.revision(),
+            items,
+        },
+        Format::Json,
+    )
 }
 
 /// Revoke a token
@@ -181,42 +223,65 @@ pub(crate) async fn revoke(
     let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
     if (1..=NAME_BYTES_MAX).contains(&name_or_id.len()) {
-        let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
-        let (written, _) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+        let op = Op::RevokeToken {
+            name_or_id: name_or_id.to_string(),
+        };
+        let (written, _) = WriteOptions::new(&caller, &headers, sent)?
+            .write(&caller, &op)
+            .await?;
         if written.reply == (Reply::Deleted { existed: true }) {
             return Ok(StatusCode::NO_CONTENT);
         }
     }
-    if configured_tokens(&caller.app).any(|known| known.id == name_or_id || known.name == name_or_id) {
+    if configured_tokens(&caller.app)
+        .any(|known| known.id == name_or_id || known.name == name_or_id)
+    {
         let detail = format!(
-            "{name_or_id} is in the nodes' security.tokens file. Run `hearth security revoke` and copy tokens.toml to every node"
+            "{name_or_id} is in the nodes' security.tokens file. Run `hearth security revoke` and \
+             copy tokens.toml to every node"
         );
         return Err(Problem::new(Code::TokenConfigured, detail));
     }
-    Err(Problem::new(Code::TokenNotFound, format!("token: no token has the name or ID {name_or_id:?}")))
+    Err(Problem::new(
+        Code::TokenNotFound,
+        format!("token: no token has the name or ID {name_or_id:?}"),
+    ))
 }
 
 fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
-    let all = app.access.as_ref().map(|access| access.configured_tokens()).unwrap_or_default();
+    let all = app
+        .access
+        .as_ref()
+        .map(|access| access.configured_tokens())
+        .unwrap_or_default();
     let tokens = all.into_iter().map(|(id, grant, remaining)| {
-        let remaining_ms = remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
+        let remaining_ms =
+            remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
         TokenInfo::new(id, grant, remaining_ms, TokenSource::Configuration)
     });
-    let certificates = app.access.iter().flat_map(|access| access.certificates()).map(|entry| TokenInfo {
-        id: String::new(),
-        name: entry.name,
-        role: entry.role,
-        prefixes: Vec::new(),
-        expires_in_ms: None,
-        expired: false,
-        source: TokenSource::Certificate,
-    });
+    let certificates = app
+        .access
+        .iter()
+        .flat_map(|access| access.certificates())
+        .map(|entry| TokenInfo {
+            id: String::new(),
+            name: entry.name,
+            role: entry.role,
+            prefixes: Vec::new(),
+            expires_in_ms: None,
+            expired: false,
+            source: TokenSource::Certificate,
+        });
     tokens.chain(certificates)
 }
 
 impl TokenInfo {
     fn new(id: String, grant: Grant, expires_in_ms: Option<u64>, source: TokenSource) -> Self {
-        let Grant { name, role, prefixes } = grant;
+        let Grant {
+            name,
+            role,
+            prefixes,
+        } = grant;
         Self {
             id,
             name,
@@ -232,15 +297,29 @@ impl TokenInfo {
 impl NewToken {
     fn validate(self) -> Result<(Grant, Option<NonZeroU64>), Problem> {
         let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
-        let name = addresses::parse_name(&self.name).map_err(|error| invalid(format!("name: {error}")))?;
+        let name =
+            addresses::parse_name(&self.name).map_err(|error| invalid(format!("name: {error}")))?;
         if self.role == Role::Admin && !self.prefixes.is_empty() {
-            return Err(invalid("prefixes: not allowed for the admin role, which has access to everything".to_owned()));
+            return Err(invalid(
+                "prefixes: not allowed for the admin role, which has access to everything"
+                    .to_owned(),
+            ));
         }
         if self.prefixes.len() > PREFIXES_MAX {
-            return Err(invalid(format!("prefixes: {} prefixes; the limit is {PREFIXES_MAX}", self.prefixes.len())));
+            return Err(invalid(format!(
+                "prefixes: {} prefixes; the limit is {PREFIXES_MAX}",
+                self.prefixes.len()
+            )));
         }
-        if let Some(bad) = self.prefixes.iter().find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len())) {
-            return Err(invalid(format!("prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}", bad.len())));
+        if let Some(bad) = self
+            .prefixes
+            .iter()
+            .find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
+        {
+            return Err(invalid(format!(
+                "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
+                bad.len()
+            )));
         }
         let ttl: Option<Duration> = self
             .ttl
@@ -248,7 +327,11 @@ impl NewToken {
             .map(parse_duration)
             .transpose()
             .map_err(|error| invalid(format!("ttl: {error}")))?;
-        let grant = Grant { name, role: self.role, prefixes: self.prefixes };
+        let grant = Grant {
+            name,
+            role: self.role,
+            prefixes: self.prefixes,
+        };
         Ok((grant, ttl.map(checked_ttl).transpose()?))
     }
 }
@@ -269,13 +352,25 @@ mod tests {
         );
         for (body, expected) in [
             (r#"{"role":"read"}"#, "missing field `name`"),
-            (r#"{"name":"a","role":"read","role":"admin"}"#, "duplicate field `role`"),
+            (
+                r#"{"name":"a","role":"read","role":"admin"}"#,
+                "duplicate field `role`",
+            ),
             (r#"{"name":"a b","role":"read"}"#, "name: "),
             (r#"{"name":"a","role":"root"}"#, "unknown variant `root`"),
-            (r#"{"name":"a","role":"admin","prefixes":["a"]}"#, "not allowed for the admin role"),
-            (r#"{"name":"a","role":"read","prefixes":[""]}"#, "a prefix has 0 bytes"),
+            (
+                r#"{"name":"a","role":"admin","prefixes":["a"]}"#,
+                "not allowed for the admin role",
+            ),
+            (
+                r#"{"name":"a","role":"read","prefixes":[""]}"#,
+                "a prefix has 0 bytes",
+            ),
             (r#"{"name":"a","role":"read","ttl":"soon"}"#, "ttl: "),
-            (r#"{"name":"a","role":"read","expires":"1d"}"#, "unknown field `expires`"),
+            (
+                r#"{"name":"a","role":"read","expires":"1d"}"#,
+                "unknown field `expires`",
+            ),
         ] {
             let problem = format!("{:?}", validated(body).unwrap_err());
             assert!(problem.contains(expected), "{body}: {problem}");

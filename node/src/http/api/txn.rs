@@ -6,24 +6,24 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearth_raft::{
-    CACHED_READ_BYTES_MAX, Condition, Precondition, Op, Reply, Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Predicate, Txn,
-    TxnOp, TxnError, TxnResult, VALUE_BYTES_MAX,
+    CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate, Reply, Store, TXN_OPS_MAX,
+    TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult, VALUE_BYTES_MAX,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::http::answer::Base64;
 use crate::http::api::kv::{TimeToLive, checked_content_type, checked_ttl};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{ReceivedBody, JsonInteger, strip_bom, receive};
+use crate::http::request::body::{JsonInteger, ReceivedBody, receive, strip_bom};
 use crate::http::request::caller::Caller;
 use crate::http::request::operation::{Binary, BoundedList, OperationFields};
 use crate::http::request::parameters::{self, reject_query};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, session};
+use crate::http::response::Base64;
 
 /// Maximum size of a transaction's request body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -79,8 +79,13 @@ pub(crate) struct ConditionJson {
 
 /// Base64 with padding (RFC 4648, section 4).
 #[derive(ToSchema)]
-#[schema(pattern = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$")]
-#[allow(dead_code, reason = "only documents the format; the decoder rejects anything else")]
+#[schema(
+    pattern = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$"
+)]
+#[allow(
+    dead_code,
+    reason = "only documents the format; the decoder rejects anything else"
+)]
 pub(crate) struct Base64Text(String);
 
 /// An operation in a transaction.
@@ -102,7 +107,8 @@ pub(crate) enum OpJson {
         /// The key's TTL, such as `30s`.
         #[schema(inline, value_type = Option<TimeToLive>)]
         ttl: Option<String>,
-        /// The session to attach the key to. The key is deleted when the session ends. Cannot be combined with `ttl`.
+        /// The session to attach the key to. The key is deleted when the session ends. Cannot be
+        /// combined with `ttl`.
         #[schema(value_type = Option<u64>, minimum = 1)]
         session: Option<JsonInteger<u64>>,
     },
@@ -141,7 +147,10 @@ impl TryFrom<OperationFields> for OpJson {
             },
             "delete" => Self::Delete { key: fields.key()? },
             "get" => Self::Get { key: fields.key()? },
-            "add" => Self::Add { key: fields.key()?, by: fields.by() },
+            "add" => Self::Add {
+                key: fields.key()?,
+                by: fields.by(),
+            },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`")),
         };
         fields.finish().map(|()| operation)
@@ -202,14 +211,17 @@ pub(crate) struct KeyValue {
     value: Base64<Bytes>,
 }
 
-/// Returns the memory needed to read `value_bytes` of values: the values plus their base64 encoding.
+/// Returns the memory needed to read `value_bytes` of values: the values plus their base64
+/// encoding.
 pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
     usize::try_from(value_bytes + value_bytes.div_ceil(3) * 4).unwrap_or(usize::MAX)
 }
 
 /// Apply a transaction
 ///
-/// Atomically applies `then` if all conditions hold, and `else` otherwise. Each operation sees the effects of earlier ones. The errors `not_an_integer`, `integer_overflow` and `result_too_large` identify the failing operation, and mean that nothing was applied.
+/// Atomically applies `then` if all conditions hold, and `else` otherwise. Each operation sees the
+/// effects of earlier ones. The errors `not_an_integer`, `integer_overflow` and `result_too_large`
+/// identify the failing operation, and mean that nothing was applied.
 #[utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
     params(WriteHeaders),
@@ -223,45 +235,91 @@ pub(crate) async fn apply(
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let ReceivedBody { bytes, mut reservation } =
-        receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
+    let ReceivedBody {
+        bytes,
+        mut reservation,
+    } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition reveals information about its key, so it needs authorization too.
-    let conditions = txn.conditions.iter().map(|condition| ("if", condition.key.as_str()));
+    let conditions = txn
+        .conditions
+        .iter()
+        .map(|condition| ("if", condition.key.as_str()));
     let touched = [("then", &keys.then), ("else", &keys.or_else)];
-    let touched =
-        touched.into_iter().flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
+    let touched = touched
+        .into_iter()
+        .flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
     caller.check(conditions.chain(touched))?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);
-    let gets: Vec<&str> =
-        operations().filter_map(|op| if let TxnOp::Get { key } = op { Some(&**key) } else { None }).collect();
-    let attached = operations().filter(|op| matches!(op, TxnOp::Put { session: Some(_), .. })).count();
+    let gets: Vec<&str> = operations()
+        .filter_map(|op| {
+            if let TxnOp::Get { key } = op {
+                Some(&**key)
+            } else {
+                None
+            }
+        })
+        .collect();
+    let attached = operations()
+        .filter(|op| {
+            matches!(
+                op,
+                TxnOp::Put {
+                    session: Some(_),
+                    ..
+                }
+            )
+        })
+        .count();
     let expected_bytes = expected_read_bytes(store, &gets);
     let cost = Cost::of_bytes(expected_bytes).max(Cost(attached * SESSION_PUT_COST));
 
-    // An applied write can no longer be rejected, so memory for its response is reserved first. The state machine enforces the reserved size. If the local estimate was too low, the transaction is retried with the maximum.
+    // An applied write can no longer be rejected, so memory for its response is reserved first. The
+    // state machine enforces the reserved size. If the local estimate was too low, the transaction
+    // is retried with the maximum.
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
-    let read_bytes_max = if options.key.is_some() { CACHED_READ_BYTES_MAX } else { TXN_READ_BYTES_MAX };
+    let read_bytes_max = if options.key.is_some() {
+        CACHED_READ_BYTES_MAX
+    } else {
+        TXN_READ_BYTES_MAX
+    };
     let mut response_bytes = operations().count() * OPERATION_BYTES;
     if !gets.is_empty() {
-        options.context.read_bytes_max = (expected_bytes as u64).clamp(CACHED_READ_BYTES_MAX, read_bytes_max);
+        options.context.read_bytes_max =
+            (expected_bytes as u64).clamp(CACHED_READ_BYTES_MAX, read_bytes_max);
         response_bytes += read_memory_bytes(CACHED_READ_BYTES_MAX);
     }
-    store.buffers.grow(caller.name(), &mut reservation, response_bytes).await?;
+    store
+        .buffers
+        .grow(caller.name(), &mut reservation, response_bytes)
+        .await?;
     let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
     let (written, headers) = loop {
         let read_bytes = options.context.read_bytes_max;
         let mut values = None;
         if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
-            values = Some(store.buffers.reserve_read(caller.name(), read_memory_bytes(read_bytes)).await?);
+            values = Some(
+                store
+                    .buffers
+                    .reserve_read(caller.name(), read_memory_bytes(read_bytes))
+                    .await?,
+            );
         }
         caller.pace(cost).await?;
         let (written, headers) = options.write(&caller, &op).await?;
         if read_bytes >= read_bytes_max
-            || !matches!(written.reply, Reply::TxnFailed { reason: TxnError::ResultTooLarge { .. }, .. })
+            || !matches!(
+                written.reply,
+                Reply::TxnFailed {
+                    reason: TxnError::ResultTooLarge { .. },
+                    ..
+                }
+            )
         {
-            values.into_iter().for_each(|values| reservation.merge(values));
+            values
+                .into_iter()
+                .for_each(|values| reservation.merge(values));
             break (written, headers);
         }
         options.context.read_bytes_max = read_bytes_max;
@@ -269,16 +327,29 @@ pub(crate) async fn apply(
     drop((bytes, op));
     match written.reply {
         Reply::Txn(reply) => {
-            let keys = if reply.succeeded { keys.then } else { keys.or_else };
-            let results =
-                keys.into_iter().zip(reply.results).map(|(key, result)| op_result(key, result)).collect();
+            let keys = if reply.succeeded {
+                keys.then
+            } else {
+                keys.or_else
+            };
+            let results = keys
+                .into_iter()
+                .zip(reply.results)
+                .map(|(key, result)| op_result(key, result))
+                .collect();
             let (succeeded, revision) = (reply.succeeded, written.revision);
-            let response = TxnResponse { succeeded, revision, results };
+            let response = TxnResponse {
+                succeeded,
+                revision,
+                results,
+            };
             Ok((headers, reservation.into_response(&response, Format::Json)?).into_response())
         }
-        Reply::TxnFailed { succeeded, operation, reason } => {
-            Err(operation_problem(succeeded, operation, reason).with_headers(headers))
-        }
+        Reply::TxnFailed {
+            succeeded,
+            operation,
+            reason,
+        } => Err(operation_problem(succeeded, operation, reason).with_headers(headers)),
         _ => Err(Problem::unexpected_response()),
     }
 }
@@ -290,8 +361,11 @@ pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
         return 0;
     }
     let view = store.unchecked_view();
-    let bytes: usize =
-        keys.iter().filter_map(|key| view.keys.get(*key)).map(|record| record.value().len()).sum();
+    let bytes: usize = keys
+        .iter()
+        .filter_map(|key| view.keys.get(*key))
+        .map(|record| record.value().len())
+        .sum();
     bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 
@@ -303,7 +377,10 @@ struct BranchKeys {
 }
 
 fn operation_problem(succeeded: bool, operation: u32, reason: TxnError) -> Problem {
-    rejection_problem(&format!("{}[{operation}]: ", if succeeded { "then" } else { "else" }), reason)
+    rejection_problem(
+        &format!("{}[{operation}]: ", if succeeded { "then" } else { "else" }),
+        reason,
+    )
 }
 
 /// Converts a rejected operation to a problem. `location` is prepended to the detail.
@@ -322,7 +399,9 @@ pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
             Problem::new(Code::IntegerOverflow, detail)
         }
         TxnError::ResultTooLarge { bytes_max } => {
-            let detail = format!("{location}get: the values read exceed the total limit of {bytes_max} bytes");
+            let detail = format!(
+                "{location}get: the values read exceed the total limit of {bytes_max} bytes"
+            );
             Problem::new(Code::ResultTooLarge, detail)
         }
     }
@@ -331,28 +410,43 @@ pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
 fn op_result(key: String, result: TxnResult) -> OpResult {
     match result {
         TxnResult::Put { created } => OpResult::Put { key, created },
-        TxnResult::Deleted { existed } => OpResult::Delete { key, deleted: existed },
+        TxnResult::Deleted { existed } => OpResult::Delete {
+            key,
+            deleted: existed,
+        },
         TxnResult::Added(sum) => OpResult::Add { key, result: sum },
-        TxnResult::Get(None) => OpResult::Get { key, found: false, record: None },
+        TxnResult::Get(None) => OpResult::Get {
+            key,
+            found: false,
+            record: None,
+        },
         TxnResult::Get(Some(stored)) => {
             let record = KeyValue {
                 revision: stored.revision,
                 created_revision: stored.created_revision,
-                content_type: Some(stored.content_type.to_string()).filter(|media_type| !media_type.is_empty()),
+                content_type: Some(stored.content_type.to_string())
+                    .filter(|media_type| !media_type.is_empty()),
                 expires_in_ms: stored.expires_in_ms,
                 value: Base64(stored.value),
             };
-            OpResult::Get { key, found: true, record: Some(record) }
+            OpResult::Get {
+                key,
+                found: true,
+                record: Some(record),
+            }
         }
     }
 }
 
 /// Parses a request body into a transaction and the keys of its operations.
 fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
-    let request: TxnRequest =
-        read_json(strip_bom(body)?).map_err(|error| invalid(format!("body: invalid transaction: {error}")))?;
+    let request: TxnRequest = read_json(strip_bom(body)?)
+        .map_err(|error| invalid(format!("body: invalid transaction: {error}")))?;
     let operations = request.then.count + request.or_else.count;
-    for (field, count) in [("if", request.conditions.count), ("then and else", operations)] {
+    for (field, count) in [
+        ("if", request.conditions.count),
+        ("then and else", operations),
+    ] {
         if count > TXN_OPS_MAX {
             return Err(Problem::new(
                 Code::BodyTooLarge,
@@ -360,12 +454,17 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
             ));
         }
     }
-    let keys = BranchKeys { then: keys(&request.then.items), or_else: keys(&request.or_else.items) };
+    let keys = BranchKeys {
+        then: keys(&request.then.items),
+        or_else: keys(&request.or_else.items),
+    };
     let conditions = request.conditions.items.into_iter().enumerate();
-    let conditions = conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
+    let conditions =
+        conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
     let branch = |name: &str, ops: Vec<OpJson>| {
         let ops = ops.into_iter().enumerate();
-        ops.map(|(index, op)| op.validate(&format!("{name}[{index}]"))).collect::<Result<_, _>>()
+        ops.map(|(index, op)| op.validate(&format!("{name}[{index}]")))
+            .collect::<Result<_, _>>()
     };
     let txn = Txn {
         conditions: conditions.collect::<Result<_, _>>()?,
@@ -377,9 +476,10 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
 
 fn keys(ops: &[OpJson]) -> Vec<String> {
     let key = |op: &OpJson| match op {
-        OpJson::Put { key, .. } | OpJson::Delete { key } | OpJson::Get { key } | OpJson::Add { key, .. } => {
-            key.clone()
-        }
+        OpJson::Put { key, .. }
+        | OpJson::Delete { key }
+        | OpJson::Get { key }
+        | OpJson::Add { key, .. } => key.clone(),
     };
     ops.iter().map(key).collect()
 }
@@ -392,38 +492,69 @@ impl ConditionJson {
             (Some(false), None, None, None) | (None, Some(JsonInteger(0)), None, None) => {
                 Predicate::Expect(Precondition::Absent)
             }
-            (None, Some(JsonInteger(revision)), None, None) => Predicate::Expect(Precondition::Revisions(vec![revision])),
+            (None, Some(JsonInteger(revision)), None, None) => {
+                Predicate::Expect(Precondition::Revisions(vec![revision]))
+            }
             (None, None, Some(value), None) => Predicate::Value(value),
             (None, None, None, Some(JsonInteger(token))) => {
                 let lock = path::validate_lock_name(&format!("{location}: key"), self.key.clone())?;
                 Predicate::Expect(Precondition::Held { lock, token })
             }
             _ => {
-                return Err(invalid(format!("{location}: expected exactly one of exists, revision, value, text and token")));
+                return Err(invalid(format!(
+                    "{location}: expected exactly one of exists, revision, value, text and token"
+                )));
             }
         };
-        Ok(Condition { key: validate_key(location, self.key)?, test })
+        Ok(Condition {
+            key: validate_key(location, self.key)?,
+            test,
+        })
     }
 }
 
 impl OpJson {
     pub(crate) fn validate(self, location: &str) -> Result<TxnOp, Problem> {
         Ok(match self {
-            Self::Put { ttl: Some(_), session: Some(_), .. } => {
-                return Err(invalid(format!("{location}: ttl and session cannot be combined. Remove one")));
+            Self::Put {
+                ttl: Some(_),
+                session: Some(_),
+                ..
+            } => {
+                return Err(invalid(format!(
+                    "{location}: ttl and session cannot be combined. Remove one"
+                )));
             }
-            Self::Put { key, value: binary, text, content_type, ttl, session } => TxnOp::Put {
+            Self::Put {
+                key,
+                value: binary,
+                text,
+                content_type,
+                ttl,
+                session,
+            } => TxnOp::Put {
                 key: validate_key(location, key)?,
-                value: decode_value(location, binary, text)?
-                    .ok_or_else(|| invalid(format!("{location}: either value or text is required")))?,
+                value: decode_value(location, binary, text)?.ok_or_else(|| {
+                    invalid(format!("{location}: either value or text is required"))
+                })?,
                 content_type: checked_content_type(&content_type.unwrap_or_default())
                     .map_err(|reason| invalid(format!("{location}: content_type: {reason}")))?,
                 ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
                 session: session.map(|JsonInteger(id)| id),
             },
-            Self::Delete { key } => TxnOp::Delete { key: validate_key(location, key)? },
-            Self::Get { key } => TxnOp::Get { key: validate_key(location, key)? },
-            Self::Add { key, by: JsonInteger(by) } => TxnOp::Add { key: validate_key(location, key)?, by },
+            Self::Delete { key } => TxnOp::Delete {
+                key: validate_key(location, key)?,
+            },
+            Self::Get { key } => TxnOp::Get {
+                key: validate_key(location, key)?,
+            },
+            Self::Add {
+                key,
+                by: JsonInteger(by),
+            } => TxnOp::Add {
+                key: validate_key(location, key)?,
+                by,
+            },
         })
     }
 }
@@ -435,26 +566,45 @@ pub(crate) fn validate_key(location: &str, key: String) -> Result<String, Proble
     path::validate_key(&format!("{location}: key"), key)
 }
 
-fn decode_value(location: &str, binary: Option<Binary>, text: Option<String>) -> Result<Option<Bytes>, Problem> {
+fn decode_value(
+    location: &str,
+    binary: Option<Binary>,
+    text: Option<String>,
+) -> Result<Option<Bytes>, Problem> {
     let value = match (binary, text) {
         (None, None) => return Ok(None),
         (None, Some(text)) => Bytes::from(text),
         (Some(Binary(Ok(bytes))), None) => bytes,
         (Some(Binary(Err(error))), None) => {
-            return Err(invalid(format!("{location}: value: invalid base64: {error}")));
+            return Err(invalid(format!(
+                "{location}: value: invalid base64: {error}"
+            )));
         }
-        (Some(_), Some(_)) => return Err(invalid(format!("{location}: value and text cannot be combined. Remove one"))),
+        (Some(_), Some(_)) => {
+            return Err(invalid(format!(
+                "{location}: value and text cannot be combined. Remove one"
+            )));
+        }
     };
     if value.len() > VALUE_BYTES_MAX {
-        let detail = format!("{location}: value: {} bytes; the limit is {VALUE_BYTES_MAX}", value.len());
+        let detail = format!(
+            "{location}: value: {} bytes; the limit is {VALUE_BYTES_MAX}",
+            value.len()
+        );
         return Err(Problem::new(Code::BodyTooLarge, detail));
     }
     Ok(Some(value))
 }
 
 fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
-    let ttl = parameters::parse_duration(text).ok().and_then(|ttl| checked_ttl(ttl).ok());
-    ttl.ok_or_else(|| invalid(format!("{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}")))
+    let ttl = parameters::parse_duration(text)
+        .ok()
+        .and_then(|ttl| checked_ttl(ttl).ok());
+    ttl.ok_or_else(|| {
+        invalid(format!(
+            "{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}"
+        ))
+    })
 }
 
 fn invalid(detail: String) -> Problem {
@@ -478,16 +628,26 @@ mod tests {
             "else": [{"op":"get","key":"a"},{"op":"delete","key":"b"},{"op":"add","key":"n","by":-5}]
         }"#;
         let (txn, keys) = parse(body.as_bytes()).unwrap();
-        let tests: Vec<Predicate> = txn.conditions.into_iter().map(|condition| condition.test).collect();
+        let tests: Vec<Predicate> = txn
+            .conditions
+            .into_iter()
+            .map(|condition| condition.test)
+            .collect();
         let expected = [
             Predicate::Expect(Precondition::Exists),
             Predicate::Expect(Precondition::Revisions(vec![7])),
             Predicate::Expect(Precondition::Absent),
             Predicate::Value(Bytes::from_static(b"x")),
-            Predicate::Expect(Precondition::Held { lock: "jobs".into(), token: 17 }),
+            Predicate::Expect(Precondition::Held {
+                lock: "jobs".into(),
+                token: 17,
+            }),
         ];
         assert_eq!(tests, expected);
-        assert_eq!((keys.then, keys.or_else.len()), (vec!["a".into(), "b".into(), "n".into()], 3));
+        assert_eq!(
+            (keys.then, keys.or_else.len()),
+            (vec!["a".into(), "b".into(), "n".into()], 3)
+        );
         let put = |key: &str, value: &'static [u8], content_type: &str, ttl_ms| TxnOp::Put {
             key: key.into(),
             value: Bytes::from_static(value),
@@ -495,43 +655,93 @@ mod tests {
             ttl_ms: std::num::NonZeroU64::new(ttl_ms),
             session: None,
         };
-        let add = |by| TxnOp::Add { key: "n".into(), by };
-        assert_eq!(txn.then, [put("a", b"\0\xff", "x/y", 1500), put("b", b"", "", 0), add(1)]);
-        let expected = [TxnOp::Get { key: "a".into() }, TxnOp::Delete { key: "b".into() }, add(-5)];
+        let add = |by| TxnOp::Add {
+            key: "n".into(),
+            by,
+        };
+        assert_eq!(
+            txn.then,
+            [
+                put("a", b"\0\xff", "x/y", 1500),
+                put("b", b"", "", 0),
+                add(1)
+            ]
+        );
+        let expected = [
+            TxnOp::Get { key: "a".into() },
+            TxnOp::Delete { key: "b".into() },
+            add(-5),
+        ];
         assert_eq!(txn.or_else, expected);
     }
 
     #[test]
     fn reports_location_of_invalid_input() {
-        let long = format!(r#"{{"then":[{{"op":"get","key":"{}"}}]}}"#, "k".repeat(1025));
-        let many = format!(r#"{{"then":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 129].join(","));
+        let long = format!(
+            r#"{{"then":[{{"op":"get","key":"{}"}}]}}"#,
+            "k".repeat(1025)
+        );
+        let many = format!(
+            r#"{{"then":[{}]}}"#,
+            vec![r#"{"op":"get","key":"k"}"#; 129].join(",")
+        );
         let cases = [
             ("", "body: invalid transaction: EOF"),
             ("[1]", "body: invalid transaction"),
             (r#"{"then":[],"els":[]}"#, "unknown field `els`"),
-            (r#"{"then":[{"op":"cas","key":"a"}]}"#, "unknown variant `cas`"),
+            (
+                r#"{"then":[{"op":"cas","key":"a"}]}"#,
+                "unknown variant `cas`",
+            ),
             (r#"{"then":[{"op":"get"}]}"#, "missing field `key`"),
             (r#"{"then":[],"then":[]}"#, "duplicate field `then`"),
-            (r#"{"then":[{"op":"get","key":"a","key":"b"}]}"#, "duplicate field `key`"),
-            (r#"{"then":[{"op":"get","key":""}]}"#, "then[0]: key: must not be empty"),
+            (
+                r#"{"then":[{"op":"get","key":"a","key":"b"}]}"#,
+                "duplicate field `key`",
+            ),
+            (
+                r#"{"then":[{"op":"get","key":""}]}"#,
+                "then[0]: key: must not be empty",
+            ),
             (&long, "then[0]: key: 1025 bytes; the limit is 1024"),
             (&many, "then and else: 129 entries; the limit is 128"),
             (r#"{"if":[{"key":"a"}]}"#, "if[0]: expected exactly one of"),
-            (r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#, "if[0]: expected exactly one of"),
-            (r#"{"else":[{"op":"put","key":"a"}]}"#, "else[0]: either value or text is required"),
-            (r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#, "then[0]: value and text cannot be combined"),
-            (r#"{"then":[{"op":"put","key":"a","value":"*"}]}"#, "then[0]: value: invalid base64"),
+            (
+                r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#,
+                "if[0]: expected exactly one of",
+            ),
+            (
+                r#"{"else":[{"op":"put","key":"a"}]}"#,
+                "else[0]: either value or text is required",
+            ),
+            (
+                r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#,
+                "then[0]: value and text cannot be combined",
+            ),
+            (
+                r#"{"then":[{"op":"put","key":"a","value":"*"}]}"#,
+                "then[0]: value: invalid base64",
+            ),
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","ttl":"5"}]}"#,
                 "then[0]: ttl: expected a duration",
             ),
-            (r#"{"then":[{"op":"put","key":"a","text":"","ttl":"0s"}]}"#, "then[0]: ttl"),
-            (r#"{"then":[{"op":"put","key":"a","text":"","content_type":"a\nb"}]}"#, "then[0]: content_type"),
+            (
+                r#"{"then":[{"op":"put","key":"a","text":"","ttl":"0s"}]}"#,
+                "then[0]: ttl",
+            ),
+            (
+                r#"{"then":[{"op":"put","key":"a","text":"","content_type":"a\nb"}]}"#,
+                "then[0]: content_type",
+            ),
             (
                 r#"{"then":[{"op":"add","key":"a","by":1.5}]}"#,
                 "body: invalid transaction: then[0].by: 1.5 is not an integer",
             ),
-            (r#"{"then":[{"op":"add","key":"a","by":9223372036854775808}]}"#, "body: invalid transaction"),
+            (
+                r#"{"then":[{"op":"add","key":"a","by":9223372036854775808}]}"#,
+                "body: invalid transaction",
+            ),
         ];
         for (body, expected) in cases {
             let problem = format!("{:?}", parse(body.as_bytes()).unwrap_err());

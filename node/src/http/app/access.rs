@@ -1,8 +1,14 @@
 //! Authentication and authorization of requests.
 //!
-//! **Tokens** come from the node's configuration or from the replicated state. A replicated token is looked up locally. Only an unknown ID causes a linearizable read, because the token may be new. The local state may be missing a revocation, so this is only the first check (see [`Caller`](crate::http::request::caller::Caller)).
+//! **Tokens** come from the node's configuration or from the replicated state. A replicated token
+//! is looked up locally. Only an unknown ID causes a linearizable read, because the token may be
+//! new. The local state may be missing a revocation, so this is only the first check (see
+//! [`Caller`](crate::http::request::caller::Caller)).
 //!
-//! **Brute-force protection.** Invalid tokens are counted per address, or per network where a single client controls an entire one. A client that has sent too many is told to wait, without a linearizable read. Valid tokens are always accepted, so an attacker cannot lock out other clients at the same address.
+//! **Brute-force protection.** Invalid tokens are counted per address, or per network where a
+//! single client controls an entire one. A client that has sent too many is told to wait, without a
+//! linearizable read. Valid tokens are always accepted, so an attacker cannot lock out other
+//! clients at the same address.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,15 +23,16 @@ use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
 use crate::http::app::admission::AdmissionGate;
-use crate::http::app::opening::StoreCell;
+use crate::http::app::store_cell::StoreCell;
 use crate::http::problem::{Code, Problem};
 use crate::security::grant::{Grant, Role};
 use crate::security::https::ClientCertIdentity;
-use crate::security::tokens::{CertificateEntry, TokenRecord, Token, TokenList};
+use crate::security::tokens::{CertificateEntry, Token, TokenList, TokenRecord};
 
 /// Idle streams and lock waits revalidate their credentials at this interval.
 pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of invalid tokens from one address within [`FAILURES_PERIOD`] before it is rate limited.
+/// Maximum number of invalid tokens from one address within [`FAILURES_PERIOD`] before it is rate
+/// limited.
 const FAILURES_MAX: u32 = 20;
 const FAILURES_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of addresses tracked at once.
@@ -54,10 +61,21 @@ enum Credential {
 
 impl ClientIdentity {
     fn new(grant: Arc<Grant>, credential: Credential) -> Self {
-        let token_id = if let Credential::Replicated(id) = &credential { Some(id.clone()) } else { None };
-        let principal =
-            Principal { name: grant.name.clone(), token_id, restricted: !grant.prefixes.is_empty() };
-        Self { grant, principal: Arc::new(principal), credential }
+        let token_id = if let Credential::Replicated(id) = &credential {
+            Some(id.clone())
+        } else {
+            None
+        };
+        let principal = Principal {
+            name: grant.name.clone(),
+            token_id,
+            restricted: !grant.prefixes.is_empty(),
+        };
+        Self {
+            grant,
+            principal: Arc::new(principal),
+            credential,
+        }
     }
 }
 
@@ -87,13 +105,15 @@ impl AccessControl {
         let denials = IntCounterVec::new(
             Opts::new(
                 "hearth_http_denied_total",
-                "Number of denied requests by reason: missing (no credentials), wrong (unknown or expired credentials), too_many (rate limited after repeated failures) or forbidden (insufficient role or key prefix).",
+                "Number of denied requests by reason: missing (no credentials), wrong (unknown or \
+                 expired credentials), too_many (rate limited after repeated failures) or \
+                 forbidden (insufficient role or key prefix).",
             ),
             &["reason"],
         )?;
         registry.register(Box::new(denials.clone()))?;
-        let denials =
-            ["missing", "wrong", "too_many", "forbidden"].map(|reason| denials.with_label_values(&[reason]));
+        let denials = ["missing", "wrong", "too_many", "forbidden"]
+            .map(|reason| denials.with_label_values(&[reason]));
         let token_expiry = IntGaugeVec::new(
             Opts::new(
                 "hearth_token_expiry_timestamp_seconds",
@@ -102,13 +122,20 @@ impl AccessControl {
             &["name"],
         )?;
         registry.register(Box::new(token_expiry.clone()))?;
-        Ok(Self { configured, failures: FailureLimiter::default(), denials, token_expiry })
+        Ok(Self {
+            configured,
+            failures: FailureLimiter::default(),
+            denials,
+            token_expiry,
+        })
     }
 
-    /// Authenticates a request from `client` with these `headers`. `certified` is the result of verifying the connection's client certificate.
+    /// Authenticates a request from `client` with these `headers`. `certified` is the result of
+    /// verifying the connection's client certificate.
     ///
     /// # Errors
-    /// Returns 401 if the credentials are missing or invalid, 429 after too many failures, and 503 if the token needs a lookup through the leader and there is none.
+    /// Returns 401 if the credentials are missing or invalid, 429 after too many failures, and 503
+    /// if the token needs a lookup through the leader and there is none.
     pub(crate) async fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -118,26 +145,39 @@ impl AccessControl {
     ) -> Result<ClientIdentity, Problem> {
         if headers.get_all(AUTHORIZATION).iter().nth(1).is_some() {
             // A proxy may have checked a different header than this node would.
-            return Err(self.deny(AuthFailure::Invalid, "Authorization: the header must appear only once"));
+            return Err(self.deny(
+                AuthFailure::Invalid,
+                "Authorization: the header must appear only once",
+            ));
         }
         let Some(header) = headers.get(AUTHORIZATION) else {
             return match certified {
-                Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => {
-                    Err(self.deny(AuthFailure::Invalid, "the client certificate has expired. Renew it"))
-                }
-                Some(Ok((grant, _))) if self.is_revoked(grant) => {
-                    Err(self.deny(AuthFailure::Invalid, CredentialError::CertificateRevoked.to_string()))
-                }
-                Some(Ok((grant, expires_at))) => {
-                    Ok(ClientIdentity::new(Arc::clone(grant), Credential::Certificate(*expires_at)))
-                }
-                Some(Err(reason)) => {
-                    Err(self.deny(AuthFailure::Invalid, format!("invalid client certificate: {reason}")))
-                }
-                None => Err(self.deny(AuthFailure::Missing, "no credentials were provided. Send a token as Authorization: Bearer hearth_…")),
+                Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => Err(self.deny(
+                    AuthFailure::Invalid,
+                    "the client certificate has expired. Renew it",
+                )),
+                Some(Ok((grant, _))) if self.is_revoked(grant) => Err(self.deny(
+                    AuthFailure::Invalid,
+                    CredentialError::CertificateRevoked.to_string(),
+                )),
+                Some(Ok((grant, expires_at))) => Ok(ClientIdentity::new(
+                    Arc::clone(grant),
+                    Credential::Certificate(*expires_at),
+                )),
+                Some(Err(reason)) => Err(self.deny(
+                    AuthFailure::Invalid,
+                    format!("invalid client certificate: {reason}"),
+                )),
+                None => Err(self.deny(
+                    AuthFailure::Missing,
+                    "no credentials were provided. Send a token as Authorization: Bearer hearth_…",
+                )),
             };
         };
-        let header = header.to_str().ok().and_then(|header| header.split_once(' '));
+        let header = header
+            .to_str()
+            .ok()
+            .and_then(|header| header.split_once(' '));
         let token = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let token = token.and_then(|(_, token)| Token::parse(token.trim()));
         let mut lookup = match &token {
@@ -147,13 +187,18 @@ impl AccessControl {
         match lookup {
             TokenLookup::Valid(identity) => return Ok(identity),
             // The secret was correct, so this does not count as a guess.
-            TokenLookup::Expired => return Err(self.deny(AuthFailure::Invalid, Rejection::TokenExpired.to_string())),
+            TokenLookup::Expired => {
+                return Err(self.deny(AuthFailure::Invalid, Rejection::TokenExpired.to_string()));
+            }
             TokenLookup::WrongSecret | TokenLookup::UnknownId => {}
         }
         if let Some(wait) = self.failures.retry_after(client, Instant::now()) {
             self.denials[AuthFailure::RateLimited as usize].inc();
-            let detail =
-                format!("{} sent more than {FAILURES_MAX} invalid tokens within a minute. Retry later with a valid token", network(client));
+            let detail = format!(
+                "{} sent more than {FAILURES_MAX} invalid tokens within a minute. Retry later \
+                 with a valid token",
+                network(client)
+            );
             return Err(Problem::new(Code::TooManyAttempts, detail).with_retry_after(wait));
         }
         // The token may have just been created on another node.
@@ -178,7 +223,11 @@ impl AccessControl {
     }
 
     /// Checks that the credentials of `identity` are still valid, as far as this node knows.
-    pub(crate) fn revalidate(&self, identity: &ClientIdentity, store: Option<&AdmissionGate>) -> Result<(), CredentialError> {
+    pub(crate) fn revalidate(
+        &self,
+        identity: &ClientIdentity,
+        store: Option<&AdmissionGate>,
+    ) -> Result<(), CredentialError> {
         let checked = match &identity.credential {
             Credential::Certificate(_) if self.is_revoked(&identity.grant) => {
                 Err(CredentialError::CertificateRevoked)
@@ -189,14 +238,20 @@ impl AccessControl {
                 let configured = self.configured.as_ref().map(|list| list.load());
                 match configured.as_ref().and_then(|list| list.tokens.get(id)) {
                     Some(listed) if listed.has_expired() => Err(Rejection::TokenExpired.into()),
-                    Some(listed) if listed.record.hash() == hash && listed.record.grant == *identity.grant => {
+                    Some(listed)
+                        if listed.record.hash() == hash
+                            && listed.record.grant == *identity.grant =>
+                    {
                         Ok(())
                     }
                     _ => Err(Rejection::TokenRevoked.into()),
                 }
             }
             Credential::Replicated(id) => match store {
-                Some(store) => store.unchecked_view().check_token(id, store.now_ms()).map_err(Into::into),
+                Some(store) => store
+                    .unchecked_view()
+                    .check_token(id, store.now_ms())
+                    .map_err(Into::into),
                 None => Err(Rejection::TokenRevoked.into()),
             },
         };
@@ -208,49 +263,73 @@ impl AccessControl {
     /// # Errors
     /// Returns 403, naming the required and the actual role.
     pub(crate) fn check_role(&self, identity: &ClientIdentity, role: Role) -> Result<(), Problem> {
-        let Grant { name, role: actual, .. } = &*identity.grant;
+        let Grant {
+            name, role: actual, ..
+        } = &*identity.grant;
         match *actual >= role {
             true => Ok(()),
             false => {
                 self.denials[AuthFailure::Forbidden as usize].inc();
                 Err(Problem::new(
                     Code::Forbidden,
-                    format!("this request requires the role {role}, but {name} has the role {actual}"),
+                    format!(
+                        "this request requires the role {role}, but {name} has the role {actual}"
+                    ),
                 ))
             }
         }
     }
 
-    /// Checks that `identity` may access every key that starts with `prefix`. `field` names the request field that `prefix` came from.
+    /// Checks that `identity` may access every key that starts with `prefix`. `field` names the
+    /// request field that `prefix` came from.
     ///
     /// # Errors
     /// Returns 403, naming the field and the permitted prefixes.
-    pub(crate) fn check_prefix(&self, identity: &ClientIdentity, field: &str, prefix: &str) -> Result<(), Problem> {
+    pub(crate) fn check_prefix(
+        &self,
+        identity: &ClientIdentity,
+        field: &str,
+        prefix: &str,
+    ) -> Result<(), Problem> {
         let grant = &identity.grant;
         if grant.covers(prefix) {
             return Ok(());
         }
         self.denials[AuthFailure::Forbidden as usize].inc();
         let prefixes = grant.prefixes.join(", ");
-        let detail = format!("{field}: access for {} is restricted to these prefixes: {prefixes}", grant.name);
+        let detail = format!(
+            "{field}: access for {} is restricted to these prefixes: {prefixes}",
+            grant.name
+        );
         Err(Problem::new(Code::Forbidden, detail))
     }
 
     /// Returns the ID, grant and remaining lifetime of each configured token.
     pub(crate) fn configured_tokens(&self) -> Vec<(String, Grant, Option<Duration>)> {
-        let Some(list) = self.configured.as_ref().map(|list| list.load_full()) else { return Vec::new() };
+        let Some(list) = self.configured.as_ref().map(|list| list.load_full()) else {
+            return Vec::new();
+        };
         let remaining = |at: SystemTime| at.duration_since(SystemTime::now()).unwrap_or_default();
-        let all = list
-            .tokens
-            .iter()
-            .map(|(id, listed)| (id.clone(), listed.record.grant.clone(), listed.expires_at.map(remaining)));
+        let all = list.tokens.iter().map(|(id, listed)| {
+            (
+                id.clone(),
+                listed.record.grant.clone(),
+                listed.expires_at.map(remaining),
+            )
+        });
         all.collect()
     }
 
     /// Returns the client certificates that the token file lists and does not revoke.
     pub(crate) fn certificates(&self) -> Vec<CertificateEntry> {
-        let Some(list) = self.configured.as_ref().map(|list| list.load()) else { return Vec::new() };
-        list.certificates.iter().filter(|entry| !list.revokes(&entry.name)).cloned().collect()
+        let Some(list) = self.configured.as_ref().map(|list| list.load()) else {
+            return Vec::new();
+        };
+        list.certificates
+            .iter()
+            .filter(|entry| !list.revokes(&entry.name))
+            .cloned()
+            .collect()
     }
 
     /// Updates the expiry metric with the valid tokens that expire next.
@@ -258,32 +337,53 @@ impl AccessControl {
         let view = store.unchecked_view();
         let (clock_ms, now) = (store.clock_ms(&view), SystemTime::now());
         let replicated = view.tokens().filter_map(|token| {
-            Some((Duration::from_millis(token.expires_at_ms?.checked_sub(clock_ms)?), token.name.to_owned()))
+            Some((
+                Duration::from_millis(token.expires_at_ms?.checked_sub(clock_ms)?),
+                token.name.to_owned(),
+            ))
         });
-        let configured =
-            self.configured_tokens().into_iter().filter_map(|(_, grant, remaining)| Some((remaining?, grant.name)));
-        let mut expiring: Vec<_> = replicated.chain(configured).filter(|(remaining, _)| !remaining.is_zero()).collect();
+        let configured = self
+            .configured_tokens()
+            .into_iter()
+            .filter_map(|(_, grant, remaining)| Some((remaining?, grant.name)));
+        let mut expiring: Vec<_> = replicated
+            .chain(configured)
+            .filter(|(remaining, _)| !remaining.is_zero())
+            .collect();
         expiring.sort_unstable();
-        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         self.token_expiry.reset();
         for (remaining, name) in expiring.iter().take(EXPIRING_TOKENS_MAX) {
-            let seconds = i64::try_from(now.saturating_add(*remaining).as_secs()).unwrap_or(i64::MAX);
+            let seconds =
+                i64::try_from(now.saturating_add(*remaining).as_secs()).unwrap_or(i64::MAX);
             self.token_expiry.with_label_values(&[name]).set(seconds);
         }
     }
 
     fn is_revoked(&self, certificate: &Grant) -> bool {
-        self.configured.as_ref().is_some_and(|list| list.load().revokes(&certificate.name))
+        self.configured
+            .as_ref()
+            .is_some_and(|list| list.load().revokes(&certificate.name))
     }
 
     fn look_up(&self, token: &Token, store: Option<&AdmissionGate>) -> TokenLookup {
         let configured = self.configured.as_ref().map(|list| list.load());
-        if let Some(listed) = configured.as_ref().and_then(|list| list.tokens.get(&token.id)) {
+        if let Some(listed) = configured
+            .as_ref()
+            .and_then(|list| list.tokens.get(&token.id))
+        {
             return match (listed.record.verify(token), listed.has_expired()) {
                 (true, false) => {
-                    let credential =
-                        Credential::Configured { id: token.id.clone(), hash: listed.record.hash().to_owned() };
-                    TokenLookup::Valid(ClientIdentity::new(Arc::new(listed.record.grant.clone()), credential))
+                    let credential = Credential::Configured {
+                        id: token.id.clone(),
+                        hash: listed.record.hash().to_owned(),
+                    };
+                    TokenLookup::Valid(ClientIdentity::new(
+                        Arc::new(listed.record.grant.clone()),
+                        credential,
+                    ))
                 }
                 (true, true) => TokenLookup::Expired,
                 (false, _) => TokenLookup::WrongSecret,
@@ -295,7 +395,11 @@ impl AccessControl {
         })
     }
 
-    fn deny(&self, failure: AuthFailure, detail: impl Into<std::borrow::Cow<'static, str>>) -> Problem {
+    fn deny(
+        &self,
+        failure: AuthFailure,
+        detail: impl Into<std::borrow::Cow<'static, str>>,
+    ) -> Problem {
         self.denials[failure as usize].inc();
         Problem::unauthenticated(detail)
     }
@@ -323,7 +427,9 @@ enum TokenLookup {
 }
 
 fn look_up_replicated(token: &Token, view: &hearth_raft::State, clock_ms: u64) -> TokenLookup {
-    let Some(stored) = view.token(&token.id) else { return TokenLookup::UnknownId };
+    let Some(stored) = view.token(&token.id) else {
+        return TokenLookup::UnknownId;
+    };
     let record: TokenRecord = match serde_json::from_slice(stored.data) {
         Ok(record) => record,
         Err(error) => {
@@ -334,14 +440,21 @@ fn look_up_replicated(token: &Token, view: &hearth_raft::State, clock_ms: u64) -
     match record.verify(token) {
         false => TokenLookup::WrongSecret,
         true if stored.has_expired(clock_ms) => TokenLookup::Expired,
-        true => TokenLookup::Valid(ClientIdentity::new(Arc::new(record.grant), Credential::Replicated(token.id.clone()))),
+        true => TokenLookup::Valid(ClientIdentity::new(
+            Arc::new(record.grant),
+            Credential::Replicated(token.id.clone()),
+        )),
     }
 }
 
-/// Returns the address that identifies a client for rate limiting: an IPv4 address, or the /64 network of an IPv6 address, because hosts choose the last 64 bits themselves (RFC 4291, section 2.5.1).
+/// Returns the address that identifies a client for rate limiting: an IPv4 address, or the /64
+/// network of an IPv6 address, because hosts choose the last 64 bits themselves (RFC 4291, section
+/// 2.5.1).
 fn network(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
+        IpAddr::V6(address) => {
+            Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()
+        }
         address @ IpAddr::V4(_) => address,
     }
 }
@@ -364,7 +477,9 @@ impl FailureLimiter {
     fn retry_after(&self, client: IpAddr, now: Instant) -> Option<Duration> {
         self.with(|windows| {
             let FailureWindow { since, count } = windows.get(&network(client))?;
-            let remaining = FAILURES_PERIOD.checked_sub(now - *since).filter(|remaining| !remaining.is_zero())?;
+            let remaining = FAILURES_PERIOD
+                .checked_sub(now - *since)
+                .filter(|remaining| !remaining.is_zero())?;
             (*count >= FAILURES_MAX).then_some(remaining)
         })
     }
@@ -379,9 +494,15 @@ impl FailureLimiter {
                 // The table is full. Even this many addresses cannot realistically guess a token.
                 return;
             }
-            let entry = windows.entry(client).or_insert(FailureWindow { since: now, count: 0 });
+            let entry = windows.entry(client).or_insert(FailureWindow {
+                since: now,
+                count: 0,
+            });
             if now - entry.since >= FAILURES_PERIOD {
-                *entry = FailureWindow { since: now, count: 0 };
+                *entry = FailureWindow {
+                    since: now,
+                    count: 0,
+                };
             }
             entry.count += 1;
         });
@@ -389,7 +510,10 @@ impl FailureLimiter {
 
     /// Returns whether a warning is due, and if so records that it is being logged.
     fn should_warn(&self) -> bool {
-        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = self
+            .last_warning
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let is_due = last_warning.is_none_or(|at| at.elapsed() >= FAILURES_PERIOD);
         if is_due {
             *last_warning = Some(Instant::now());
@@ -399,7 +523,10 @@ impl FailureLimiter {
 
     fn with<T>(&self, f: impl FnOnce(&mut HashMap<IpAddr, FailureWindow>) -> T) -> T {
         // Map operations do not panic half-way.
-        f(&mut self.by_network.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self
+            .by_network
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -409,13 +536,23 @@ mod tests {
 
     #[test]
     fn rate_limits_repeated_failures() {
-        let (failures, guesser, other) = (FailureLimiter::default(), [10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let (failures, guesser, other) = (
+            FailureLimiter::default(),
+            [10, 0, 0, 1].into(),
+            [10, 0, 0, 2].into(),
+        );
         let now = Instant::now();
         for _ in 0..FAILURES_MAX {
             assert_eq!(failures.retry_after(guesser, now), None);
             failures.record(guesser, now);
         }
-        assert_eq!((failures.retry_after(guesser, now), failures.retry_after(other, now)), (Some(FAILURES_PERIOD), None));
+        assert_eq!(
+            (
+                failures.retry_after(guesser, now),
+                failures.retry_after(other, now)
+            ),
+            (Some(FAILURES_PERIOD), None)
+        );
         let later = now + FAILURES_PERIOD;
         assert_eq!(failures.retry_after(guesser, later), None);
         failures.record(guesser, later);
@@ -430,7 +567,10 @@ mod tests {
         for number in 0..FAILURES_MAX {
             failures.record(address(&format!("2001:db8:0:1::{number:x}")), now);
         }
-        assert_eq!(failures.retry_after(address("2001:db8:0:1:ffff::"), now), Some(FAILURES_PERIOD));
+        assert_eq!(
+            failures.retry_after(address("2001:db8:0:1:ffff::"), now),
+            Some(FAILURES_PERIOD)
+        );
         assert_eq!(failures.retry_after(address("2001:db8:0:2::1"), now), None);
         // Dual-stack sockets report IPv4 addresses in this mapped form.
         assert_eq!(network(address("::ffff:10.0.0.1")), address("10.0.0.1"));

@@ -3,23 +3,31 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time after an applied entry during which the node counts as writing. Long enough to cover a single closed-loop client on a slow disk.
+/// Time after an applied entry during which the node counts as writing. Long enough to cover a
+/// single closed-loop client on a slow disk.
 const ACTIVE_WINDOW: Duration = Duration::from_millis(20);
 
-/// Tracks when the revision was last seen to increase. It is updated only when queried, so it costs nothing otherwise.
+/// Tracks when the revision was last seen to increase. It is updated only when queried, so it costs
+/// nothing otherwise.
 ///
-/// Two concurrent callers may overwrite each other's timestamps. The error is less than the time between their calls.
+/// Two concurrent callers may overwrite each other's timestamps. The error is less than the time
+/// between their calls.
 pub(crate) struct WriteActivity {
     started: Instant,
     /// The last observed revision.
     revision: AtomicU64,
-    /// The time at which that revision was first observed, in µs since `started`. Startup counts as activity.
+    /// The time at which that revision was first observed, in µs since `started`. Startup counts as
+    /// activity.
     seen_us: AtomicU64,
 }
 
 impl WriteActivity {
     pub(crate) fn new() -> Self {
-        Self { started: Instant::now(), revision: AtomicU64::new(0), seen_us: AtomicU64::new(0) }
+        Self {
+            started: Instant::now(),
+            revision: AtomicU64::new(0),
+            seen_us: AtomicU64::new(0),
+        }
     }
 
     /// Returns whether a write was applied recently, given the store's current `revision`.

@@ -1,10 +1,19 @@
-//! Admission control: limits the number of store requests that a node handles at once, and their memory.
+//! Admission control: limits the number of store requests that a node handles at once, and their
+//! memory.
 //!
-//! Writes, and reads that need the leader, pass through a [`AdmissionGate`]. A limited number of each may be in flight, a limited number may wait with a timeout, and the rest are rejected immediately and told to retry. Client requests therefore queue here, at a few hundred bytes each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and local reads bypass the gate.
+//! Writes, and reads that need the leader, pass through a [`AdmissionGate`]. A limited number of
+//! each may be in flight, a limited number may wait with a timeout, and the rest are rejected
+//! immediately and told to retry. Client requests therefore queue here, at a few hundred bytes
+//! each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and
+//! local reads bypass the gate.
 //!
-//! A write that would be rejected is rejected before its body is read (see [`AdmissionGate::precheck_write`]).
+//! A write that would be rejected is rejected before its body is read (see
+//! [`AdmissionGate::precheck_write`]).
 //!
-//! Queueing before rejecting keeps an overloaded node productive: a rejection costs almost as much CPU time as a write, and a waiting client sends nothing in the meantime. For the same reason, if a client retries sooner than it was told to, its next rejection is delayed (see [`throttle_rejection`](crate::http::edge::connection::Connection::throttle_rejection)).
+//! Queueing before rejecting keeps an overloaded node productive: a rejection costs almost as much
+//! CPU time as a write, and a waiting client sends nothing in the meantime. For the same reason, if
+//! a client retries sooner than it was told to, its next rejection is delayed (see
+//! [`throttle_rejection`](crate::http::server::connection::Connection::throttle_rejection)).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -16,15 +25,17 @@ use crate::http::app::budget::{Budget, Permit};
 use crate::http::app::buffers::Buffers;
 use crate::http::app::pacer::{BulkPermit, Cost, Pacer};
 use crate::http::problem::{Code, Problem};
-use crate::http::refusals::Limit;
+use crate::http::rejections::Limit;
 use crate::limits::AdmissionLimits;
 
 /// Maximum number of concurrent backup downloads. Each keeps overwritten values in memory.
 const BACKUPS_MAX: usize = 2;
-/// Maximum number of batch operations in flight. They are proposed together, so each costs less than a single write.
+/// Maximum number of batch operations in flight. They are proposed together, so each costs less
+/// than a single write.
 const BATCHED_MAX: usize = 4096;
 
-/// The store, wrapped with admission limits. All other store methods are reachable through `Deref`, without limits.
+/// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
+/// without limits.
 pub(crate) struct AdmissionGate {
     store: Arc<Store>,
     limits: AdmissionLimits,
@@ -51,7 +62,10 @@ impl AdmissionGate {
     pub(crate) fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
         let counted = Arc::clone(&store);
         Self {
-            pacer: Pacer::new(limits.bulk_share_percent, Arc::new(move || counted.ordinary_writes())),
+            pacer: Pacer::new(
+                limits.bulk_share_percent,
+                Arc::new(move || counted.ordinary_writes()),
+            ),
             store,
             limits,
             writes: Budget::new(limits.writes_max),
@@ -63,7 +77,8 @@ impl AdmissionGate {
         }
     }
 
-    /// Rejects a write early if it could not even be queued, so that no memory is spent on reading its body.
+    /// Rejects a write early if it could not even be queued, so that no memory is spent on reading
+    /// its body.
     pub(crate) fn precheck_write(&self) -> Result<(), Problem> {
         match self.writes.is_exhausted() && self.waiting.is_exhausted() {
             true => Err(self.queue_full_error(None, &self.writes, Limit::Writes)),
@@ -100,10 +115,15 @@ impl AdmissionGate {
         cost: Cost,
     ) -> Result<BulkPermit, Problem> {
         let timeout = self.limits.bulk_timeout;
-        Box::pin(tokio::time::timeout(timeout, self.pacer.admit(principal, cost))).await.map_err(|_| {
+        Box::pin(tokio::time::timeout(
+            timeout,
+            self.pacer.admit(principal, cost),
+        ))
+        .await
+        .map_err(|_| {
             let detail = format!(
-                "bulk request timed out after {timeout:?} in the queue. \
-                 Send fewer at once, or raise http.bulk_share_percent"
+                "bulk request timed out after {timeout:?} in the queue. Send fewer at once, or \
+                 raise http.bulk_share_percent"
             );
             Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
         })
@@ -118,16 +138,29 @@ impl AdmissionGate {
     /// Returns a permit for one backup download, to be held until it completes.
     pub(crate) fn enter_backup(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
-            Problem::new(Code::Overloaded, format!("this node is already serving the maximum of {BACKUPS_MAX} concurrent backups. Retry later"))
+            Problem::new(
+                Code::Overloaded,
+                format!(
+                    "this node is already serving the maximum of {BACKUPS_MAX} concurrent \
+                     backups. Retry later"
+                ),
+            )
         })
     }
 
-    async fn enter(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Result<Permit, Problem> {
+    async fn enter(
+        &self,
+        principal: Option<&str>,
+        budget: &Budget,
+        limit: Limit,
+    ) -> Result<Permit, Problem> {
         if let Some(permit) = budget.try_acquire(principal, 1) {
             return Ok(permit);
         }
-        let _queued =
-            self.waiting.try_acquire(principal, 1).ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
+        let _queued = self
+            .waiting
+            .try_acquire(principal, 1)
+            .ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
         let timeout = self.limits.waiting_timeout;
         Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, 1))).await.map_err(|_| {
             let (in_flight, key) = (budget.limit(principal), limit.key());
@@ -140,9 +173,14 @@ impl AdmissionGate {
     }
 
     fn queue_full_error(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
-        let (in_flight, key, waiting) = (budget.limit(principal), limit.key(), self.waiting.limit(principal));
+        let (in_flight, key, waiting) = (
+            budget.limit(principal),
+            limit.key(),
+            self.waiting.limit(principal),
+        );
         let detail = format!(
-            "{in_flight} requests are in flight ({key}) and {waiting} are waiting (http.waiting_max). Retry later"
+            "{in_flight} requests are in flight ({key}) and {waiting} are waiting \
+             (http.waiting_max). Retry later"
         );
         Problem::new(Code::Overloaded, detail).with_limit(limit)
     }

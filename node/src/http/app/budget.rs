@@ -1,6 +1,7 @@
 //! A node's shared resources, of which no principal may use more than its share.
 //!
-//! A request first waits for its principal's share and then for the total. One principal's backlog therefore does not delay other principals. Without authentication, only the total applies.
+//! A request first waits for its principal's share and then for the total. One principal's backlog
+//! therefore does not delay other principals. Without authentication, only the total applies.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,13 +25,18 @@ pub(crate) struct Permit {
 impl Budget {
     pub(crate) fn new(capacity: usize) -> Self {
         let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
-        Self { capacity, total: Arc::new(Semaphore::new(capacity as usize)), shares: Mutex::default() }
+        Self {
+            capacity,
+            total: Arc::new(Semaphore::new(capacity as usize)),
+            shares: Mutex::default(),
+        }
     }
 
     /// Returns the number of units that `principal` may hold.
     pub(crate) fn limit(&self, principal: Option<&str>) -> usize {
         let capacity = u64::from(self.capacity);
-        usize::try_from(principal.map_or(capacity, |_| principal_share(capacity))).unwrap_or(usize::MAX)
+        usize::try_from(principal.map_or(capacity, |_| principal_share(capacity)))
+            .unwrap_or(usize::MAX)
     }
 
     /// Returns the number of units in use.
@@ -45,21 +51,38 @@ impl Budget {
     /// Takes `units` if they are available now. A request above [`Budget::limit`] takes the limit.
     pub(crate) fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
         let units = self.clamp(principal, units);
-        let share = principal.map(|name| self.share(name).try_acquire_many_owned(units)).transpose().ok()?;
-        Some(Permit { share, total: Arc::clone(&self.total).try_acquire_many_owned(units).ok()? })
+        let share = principal
+            .map(|name| self.share(name).try_acquire_many_owned(units))
+            .transpose()
+            .ok()?;
+        Some(Permit {
+            share,
+            total: Arc::clone(&self.total).try_acquire_many_owned(units).ok()?,
+        })
     }
 
     /// Waits for `units`, without a timeout. A request above [`Budget::limit`] takes the limit.
-    #[expect(clippy::expect_used, reason = "the semaphores are private and never closed")]
+    #[expect(
+        clippy::expect_used,
+        reason = "the semaphores are private and never closed"
+    )]
     pub(crate) async fn acquire(&self, principal: Option<&str>, units: usize) -> Permit {
         let units = self.clamp(principal, units);
         let share = match principal {
-            Some(name) => Some(self.share(name).acquire_many_owned(units).await.expect("never closed")),
+            Some(name) => Some(
+                self.share(name)
+                    .acquire_many_owned(units)
+                    .await
+                    .expect("never closed"),
+            ),
             None => None,
         };
         Permit {
             share,
-            total: Arc::clone(&self.total).acquire_many_owned(units).await.expect("never closed"),
+            total: Arc::clone(&self.total)
+                .acquire_many_owned(units)
+                .await
+                .expect("never closed"),
         }
     }
 
@@ -72,7 +95,8 @@ impl Budget {
         if let Some(share) = shares.get(name) {
             return Arc::clone(share);
         }
-        // Evict idle principals before the table grows, so that its size is bounded by the number of active ones.
+        // Evict idle principals before the table grows, so that its size is bounded by the number
+        // of active ones.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| Arc::strong_count(share) > 1);
         }

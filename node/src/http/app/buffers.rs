@@ -1,11 +1,13 @@
 //! The memory budget for request bodies and responses, `http.buffer_bytes_max`.
 //!
-//! A request reserves memory before it allocates, and is rejected if it has to wait too long. A body is
-//! charged as it arrives, so announcing a large one reserves nothing. A response stays charged until the
-//! client has read it. A reservation larger than its budget waits for the whole budget.
+//! A request reserves memory before it allocates, and is rejected if it has to wait too long. A
+//! body is charged as it arrives, so announcing a large one reserves nothing. A response stays
+//! charged until the client has read it. A reservation larger than its budget waits for the whole
+//! budget.
 //!
-//! Large read responses may use half of the budget and small ones a quarter, so unread responses cannot
-//! starve writes. Large writes may use three quarters, so they cannot starve the other requests.
+//! Large read responses may use half of the budget and small ones a quarter, so unread responses
+//! cannot starve writes. Large writes may use three quarters, so they cannot starve the other
+//! requests.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use serde::Serialize;
 use crate::http::app::budget::{Budget, Permit};
 use crate::http::format::{CBOR, Format};
 use crate::http::problem::{Code, Problem};
-use crate::http::refusals::Limit;
+use crate::http::rejections::Limit;
 
 /// The granularity of reservations.
 const UNIT_BYTES: usize = 1024;
@@ -81,7 +83,9 @@ impl Buffers {
         let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
         let held = reservation.large_write.as_ref().map_or(0, Permit::units);
         if reservation.bytes > SMALL_BYTES_MAX && needed > held {
-            let more = self.take(&self.large_writes, principal, needed - held).await?;
+            let more = self
+                .take(&self.large_writes, principal, needed - held)
+                .await?;
             match &mut reservation.large_write {
                 Some(permit) => permit.merge(more),
                 None => reservation.large_write = Some(more),
@@ -89,7 +93,9 @@ impl Buffers {
         }
         let missing = needed.saturating_sub(reservation.total.units());
         if missing > 0 {
-            reservation.total.merge(self.take(&self.total, principal, missing).await?);
+            reservation
+                .total
+                .merge(self.take(&self.total, principal, missing).await?);
         }
         Ok(())
     }
@@ -100,7 +106,9 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Result<Reservation, Problem> {
-        let read = self.take(self.reads(bytes), principal, units(bytes)).await?;
+        let read = self
+            .take(self.reads(bytes), principal, units(bytes))
+            .await?;
         Ok(Reservation {
             bytes,
             total: self.take(&self.total, principal, read.units()).await?,
@@ -110,7 +118,11 @@ impl Buffers {
     }
 
     /// Like [`Buffers::reserve_read`], but does not wait.
-    pub(crate) fn try_reserve_read(&self, principal: Option<&str>, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve_read(
+        &self,
+        principal: Option<&str>,
+        bytes: usize,
+    ) -> Option<Reservation> {
         let read = self.reads(bytes).try_acquire(principal, units(bytes))?;
         Some(Reservation {
             bytes,
@@ -126,16 +138,30 @@ impl Buffers {
     }
 
     fn reads(&self, bytes: usize) -> &Budget {
-        if bytes <= SMALL_BYTES_MAX { &self.small_reads } else { &self.large_reads }
+        if bytes <= SMALL_BYTES_MAX {
+            &self.small_reads
+        } else {
+            &self.large_reads
+        }
     }
 
-    async fn take(&self, budget: &Budget, principal: Option<&str>, units: usize) -> Result<Permit, Problem> {
+    async fn take(
+        &self,
+        budget: &Budget,
+        principal: Option<&str>,
+        units: usize,
+    ) -> Result<Permit, Problem> {
         // Memory is nearly always available, and a timer costs more than this attempt.
         if let Some(permit) = budget.try_acquire(principal, units) {
             return Ok(permit);
         }
         // Boxed, so that the rare wait does not enlarge the future of every request.
-        Box::pin(tokio::time::timeout(self.timeout, budget.acquire(principal, units))).await.map_err(|_| {
+        Box::pin(tokio::time::timeout(
+            self.timeout,
+            budget.acquire(principal, units),
+        ))
+        .await
+        .map_err(|_| {
             let bytes = budget.limit(principal) * UNIT_BYTES;
             let detail = format!(
                 "other requests hold the {bytes} bytes of buffers that this request may use. \
@@ -158,25 +184,42 @@ impl Reservation {
         self.reads.extend(other.reads);
     }
 
-    /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is released.
+    /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is
+    /// released.
     pub(crate) fn into_body(mut self, data: Bytes) -> Bytes {
-        for permit in self.reads.iter_mut().chain(&mut self.large_write).chain([&mut self.total]) {
+        for permit in self
+            .reads
+            .iter_mut()
+            .chain(&mut self.large_write)
+            .chain([&mut self.total])
+        {
             permit.truncate(units(data.len()));
         }
-        Bytes::from_owner(ReservedBytes { data, _reservation: self })
+        Bytes::from_owner(ReservedBytes {
+            data,
+            _reservation: self,
+        })
     }
 
     /// Encodes `value`, which must fit into the reservation, as a response.
-    pub(crate) fn into_response(self, value: &impl Serialize, format: Format) -> Result<Response, Problem> {
-        // Size the buffer from the read reservation only. The rest of a write's reservation was for its request body.
-        let mut data = Vec::with_capacity(self.reads.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
+    pub(crate) fn into_response(
+        self,
+        value: &impl Serialize,
+        format: Format,
+    ) -> Result<Response, Problem> {
+        // Size the buffer from the read reservation only. The rest of a write's reservation was for
+        // its request body.
+        let mut data =
+            Vec::with_capacity(self.reads.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
         let media_type = match format {
             Format::Json => {
-                serde_json::to_writer(&mut data, value).map_err(|error| Problem::serialization_failed(&error))?;
+                serde_json::to_writer(&mut data, value)
+                    .map_err(|error| Problem::serialization_failed(&error))?;
                 "application/json"
             }
             Format::Cbor => {
-                data = cbor4ii::serde::to_vec(data, value).map_err(|error| Problem::serialization_failed(&error))?;
+                data = cbor4ii::serde::to_vec(data, value)
+                    .map_err(|error| Problem::serialization_failed(&error))?;
                 CBOR
             }
         };
@@ -212,11 +255,18 @@ mod tests {
         let buffers = buffers(10);
         let mut first = buffers.reserve(None, 1).await.unwrap();
         let second = buffers.reserve(None, 8 * UNIT_BYTES).await.unwrap();
-        // The first call fits in the reserved unit, the second takes the last free unit, and the third fails.
+        // The first call fits in the reserved unit, the second takes the last free unit, and the
+        // third fails.
         buffers.grow(None, &mut first, 1000).await.unwrap();
         buffers.grow(None, &mut first, 1000).await.unwrap();
-        let error = format!("{:?}", buffers.grow(None, &mut first, 1000).await.unwrap_err());
-        assert!(error.contains("Overloaded") && error.contains("http.buffer_bytes_max"), "{error}");
+        let error = format!(
+            "{:?}",
+            buffers.grow(None, &mut first, 1000).await.unwrap_err()
+        );
+        assert!(
+            error.contains("Overloaded") && error.contains("http.buffer_bytes_max"),
+            "{error}"
+        );
         drop(second);
         buffers.grow(None, &mut first, 1000).await.unwrap();
         drop(first);
@@ -230,7 +280,9 @@ mod tests {
     #[tokio::test]
     async fn reads_leave_memory_for_writes() {
         let buffers = buffers(1024);
-        let fill = |bytes| std::iter::from_fn(|| buffers.try_reserve_read(None, bytes)).collect::<Vec<_>>();
+        let fill = |bytes| {
+            std::iter::from_fn(|| buffers.try_reserve_read(None, bytes)).collect::<Vec<_>>()
+        };
         let (large, small) = (fill(128 * UNIT_BYTES), fill(UNIT_BYTES));
         assert_eq!((large.len(), small.len()), (4, 256));
         assert!(buffers.reserve(None, 256 * UNIT_BYTES).await.is_ok());
@@ -240,8 +292,16 @@ mod tests {
     async fn response_is_charged_until_last_byte_is_dropped() {
         let buffers = buffers(100);
         let reservation = buffers.reserve_read(None, 9000).await.unwrap();
-        let response = reservation.into_response(&"x".repeat(3000), Format::Json).unwrap();
-        let rest = response.into_body().collect().await.unwrap().to_bytes().slice(3000..);
+        let response = reservation
+            .into_response(&"x".repeat(3000), Format::Json)
+            .unwrap();
+        let rest = response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .slice(3000..);
         assert_eq!(buffers.held_bytes(), 3 * UNIT_BYTES);
         drop(rest);
         assert_eq!(buffers.held_bytes(), 0);

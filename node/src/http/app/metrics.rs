@@ -11,15 +11,16 @@ use prometheus::{
 };
 
 use crate::http::app::admission::AdmissionGate;
-use crate::http::refusals::RejectionCounters;
+use crate::http::rejections::RejectionCounters;
 
-/// The values of the `method` label. Clients can invent methods, so all others share one value to limit cardinality.
+/// The values of the `method` label. Clients can invent methods, so all others share one value to
+/// limit cardinality.
 const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other"];
 
 /// The statuses whose counters are cached, most frequent first.
 const STATUSES: [u16; 22] = [
-    200, 201, 204, 404, 304, 401, 403, 429, 503, 412, 400, 405, 504, 413, 507, 422, 410, 414, 431, 408, 500,
-    502,
+    200, 201, 204, 404, 304, 401, 403, 429, 503, 412, 400, 405, 504, 413, 507, 422, 410, 414, 431,
+    408, 500, 502,
 ];
 
 /// The `class` labels of `hearth_http_responses_total`; see [`class_index`].
@@ -46,10 +47,14 @@ pub(crate) struct HttpMetrics {
 impl HttpMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let requests = IntCounterVec::new(
-            Opts::new("hearth_http_requests_total", "Number of completed requests."),
+            Opts::new(
+                "hearth_http_requests_total",
+                "Number of completed requests.",
+            ),
             &["method", "route", "status"],
         )?;
-        // `rate()` ignores the value of a series' first sample, so alerts use these counters, which start at zero.
+        // `rate()` ignores the value of a series' first sample, so alerts use these counters, which
+        // start at zero.
         let responses = IntCounterVec::new(
             Opts::new(
                 "hearth_http_responses_total",
@@ -64,20 +69,25 @@ impl HttpMetrics {
         let duration_seconds = HistogramVec::new(
             HistogramOpts::new(
                 DURATION_SECONDS,
-                "Time from reading the request headers to the start of the response, including any throttling delay.",
+                "Time from reading the request headers to the start of the response, including \
+                 any throttling delay.",
             )
             .buckets(buckets),
             &["method", "route"],
         )?;
         let in_flight = IntGauge::new("hearth_http_in_flight", "Number of requests in flight.")?;
-        let connections = IntGauge::new("hearth_http_connections", "Number of open client connections.")?;
+        let connections = IntGauge::new(
+            "hearth_http_connections",
+            "Number of open client connections.",
+        )?;
         let waiting = IntGauge::new(
             "hearth_http_waiting",
             "Number of requests queued for admission. Limited by http.waiting_max.",
         )?;
         let buffer_bytes = IntGauge::new(
             "hearth_http_buffer_bytes",
-            "Memory reserved for request bodies and large responses, in bytes. Limited by http.buffer_bytes_max.",
+            "Memory reserved for request bodies and large responses, in bytes. Limited by \
+             http.buffer_bytes_max.",
         )?;
         registry.register(Box::new(waiting.clone()))?;
         registry.register(Box::new(buffer_bytes.clone()))?;
@@ -102,8 +112,10 @@ impl HttpMetrics {
 
     /// Updates the gauges that are sampled instead of being maintained per request.
     pub(crate) fn observe(&self, store: &AdmissionGate) {
-        self.waiting.set(i64::try_from(store.waiting()).unwrap_or(i64::MAX));
-        self.buffer_bytes.set(i64::try_from(store.buffers.held_bytes()).unwrap_or(i64::MAX));
+        self.waiting
+            .set(i64::try_from(store.waiting()).unwrap_or(i64::MAX));
+        self.buffer_bytes
+            .set(i64::try_from(store.buffers.held_bytes()).unwrap_or(i64::MAX));
     }
 
     /// Returns the metric handles for one route.
@@ -119,7 +131,8 @@ impl HttpMetrics {
     }
 }
 
-/// The metrics of one route. Looking up a label set hashes three strings under a lock, so each handle is cached. A label set that never occurs has no series.
+/// The metrics of one route. Looking up a label set hashes three strings under a lock, so each
+/// handle is cached. A label set that never occurs has no series.
 pub(crate) struct RouteMetrics {
     pub(crate) template: Box<str>,
     requests: IntCounterVec,
@@ -151,7 +164,8 @@ impl RouteMetrics {
         })
     }
 
-    /// Records one response. `method` is `None` if the request could not be parsed that far, and `trace` is `None` if it is not traced.
+    /// Records one response. `method` is `None` if the request could not be parsed that far, and
+    /// `trace` is `None` if it is not traced.
     pub(crate) fn record(
         &self,
         method: Option<&Method>,
@@ -166,10 +180,19 @@ impl RouteMetrics {
         }
         handles.duration_seconds.observe(elapsed.as_secs_f64());
         if let Some(trace) = trace {
-            self.exemplars.record(&[METHODS[method], &self.template], elapsed.as_secs_f64(), trace);
+            self.exemplars.record(
+                &[METHODS[method], &self.template],
+                elapsed.as_secs_f64(),
+                trace,
+            );
         }
-        let look_up =
-            || self.requests.with_label_values(&[METHODS[method], self.template.as_ref(), status.as_str()]);
+        let look_up = || {
+            self.requests.with_label_values(&[
+                METHODS[method],
+                self.template.as_ref(),
+                status.as_str(),
+            ])
+        };
         match STATUSES.iter().position(|known| *known == status.as_u16()) {
             Some(known) => handles.requests[known].get_or_init(look_up).inc(),
             None => look_up().inc(),
@@ -212,12 +235,19 @@ mod tests {
     #[test]
     fn counts_each_response_once_with_bounded_labels() {
         let registry = Registry::new();
-        let route = HttpMetrics::register(&registry).unwrap().route("/v1/kv/{*key}");
+        let route = HttpMetrics::register(&registry)
+            .unwrap()
+            .route("/v1/kv/{*key}");
         let custom = Method::from_bytes(b"BREW").unwrap();
         for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
             route.record(method, StatusCode::OK, Duration::from_millis(1), None);
         }
-        route.record(Some(&Method::GET), StatusCode::IM_A_TEAPOT, Duration::ZERO, None);
+        route.record(
+            Some(&Method::GET),
+            StatusCode::IM_A_TEAPOT,
+            Duration::ZERO,
+            None,
+        );
         let text = registry::encode(&registry).unwrap();
         for line in [
             r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="200"} 2"#,

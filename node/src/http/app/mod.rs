@@ -1,14 +1,15 @@
-//! State shared by the handlers: the store with its admission limits, supporting services and metrics.
+//! State shared by the handlers: the store with its admission limits, supporting services and
+//! metrics.
 
 pub(crate) mod access;
 pub(crate) mod activity;
 pub(crate) mod admission;
 pub(crate) mod budget;
 pub(crate) mod buffers;
-pub(crate) mod insight;
+pub(crate) mod diagnostics;
 pub(crate) mod metrics;
-pub(crate) mod opening;
 pub(crate) mod pacer;
+pub(crate) mod store_cell;
 pub(crate) mod streams;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,9 +28,9 @@ use crate::http::app::access::AccessControl;
 use crate::http::app::activity::WriteActivity;
 use crate::http::app::admission::AdmissionGate;
 use crate::http::app::buffers::Buffers;
-use crate::http::app::insight::Diagnostics;
+use crate::http::app::diagnostics::Diagnostics;
 use crate::http::app::metrics::HttpMetrics;
-use crate::http::app::opening::StoreCell;
+use crate::http::app::store_cell::StoreCell;
 use crate::http::app::streams::Streams;
 use crate::http::problem::Problem;
 
@@ -73,7 +74,8 @@ pub(crate) struct App {
     pub(crate) streams: Streams,
     /// The diagnostic data that this node provides about itself.
     pub(crate) diagnostics: Diagnostics,
-    /// Memory for metrics and diagnostics, which must stay available when the store's buffers are full.
+    /// Memory for metrics and diagnostics, which must stay available when the store's buffers are
+    /// full.
     pub(crate) diagnostic_buffers: Buffers,
     /// See [`Telemetry`].
     pub(crate) registry: Registry,
@@ -123,7 +125,8 @@ impl App {
         self.store.wait_until_open().await
     }
 
-    /// Returns the priority of compute work. It yields to writes, regardless of which node received them.
+    /// Returns the priority of compute work. It yields to writes, regardless of which node received
+    /// them.
     pub(crate) fn urgency(&self) -> CpuPriority {
         match self.store.get() {
             Some(store) if self.activity.is_writing(store.revision()) => CpuPriority::Background,

@@ -1,8 +1,9 @@
 //! Keeps bulk requests from crowding out ordinary writes.
 //!
-//! All writes share one log and one state machine, and a command cannot be preempted. While ordinary
-//! writes are being applied, a node therefore runs its bulk requests one at a time and pauses after each.
-//! Principals take turns. Without ordinary writes, bulk requests run concurrently and without pauses.
+//! All writes share one log and one state machine, and a command cannot be preempted. While
+//! ordinary writes are being applied, a node therefore runs its bulk requests one at a time and
+//! pauses after each. Principals take turns. Without ordinary writes, bulk requests run
+//! concurrently and without pauses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +22,8 @@ const TURN_MAX: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A pause ends when no ordinary write was applied for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(10);
-/// A pause also ends after this many ordinary writes, so that a busy cluster does not starve bulk requests.
+/// A pause also ends after this many ordinary writes, so that a busy cluster does not starve bulk
+/// requests.
 const WRITES_PER_TURN: u64 = 500;
 
 /// The approximate cost of a request, in operations on small keys.
@@ -42,7 +44,8 @@ impl Cost {
 pub(crate) struct Pacer {
     turn: Budget,
     in_flight: Budget,
-    /// The percentage of time that bulk requests get while there are ordinary writes, from 1 to 100.
+    /// The percentage of time that bulk requests get while there are ordinary writes, from 1 to
+    /// 100.
     share_percent: u32,
     /// Returns the number of ordinary writes applied so far, from any node.
     ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
@@ -56,9 +59,18 @@ pub(crate) struct BulkPermit {
 }
 
 impl Pacer {
-    pub(crate) fn new(share_percent: u32, ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
+    pub(crate) fn new(
+        share_percent: u32,
+        ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
+    ) -> Self {
         let (turn, in_flight) = (Budget::new(1), Budget::new(IN_FLIGHT_COST_MAX));
-        Self { turn, in_flight, share_percent, ordinary_writes, seen_writes: AtomicU64::new(0) }
+        Self {
+            turn,
+            in_flight,
+            share_percent,
+            ordinary_writes,
+            seen_writes: AtomicU64::new(0),
+        }
     }
 
     /// Waits, without a timeout, until a bulk request may run.
@@ -69,13 +81,21 @@ impl Pacer {
         let writes = (self.ordinary_writes)();
         let is_contended = self.seen_writes.swap(writes, Ordering::Relaxed) != writes;
         let turn = (is_contended && self.share_percent < 100).then_some(turn);
-        let (share, writes, start) = (self.share_percent, Arc::clone(&self.ordinary_writes), Instant::now());
+        let (share, writes, start) = (
+            self.share_percent,
+            Arc::clone(&self.ordinary_writes),
+            Instant::now(),
+        );
         tokio::spawn(async move {
             // The turn ends when the request finishes or the timeout elapses.
             drop(timeout(TURN_MAX, finished).await);
             drop(in_flight);
             if let Some(_turn) = turn {
-                pause((start.elapsed() * (100 - share) / share).min(PAUSE_MAX), &*writes).await;
+                pause(
+                    (start.elapsed() * (100 - share) / share).min(PAUSE_MAX),
+                    &*writes,
+                )
+                .await;
             }
         });
         BulkPermit { _running: running }
@@ -113,7 +133,10 @@ mod tests {
         ] {
             let start = Instant::now();
             let elapsed_ms = move || u64::try_from(start.elapsed().as_millis()).unwrap();
-            let pacer = Pacer::new(share_percent, Arc::new(move || (1 + elapsed_ms()) * writes_per_ms));
+            let pacer = Pacer::new(
+                share_percent,
+                Arc::new(move || (1 + elapsed_ms()) * writes_per_ms),
+            );
             let run = async |principal| {
                 let _permit = pacer.admit(Some(principal), Cost(1000)).await;
                 let started_ms = elapsed_ms();

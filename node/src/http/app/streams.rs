@@ -6,7 +6,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use crate::http::app::budget::{Budget, Permit};
 use crate::http::problem::{Code, Problem};
-use crate::http::refusals::Limit;
+use crate::http::rejections::Limit;
 use crate::limits::StreamLimits;
 
 /// Limits the number of open streams and records stream metrics.
@@ -33,7 +33,10 @@ pub(crate) const INTERRUPTED_EVENT: &str = concat!(
 pub(crate) struct IsStream;
 
 impl Streams {
-    pub(crate) fn register(limits: StreamLimits, registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub(crate) fn register(
+        limits: StreamLimits,
+        registry: &Registry,
+    ) -> Result<Self, prometheus::Error> {
         let open = IntGauge::new(
             "hearth_watch_streams",
             "Number of open watches, election streams and lock waits.",
@@ -41,7 +44,9 @@ impl Streams {
         let dropped = IntCounterVec::new(
             Opts::new(
                 "hearth_watch_dropped_total",
-                "Number of watch streams dropped because the client was too slow, by reason: overflow (undelivered events were evicted from the history) or write_timeout (the client read no data for http.write_timeout).",
+                "Number of watch streams dropped because the client was too slow, by reason: \
+                 overflow (undelivered events were evicted from the history) or write_timeout \
+                 (the client read no data for http.write_timeout).",
             ),
             &["reason"],
         )?;
@@ -75,13 +80,17 @@ impl Streams {
     pub(crate) fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
         let Some(permit) = self.budget.try_acquire(principal, 1) else {
             let detail = format!(
-                "the limit of {} streams and lock waits has been reached. Close some, or raise watch.streams_max",
+                "the limit of {} streams and lock waits has been reached. Close some, or raise \
+                 watch.streams_max",
                 self.budget.limit(principal)
             );
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
         self.open.inc();
-        Ok(StreamPermit { open: self.open.clone(), _permit: permit })
+        Ok(StreamPermit {
+            open: self.open.clone(),
+            _permit: permit,
+        })
     }
 }
 

@@ -19,7 +19,8 @@ use crate::http::request::caller::Caller;
 /// Maximum size of a JSON body. A 256-byte name takes at most six times that when escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 64 * 1024;
 
-/// Number of copies of a body held in memory: as received, parsed, encoded as a command, and in transit to the leader.
+/// Number of copies of a body held in memory: as received, parsed, encoded as a command, and in
+/// transit to the leader.
 const BODY_COPIES: usize = 4;
 
 /// Body of a write, with the memory reservation that covers the body and the write.
@@ -30,7 +31,8 @@ pub(crate) struct ReceivedBody {
     pub(crate) reservation: Reservation,
 }
 
-/// Receives the complete body of a write, reading at most `bytes_max` bytes. The body is not read at all if the write cannot currently be admitted.
+/// Receives the complete body of a write, reading at most `bytes_max` bytes. The body is not read
+/// at all if the write cannot currently be admitted.
 pub(crate) async fn receive(
     caller: &Caller,
     field: &str,
@@ -39,10 +41,17 @@ pub(crate) async fn receive(
     bytes_max: usize,
 ) -> Result<ReceivedBody, Problem> {
     let too_large = |bytes: &str| {
-        Problem::new(Code::BodyTooLarge, format!("{field}: {bytes} bytes; the limit is {bytes_max}"))
+        Problem::new(
+            Code::BodyTooLarge,
+            format!("{field}: {bytes} bytes; the limit is {bytes_max}"),
+        )
     };
-    let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    if let Some(content_length) = content_length.filter(|content_length| *content_length > bytes_max as u64) {
+    let content_length = headers
+        .get(CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    if let Some(content_length) =
+        content_length.filter(|content_length| *content_length > bytes_max as u64)
+    {
         return Err(too_large(&content_length.to_string()));
     }
     let store = caller.store().await?;
@@ -53,15 +62,23 @@ pub(crate) async fn receive(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| match error {
             error if error.is::<LengthLimitError>() => too_large("too many"),
-            error if is_caused_by::<BodyTimeout>(&*error) => {
-                Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
+            error if is_caused_by::<BodyTimeout>(&*error) => Problem::new(
+                Code::ClientTimeout,
+                format!("{field}: {error} (http.body_timeout)"),
+            ),
+            error if is_caused_by::<CredentialError>(&*error) => {
+                Problem::unauthenticated(error.to_string())
             }
-            error if is_caused_by::<CredentialError>(&*error) => Problem::unauthenticated(error.to_string()),
             error => Problem::new(Code::InvalidBody, format!("{field}: {error}")),
         })?;
         // Ignore trailers.
-        let Ok(data) = frame.into_data() else { continue };
-        store.buffers.grow(caller.name(), &mut reservation, data.len() * BODY_COPIES).await?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        store
+            .buffers
+            .grow(caller.name(), &mut reservation, data.len() * BODY_COPIES)
+            .await?;
         chunks.push(data);
     }
     let bytes = chunks.into_bytes();
@@ -70,9 +87,14 @@ pub(crate) async fn receive(
     Ok(ReceivedBody { bytes, reservation })
 }
 
-/// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients always send it.
+/// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients
+/// always send it.
 pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
-    match Limited::new(body, 16).collect().await.map(|body| body.to_bytes()) {
+    match Limited::new(body, 16)
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+    {
         Ok(bytes) if matches!(bytes.trim_ascii(), b"" | b"{}") => Ok(()),
         _ => Err(Problem::new(
             Code::InvalidBody,
@@ -94,10 +116,13 @@ pub(crate) async fn read<T: for<'a> Deserialize<'a>>(
 /// Parses a body that has already been received, in the same way as [`read`].
 pub(crate) fn parse<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
+    serde_json::from_slice(body)
+        .map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
 }
 
-/// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are copied together immediately, because each one pins its read buffer and many small chunks would use far more memory than their length.
+/// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are
+/// copied together immediately, because each one pins its read buffer and many small chunks would
+/// use far more memory than their length.
 #[derive(Default)]
 struct ChunkBuffer {
     /// The only chunk so far. Empty once a second chunk has arrived.
@@ -111,31 +136,51 @@ impl ChunkBuffer {
             self.first = chunk;
             return;
         }
-        self.joined.extend_from_slice(&std::mem::take(&mut self.first));
+        self.joined
+            .extend_from_slice(&std::mem::take(&mut self.first));
         self.joined.extend_from_slice(&chunk);
     }
 
     fn into_bytes(self) -> Bytes {
-        if self.joined.is_empty() { self.first } else { self.joined.into() }
+        if self.joined.is_empty() {
+            self.first
+        } else {
+            self.joined.into()
+        }
     }
 }
 
-/// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is the form type, which `curl -d` sends for any body.
+/// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is the form
+/// type, which `curl -d` sends for any body.
 ///
 /// # Errors
 /// Returns a 415 problem that names the type.
 pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
     const FORM: &[u8] = b"application/x-www-form-urlencoded";
-    let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(()) };
-    let media_type = content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+    let Some(content_type) = headers.get(CONTENT_TYPE) else {
+        return Ok(());
+    };
+    let media_type = content_type
+        .as_bytes()
+        .split(|byte| *byte == b';')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii();
     let is_type = |other: &[u8]| media_type.eq_ignore_ascii_case(other);
     let has_json_suffix =
         media_type.len() >= 5 && media_type[media_type.len() - 5..].eq_ignore_ascii_case(b"+json");
-    if media_type.is_empty() || is_type(b"application/json") || is_type(b"text/json") || has_json_suffix || is_type(FORM) {
+    if media_type.is_empty()
+        || is_type(b"application/json")
+        || is_type(b"text/json")
+        || has_json_suffix
+        || is_type(FORM)
+    {
         return Ok(());
     }
-    let detail =
-        format!("Content-Type: {:?} is not supported. Use application/json", String::from_utf8_lossy(content_type.as_bytes()));
+    let detail = format!(
+        "Content-Type: {:?} is not supported. Use application/json",
+        String::from_utf8_lossy(content_type.as_bytes())
+    );
     let accepted = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
     Err(Problem::new(Code::UnsupportedMediaType, detail).with_headers(accepted))
 }
@@ -146,12 +191,16 @@ pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
 /// Returns 400 for UTF-16, which older versions of PowerShell write by default.
 pub(crate) fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(Problem::new(Code::InvalidBody, "body: UTF-16 is not supported. Use UTF-8"));
+        return Err(Problem::new(
+            Code::InvalidBody,
+            "body: UTF-16 is not supported. Use UTF-8",
+        ));
     }
     Ok(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body))
 }
 
-/// JSON integer that may also be written as `1.0`. JSON Schema treats both forms as equal, and some languages emit the latter.
+/// JSON integer that may also be written as `1.0`. JSON Schema treats both forms as equal, and some
+/// languages emit the latter.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(try_from = "Number", bound(deserialize = "T: TryFrom<i128>"))]
 pub(crate) struct JsonInteger<T>(pub(crate) T);
@@ -163,10 +212,17 @@ impl<T: TryFrom<i128>> TryFrom<Number> for JsonInteger<T> {
         /// Limit up to which an `f64` represents every integer exactly.
         const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
         let exact = |number: &f64| number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-        #[allow(clippy::cast_possible_truncation, reason = "the number has no fractional part and is in range")]
-        let integer = number.as_i128().or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
+        #[allow(
+            clippy::cast_possible_truncation,
+            reason = "the number has no fractional part and is in range"
+        )]
+        let integer = number
+            .as_i128()
+            .or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
         let in_range = integer.and_then(|integer| T::try_from(integer).ok());
-        in_range.map(Self).ok_or_else(|| format!("{number} is not an integer, or is out of range"))
+        in_range
+            .map(Self)
+            .ok_or_else(|| format!("{number} is not an integer, or is out of range"))
     }
 }
 
@@ -188,16 +244,25 @@ mod tests {
     fn many_small_chunks_use_bounded_memory() {
         let mut chunks = ChunkBuffer::default();
         assert_eq!(ChunkBuffer::default().into_bytes(), "");
-        let body: Bytes = (0..100_000).map(|number: u32| number.to_le_bytes()[0]).collect();
+        let body: Bytes = (0..100_000)
+            .map(|number: u32| number.to_le_bytes()[0])
+            .collect();
         // Include empty chunks.
-        for range in [0..0, 0..1, 1..1].into_iter().chain((1..body.len()).map(|at| at..at + 1)) {
+        for range in [0..0, 0..1, 1..1]
+            .into_iter()
+            .chain((1..body.len()).map(|at| at..at + 1))
+        {
             chunks.push(body.slice(range));
         }
         assert!(chunks.first.is_empty() && chunks.joined.capacity() <= 2 * body.len());
         assert_eq!(chunks.into_bytes(), body);
         let mut single = ChunkBuffer::default();
         single.push(body.clone());
-        assert_eq!(single.into_bytes().as_ptr(), body.as_ptr(), "a single chunk must not be copied");
+        assert_eq!(
+            single.into_bytes().as_ptr(),
+            body.as_ptr(),
+            "a single chunk must not be copied"
+        );
     }
 
     /// Each nesting level would use stack space.
@@ -211,7 +276,11 @@ mod tests {
 
     #[test]
     fn parses_json_integers() {
-        let read = |text: &str| serde_json::from_str::<JsonInteger<i64>>(text).ok().map(|integer| integer.0);
+        let read = |text: &str| {
+            serde_json::from_str::<JsonInteger<i64>>(text)
+                .ok()
+                .map(|integer| integer.0)
+        };
         for (text, expected) in [
             ("1", Some(1)),
             ("-1.0", Some(-1)),
@@ -228,7 +297,9 @@ mod tests {
 
     #[test]
     fn accepts_only_json_content_types() {
-        let with = |content_type| HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))]);
+        let with = |content_type| {
+            HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))])
+        };
         for good in [
             "application/json",
             "Application/JSON; charset=utf-8",
@@ -239,10 +310,17 @@ mod tests {
             check_json_type(&with(good)).unwrap();
         }
         check_json_type(&HeaderMap::new()).unwrap();
-        for bad in
-            ["text/plain;charset=UTF-8", "multipart/form-data; boundary=x", "application/jsonp", "json"]
-        {
-            assert_eq!(check_json_type(&with(bad)).unwrap_err().code(), Code::UnsupportedMediaType, "{bad}");
+        for bad in [
+            "text/plain;charset=UTF-8",
+            "multipart/form-data; boundary=x",
+            "application/jsonp",
+            "json",
+        ] {
+            assert_eq!(
+                check_json_type(&with(bad)).unwrap_err().code(),
+                Code::UnsupportedMediaType,
+                "{bad}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The client of a request, and its access to the store.
 //!
-//! Credentials are first checked against the local state, which may lag. A read is therefore authorized
-//! again after its view is taken, and a write carries its principal to the state machine.
+//! Credentials are first checked against the local state, which may lag. A read is therefore
+//! authorized again after its view is taken, and a write carries its principal to the state
+//! machine.
 
 use std::sync::{Arc, OnceLock};
 
@@ -30,10 +31,15 @@ impl FromRequestParts<Arc<App>> for Caller {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
         match parts.extensions.remove() {
             // Fail closed if a route was declared public by mistake.
-            None if app.access.is_some() => {
-                Err(Problem::new(Code::Internal, "the request was not authenticated"))
-            }
-            credentials => Ok(Self { app: Arc::clone(app), credentials, bulk: OnceLock::new() }),
+            None if app.access.is_some() => Err(Problem::new(
+                Code::Internal,
+                "the request was not authenticated",
+            )),
+            credentials => Ok(Self {
+                app: Arc::clone(app),
+                credentials,
+                bulk: OnceLock::new(),
+            }),
         }
     }
 }
@@ -55,36 +61,46 @@ impl Caller {
 
     /// Fails with 401 if this node knows that the credentials are no longer valid.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else { return Ok(()) };
+        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else {
+            return Ok(());
+        };
         access
             .revalidate(credentials, self.app.store.get())
             .map_err(|error| Problem::unauthenticated(error.to_string()))
     }
 
-    /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the actions
-    /// that bypass the state machine.
+    /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the
+    /// actions that bypass the state machine.
     pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
-        if self.principal().is_some_and(|principal| principal.token_id.is_some()) {
+        if self
+            .principal()
+            .is_some_and(|principal| principal.token_id.is_some())
+        {
             self.store().await?.linearizable_view(self.name()).await?;
         }
         self.revalidate()
     }
 
-    /// Fails with 403 unless the principal may access all `keys`. Each key is paired with its field name.
+    /// Fails with 403 unless the principal may access all `keys`. Each key is paired with its field
+    /// name.
     pub(crate) fn check<'a, F: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = (F, &'a str)>,
     ) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else { return Ok(()) };
+        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else {
+            return Ok(());
+        };
         if credentials.grant.prefixes.is_empty() {
             return Ok(());
         }
-        keys.into_iter().try_for_each(|(field, key)| access.check_prefix(credentials, field.as_ref(), key))
+        keys.into_iter()
+            .try_for_each(|(field, key)| access.check_prefix(credentials, field.as_ref(), key))
     }
 
     /// Returns whether the principal may use a session that `owner` opened.
     pub(crate) fn may_use_session_of(&self, owner: &str) -> bool {
-        self.principal().is_none_or(|principal| principal.may_use_session_of(owner))
+        self.principal()
+            .is_none_or(|principal| principal.may_use_session_of(owner))
     }
 
     /// Returns a linearizable view in which the credentials are valid.
@@ -96,11 +112,14 @@ impl Caller {
     /// Returns a local view, at `revision` or later, in which the credentials are valid.
     pub(crate) async fn view_from(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
-        let view = store.view_at_least(store.unchecked_view(), revision).await?;
+        let view = store
+            .view_at_least(store.unchecked_view(), revision)
+            .await?;
         self.revalidate().map(|()| view)
     }
 
-    /// Waits for the request's turn if `cost` makes it a bulk request. The turn lasts until `self` is dropped.
+    /// Waits for the request's turn if `cost` makes it a bulk request. The turn lasts until `self`
+    /// is dropped.
     pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
             let permit = self.store().await?.enter_bulk(self.name(), cost).await?;
@@ -115,8 +134,8 @@ impl Caller {
 
     /// Reserves memory for a response of `size_bytes(view)`, and returns the view to build it from.
     ///
-    /// A view keeps overwritten values in memory. If the request has to wait, it therefore drops `view` and
-    /// continues with a newer one.
+    /// A view keeps overwritten values in memory. If the request has to wait, it therefore drops
+    /// `view` and continues with a newer one.
     pub(crate) async fn reserve_response(
         &self,
         view: View,

@@ -6,20 +6,27 @@ use axum::http::{HeaderMap, HeaderValue, Uri};
 use hearth_raft::View;
 use utoipa::IntoParams;
 
-use crate::http::answer::{HEARTH_STALENESS_MS, data_headers};
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::response::{HEARTH_STALENESS_MS, data_headers};
 
-/// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`] parses.
+/// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`]
+/// parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct ReadQuery {
-    /// `linearizable` (the default) reflects every write acknowledged before the read started. `local` reads the state that this node has applied, which may be stale.
+    /// `linearizable` (the default) reflects every write acknowledged before the read started.
+    /// `local` reads the state that this node has applied, which may be stale.
     #[param(pattern = "^(linearizable|local)$")]
     consistency: Option<String>,
-    /// Maximum staleness, such as `500ms`. The node serves the read locally if it can prove that its state is no older than this, and otherwise performs a linearizable read. Cannot be combined with `consistency`.
+    /// Maximum staleness, such as `500ms`. The node serves the read locally if it can prove that
+    /// its state is no older than this, and otherwise performs a linearizable read. Cannot be
+    /// combined with `consistency`.
     #[param(pattern = "^((0*[1-9][0-9]{0,11}|0+)(ms|s|m|h|d|w|y))+$")]
     max_staleness: Option<String>,
 }
@@ -39,33 +46,43 @@ impl Consistency {
     /// Query parameters that select the consistency level.
     pub(crate) const PARAMETERS: [&str; 2] = ["consistency", "max_staleness"];
 
-    /// Parses `?consistency=` or `?max_staleness=`, defaulting to linearizable. Rejects any other parameter.
+    /// Parses `?consistency=` or `?max_staleness=`, defaulting to linearizable. Rejects any other
+    /// parameter.
     pub(crate) fn from_query(uri: &Uri) -> Result<Self, Problem> {
         Self::from_parameters(&Parameters::parse(uri, &Self::PARAMETERS)?)
     }
 
     /// Returns the level that the parameters select, defaulting to linearizable.
     pub(crate) fn from_parameters(parameters: &Parameters) -> Result<Self, Problem> {
-        match (parameters.get("consistency"), parameters.duration("max_staleness")?) {
+        match (
+            parameters.get("consistency"),
+            parameters.duration("max_staleness")?,
+        ) {
             (None, None) | (Some("linearizable"), None) => Ok(Self::Linearizable),
             (None, Some(time)) => Ok(Self::BoundedStaleness(time)),
             (Some("local"), None) => Ok(Self::Local),
-            (Some(_), Some(_)) => Err(invalid("consistency and max_staleness are mutually exclusive".to_owned())),
-            (Some(other), None) => {
-                Err(invalid(format!("consistency: expected linearizable or local, got {other:?}")))
-            }
+            (Some(_), Some(_)) => Err(invalid(
+                "consistency and max_staleness are mutually exclusive".to_owned(),
+            )),
+            (Some(other), None) => Err(invalid(format!(
+                "consistency: expected linearizable or local, got {other:?}"
+            ))),
         }
     }
 }
 
 /// Returns a view with the requested consistency, and the response headers that describe it.
-pub(crate) async fn view(caller: &Caller, consistency: Consistency) -> Result<(View, HeaderMap), Problem> {
+pub(crate) async fn view(
+    caller: &Caller,
+    consistency: Consistency,
+) -> Result<(View, HeaderMap), Problem> {
     let store = caller.store().await?;
     let local = match consistency {
         Consistency::Local => Some(store.local_view()?),
         Consistency::BoundedStaleness(age_max) => {
             let (view, age) = store.local_view()?;
-            age.is_some_and(|age| age <= age_max).then_some((view, None))
+            age.is_some_and(|age| age <= age_max)
+                .then_some((view, None))
         }
         Consistency::Linearizable => None,
     };
@@ -94,11 +111,23 @@ mod tests {
             ("/k", Ok(Consistency::Linearizable)),
             ("/k?", Ok(Consistency::Linearizable)),
             ("/k?consistency=local", Ok(Consistency::Local)),
-            ("/k?consistency=Local", Err("consistency: expected linearizable or local, got \\\"Local\\\"")),
-            ("/k?consistancy=local", Err("consistancy: unknown parameter")),
-            ("/k?max_staleness=500ms", Ok(Consistency::BoundedStaleness(Duration::from_millis(500)))),
+            (
+                "/k?consistency=Local",
+                Err("consistency: expected linearizable or local, got \\\"Local\\\""),
+            ),
+            (
+                "/k?consistancy=local",
+                Err("consistancy: unknown parameter"),
+            ),
+            (
+                "/k?max_staleness=500ms",
+                Ok(Consistency::BoundedStaleness(Duration::from_millis(500))),
+            ),
             ("/k?max_staleness=5", Err("max_staleness: time unit needed")),
-            ("/k?max_staleness=1s&consistency=local", Err("mutually exclusive")),
+            (
+                "/k?max_staleness=1s&consistency=local",
+                Err("mutually exclusive"),
+            ),
         ];
         for (uri, expected) in cases {
             let actual = Consistency::from_query(&uri.parse().unwrap());
@@ -113,7 +142,8 @@ mod tests {
     }
 
     proptest! {
-        /// No query makes the parser panic, and any accepted query round-trips through its canonical form.
+        /// No query makes the parser panic, and any accepted query round-trips through its
+        /// canonical form.
         #[test]
         fn arbitrary_queries_round_trip(query in "((consistency|max_staleness|c|)(=|)(linearizable|local|[0-9]{0,25}(ms|s|h|y|)|\\PC{0,5})(&|)){0,3}") {
             let Ok(uri) = Uri::try_from(format!("/k?{query}")) else { return Ok(()) };

@@ -1,19 +1,21 @@
 //! Wire format of one operation in a transaction or batch.
 //!
-//! serde buffers an internally tagged enum in full before inspecting it, so a long array inside one would use many times the size of the body. The flat struct here parses each field directly into its type.
+//! serde buffers an internally tagged enum in full before inspecting it, so a long array inside one
+//! would use many times the size of the body. The flat struct here parses each field directly into
+//! its type.
 
 use std::fmt;
 
-use base64::DecodeError;
-use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use base64::{DecodeError, Engine};
 use bytes::Bytes;
 use serde::de::{Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::http::request::body::JsonInteger;
 
-/// Union of the fields of all operations. The caller takes the fields that its operation uses, and any left over are an error.
+/// Union of the fields of all operations. The caller takes the fields that its operation uses, and
+/// any left over are an error.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OperationFields {
@@ -104,11 +106,14 @@ fn required<T>(name: &str, value: Option<T>) -> Result<T, String> {
 }
 
 /// Deserializes a field that may be omitted but must not be null.
-fn deserialize_non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+fn deserialize_non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
-/// An array of which at most `MAX` items are parsed. Additional items are only counted, because parsing them would use many times the memory reserved for the body.
+/// An array of which at most `MAX` items are parsed. Additional items are only counted, because
+/// parsing them would use many times the memory reserved for the body.
 #[derive(Debug)]
 pub(crate) struct BoundedList<T, const MAX: usize> {
     pub(crate) items: Vec<T>,
@@ -118,7 +123,10 @@ pub(crate) struct BoundedList<T, const MAX: usize> {
 
 impl<T, const MAX: usize> Default for BoundedList<T, MAX> {
     fn default() -> Self {
-        Self { items: Vec::new(), count: 0 }
+        Self {
+            items: Vec::new(),
+            count: 0,
+        }
     }
 }
 
@@ -137,7 +145,9 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedList<T,
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut sequence: A) -> Result<Self, A::Error> {
         while self.count < MAX {
-            let Some(item) = sequence.next_element()? else { return Ok(self) };
+            let Some(item) = sequence.next_element()? else {
+                return Ok(self);
+            };
             self.items.push(item);
             self.count += 1;
         }

@@ -1,4 +1,5 @@
-//! Query parameter parsing. Parameters are percent-decoded, and unknown or repeated ones are rejected.
+//! Query parameter parsing. Parameters are percent-decoded, and unknown or repeated ones are
+//! rejected.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -15,7 +16,8 @@ impl Parameters {
     /// Parses the query. A `+` is decoded as a space, as in HTML forms and most clients.
     ///
     /// # Errors
-    /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A misspelled parameter must not be silently ignored.
+    /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A
+    /// misspelled parameter must not be silently ignored.
     pub(crate) fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
         Self::with_repeated(uri, known, &[])
     }
@@ -30,7 +32,12 @@ impl Parameters {
         repeated: &[&str],
     ) -> Result<Self, Problem> {
         let mut parsed: Vec<(&'static str, String)> = Vec::new();
-        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+        for pair in uri
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+        {
             let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
             let Some(name) = known.iter().find(|known| **known == name) else {
@@ -46,12 +53,18 @@ impl Parameters {
 
     /// Returns the value of `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Returns all values of `name`.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(move |(key, _)| *key == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .filter(move |(key, _)| *key == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Parses `name` as `true` or `false`, defaulting to false.
@@ -59,25 +72,38 @@ impl Parameters {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid(format!("{name}: expected true or false, got {other:?}"))),
+            Some(other) => Err(invalid(format!(
+                "{name}: expected true or false, got {other:?}"
+            ))),
         }
     }
 
     /// Parses `name` as an integer from `min` to `max`.
     pub(crate) fn number(&self, name: &str, min: u64, max: u64) -> Result<Option<u64>, Problem> {
-        let Some(text) = self.get(name) else { return Ok(None) };
+        let Some(text) = self.get(name) else {
+            return Ok(None);
+        };
         // `parse` would also accept a leading plus sign.
         let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-        match digits.and_then(|text| text.parse().ok()).filter(|number| (min..=max).contains(number)) {
+        match digits
+            .and_then(|text| text.parse().ok())
+            .filter(|number| (min..=max).contains(number))
+        {
             Some(number) => Ok(Some(number)),
-            None => Err(invalid(format!("{name}: {text:?} is not an integer from {min} to {max}"))),
+            None => Err(invalid(format!(
+                "{name}: {text:?} is not an integer from {min} to {max}"
+            ))),
         }
     }
 
     /// Parses `name` as a duration, such as `500ms`.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
-        let Some(text) = self.get(name) else { return Ok(None) };
-        parse_duration(text).map(Some).map_err(|error| invalid(format!("{name}: {error}. Use a duration such as 500ms")))
+        let Some(text) = self.get(name) else {
+            return Ok(None);
+        };
+        parse_duration(text)
+            .map(Some)
+            .map_err(|error| invalid(format!("{name}: {error}. Use a duration such as 500ms")))
     }
 }
 
@@ -109,27 +135,37 @@ fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
 pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
     match uri.query() {
         None | Some("") => Ok(()),
-        Some(query) => {
-            Err(Problem::new(Code::InvalidParameter, format!("{query}: this route takes no query parameters")))
-        }
+        Some(query) => Err(Problem::new(
+            Code::InvalidParameter,
+            format!("{query}: this route takes no query parameters"),
+        )),
     }
 }
 
-/// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI document specifies.
+/// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI
+/// document specifies.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let numbers = text.split(|c: char| c.is_ascii_lowercase()).filter(|part| !part.is_empty());
-    let mut units = text.split(|c: char| c.is_ascii_digit()).filter(|part| !part.is_empty());
+    let numbers = text
+        .split(|c: char| c.is_ascii_lowercase())
+        .filter(|part| !part.is_empty());
+    let mut units = text
+        .split(|c: char| c.is_ascii_digit())
+        .filter(|part| !part.is_empty());
     let is_integer = |number: &str| {
-        number.trim_start_matches('0').len() <= 12 && number.bytes().all(|byte| byte.is_ascii_digit())
+        number.trim_start_matches('0').len() <= 12
+            && number.bytes().all(|byte| byte.is_ascii_digit())
     };
     let are_integers = numbers.clone().all(is_integer);
     // humantime accepts 0 without a unit.
     let has_unit = text.ends_with(|c: char| c.is_ascii_lowercase());
     match has_unit && are_integers && units.all(|unit| UNITS.contains(&unit)) {
         true => Ok(duration),
-        false => Err(format!("{text:?} must consist of integers with the units {}", UNITS.join(", "))),
+        false => Err(format!(
+            "{text:?} must consist of integers with the units {}",
+            UNITS.join(", ")
+        )),
     }
 }
 
@@ -143,7 +179,10 @@ mod tests {
     use super::*;
 
     fn parse(uri: &str) -> Result<Parameters, Problem> {
-        Parameters::parse(&uri.parse().unwrap(), &["prefix", "limit", "values", "max_staleness", "consistency"])
+        Parameters::parse(
+            &uri.parse().unwrap(),
+            &["prefix", "limit", "values", "max_staleness", "consistency"],
+        )
     }
 
     #[test]
@@ -155,7 +194,13 @@ mod tests {
         assert_eq!(parameters.get("consistency"), None);
 
         let absent = parse("/").unwrap();
-        assert_eq!((absent.number("limit", 1, 10).unwrap(), absent.flag("values").unwrap()), (None, false));
+        assert_eq!(
+            (
+                absent.number("limit", 1, 10).unwrap(),
+                absent.flag("values").unwrap()
+            ),
+            (None, false)
+        );
     }
 
     #[test]
@@ -166,18 +211,30 @@ mod tests {
             ("/?prefix=%f", "prefix: % must be followed by two"),
             ("/?prefix=%ff", "prefix: not valid UTF-8"),
         ] {
-            let problem = parse(uri).err().map(|problem| format!("{problem:?}")).unwrap();
+            let problem = parse(uri)
+                .err()
+                .map(|problem| format!("{problem:?}"))
+                .unwrap();
             assert!(problem.contains(expected), "{uri}: {problem}");
         }
         for (uri, expected) in [
-            ("/?limit=0", "limit: \\\"0\\\" is not an integer from 1 to 10"),
+            (
+                "/?limit=0",
+                "limit: \\\"0\\\" is not an integer from 1 to 10",
+            ),
             ("/?limit=11", "from 1 to 10"),
             ("/?limit=-1", "from 1 to 10"),
         ] {
-            let problem = format!("{:?}", parse(uri).unwrap().number("limit", 1, 10).unwrap_err());
+            let problem = format!(
+                "{:?}",
+                parse(uri).unwrap().number("limit", 1, 10).unwrap_err()
+            );
             assert!(problem.contains(expected), "{uri}: {problem}");
         }
-        let problem = format!("{:?}", parse("/?values=yes").unwrap().flag("values").unwrap_err());
+        let problem = format!(
+            "{:?}",
+            parse("/?values=yes").unwrap().flag("values").unwrap_err()
+        );
         assert!(problem.contains("expected true or false"), "{problem}");
     }
 }

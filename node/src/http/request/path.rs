@@ -3,14 +3,17 @@
 use std::borrow::Cow;
 
 use axum::http::Uri;
-use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, INTERNAL_KEY_PREFIX};
+use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
 use percent_encoding::percent_decode_str;
 
 use crate::http::problem::{Code, Problem};
 
 /// Returns the percent-decoded key that follows `/v1/kv/` in the path.
 pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
-    validate_key("key", decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?)
+    validate_key(
+        "key",
+        decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?,
+    )
 }
 
 /// Validates a key or key prefix: at most [`KEY_BYTES_MAX`] bytes, and outside the internal keys.
@@ -20,28 +23,53 @@ pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> 
         return Err(Problem::new(Code::KeyTooLong, detail));
     }
     // Also reject a prefix of the reserved prefix, since it would match the internal keys.
-    if key.starts_with('\0') && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(key.as_str())) {
-        let code = if field == "prefix" { Code::InvalidParameter } else { Code::InvalidKey };
-        return Err(Problem::new(code, format!("{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal use")));
+    if key.starts_with('\0')
+        && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(key.as_str()))
+    {
+        let code = if field == "prefix" {
+            Code::InvalidParameter
+        } else {
+            Code::InvalidKey
+        };
+        return Err(Problem::new(
+            code,
+            format!(
+                "{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal \
+                 use"
+            ),
+        ));
     }
     Ok(key)
 }
 
 /// Returns the percent-decoded name that follows `/age/` in the path.
 pub(crate) fn name(uri: &Uri) -> Result<String, Problem> {
-    validate_name("name", decode_path_suffix("name", Code::InvalidName, uri, "/age/")?)
+    validate_name(
+        "name",
+        decode_path_suffix("name", Code::InvalidName, uri, "/age/")?,
+    )
 }
 
 /// Returns the percent-decoded lock name that follows `/v1/locks/` or `/v1/elections/` in the path.
 pub(crate) fn lock(uri: &Uri) -> Result<String, Problem> {
-    let prefix = if uri.path().starts_with("/v1/elections/") { "/v1/elections/" } else { "/v1/locks/" };
-    validate_lock_name("name", decode_path_suffix("name", Code::InvalidName, uri, prefix)?)
+    let prefix = if uri.path().starts_with("/v1/elections/") {
+        "/v1/elections/"
+    } else {
+        "/v1/locks/"
+    };
+    validate_lock_name(
+        "name",
+        decode_path_suffix("name", Code::InvalidName, uri, prefix)?,
+    )
 }
 
 /// Validates a lock name, which must be a valid name without NUL bytes.
 pub(crate) fn validate_lock_name(field: &str, name: String) -> Result<String, Problem> {
     if name.contains('\0') {
-        return Err(Problem::new(Code::InvalidName, format!("{field}: must not contain a NUL byte")));
+        return Err(Problem::new(
+            Code::InvalidName,
+            format!("{field}: must not contain a NUL byte"),
+        ));
     }
     validate_name(field, name)
 }
@@ -51,28 +79,47 @@ pub(crate) fn validate_name(field: &str, name: String) -> Result<String, Problem
     if (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(name);
     }
-    let detail = format!("{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}", name.len());
+    let detail = format!(
+        "{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}",
+        name.len()
+    );
     Err(Problem::new(Code::InvalidName, detail))
 }
 
 fn decode_path_suffix(field: &str, code: Code, uri: &Uri, prefix: &str) -> Result<String, Problem> {
-    match percent_decode(field, code, uri.path().strip_prefix(prefix).unwrap_or_default())? {
+    match percent_decode(
+        field,
+        code,
+        uri.path().strip_prefix(prefix).unwrap_or_default(),
+    )? {
         text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
         text => Ok(text.into_owned()),
     }
 }
 
 /// Percent-decodes `raw`, without checking its length.
-pub(crate) fn percent_decode<'a>(field: &str, code: Code, raw: &'a str) -> Result<Cow<'a, str>, Problem> {
+pub(crate) fn percent_decode<'a>(
+    field: &str,
+    code: Code,
+    raw: &'a str,
+) -> Result<Cow<'a, str>, Problem> {
     // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
     let mut rest = raw.as_bytes();
     while let Some(at) = rest.iter().position(|byte| *byte == b'%') {
-        if !rest.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit)) {
-            return Err(Problem::new(code, format!("{field}: % must be followed by two hexadecimal digits")));
+        if !rest
+            .get(at + 1..at + 3)
+            .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+        {
+            return Err(Problem::new(
+                code,
+                format!("{field}: % must be followed by two hexadecimal digits"),
+            ));
         }
         rest = &rest[at + 3..];
     }
-    percent_decode_str(raw).decode_utf8().map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
+    percent_decode_str(raw)
+        .decode_utf8()
+        .map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
 }
 
 #[cfg(test)]
@@ -105,18 +152,35 @@ mod tests {
         ];
         for (path, expected) in cases {
             let actual = detail(key(&path.parse().unwrap()));
-            assert!(actual == expected || actual.contains(expected) && actual.contains("InvalidKey"), "{path}: {actual}");
+            assert!(
+                actual == expected || actual.contains(expected) && actual.contains("InvalidKey"),
+                "{path}: {actual}"
+            );
         }
         let actual = detail(key(&format!("/v1/kv/{long}").parse().unwrap()));
-        assert!(actual.contains("key: 1025 bytes; the limit is 1024"), "{actual}");
-        assert_eq!(detail(name(&"/age/O'Brien%22;--".parse().unwrap())), "O'Brien\";--");
-        let actual = detail(name(&format!("/age/{}", "é".repeat(129)).parse().unwrap_or_default()));
+        assert!(
+            actual.contains("key: 1025 bytes; the limit is 1024"),
+            "{actual}"
+        );
+        assert_eq!(
+            detail(name(&"/age/O'Brien%22;--".parse().unwrap())),
+            "O'Brien\";--"
+        );
+        let actual = detail(name(
+            &format!("/age/{}", "é".repeat(129))
+                .parse()
+                .unwrap_or_default(),
+        ));
         assert!(actual.contains("name: "), "{actual}");
     }
 
     fn encoded(text: &str, keep_slashes: bool) -> String {
         let all = utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        if keep_slashes { all.replace("%2F", "/") } else { all }
+        if keep_slashes {
+            all.replace("%2F", "/")
+        } else {
+            all
+        }
     }
 
     proptest! {
@@ -137,7 +201,8 @@ mod tests {
             }
         }
 
-        /// No path makes the parsers panic. Accepted values are within the limits, and accepted keys round-trip.
+        /// No path makes the parsers panic. Accepted values are within the limits, and accepted
+        /// keys round-trip.
         #[test]
         fn arbitrary_paths_parse_safely(tail in vec(prop_oneof![Just(b'%'), Just(b'/'), any::<u8>()], 0..80)) {
             for prefix in ["/v1/kv/", "/age/", "/"] {

@@ -3,31 +3,47 @@
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use hearth_raft::{IdempotencyKey, Op, Reply, SessionError, WriteContext, CommittedWrite};
+use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 use utoipa::IntoParams;
 
-use crate::http::answer::data_headers;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::conditions::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, fences};
+use crate::http::request::preconditions::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, fences};
 use crate::http::request::session::not_held;
+use crate::http::response::data_headers;
 
 /// Marks a response that was replayed from the idempotency table.
-pub(crate) const HEARTH_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("hearth-idempotent-replay");
+pub(crate) const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
+    HeaderName::from_static("hearth-idempotent-replay");
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "only documents the headers; hearth_raft parses them")]
+#[allow(
+    dead_code,
+    reason = "only documents the headers; hearth_raft parses them"
+)]
 pub(crate) struct WriteHeaders {
-    /// Makes the request safe to retry. A repeated request with the same key is applied only once and returns the original response.
-    #[param(rename = "Idempotency-Key", min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
+    /// Makes the request safe to retry. A repeated request with the same key is applied only once
+    /// and returns the original response.
+    #[param(
+        rename = "Idempotency-Key",
+        min_length = 1,
+        max_length = 128,
+        pattern = "^[!-~]{1,128}$"
+    )]
     idempotency_key: Option<String>,
-    /// On a retry, the number of seconds since the first attempt with this key was sent. If this exceeds the time for which responses are cached, the request fails with `outcome_unknown` and is not applied.
+    /// On a retry, the number of seconds since the first attempt with this key was sent. If this
+    /// exceeds the time for which responses are cached, the request fails with `outcome_unknown`
+    /// and is not applied.
     #[param(rename = "Idempotency-Key-Age", maximum = 4_294_967_295_u64)]
     idempotency_key_age: Option<u64>,
-    /// Write only if a lock is held with this fencing token: the percent-encoded lock name and the token, such as `jobs/17`.
-    #[param(rename = "If-Fence", pattern = "^([!-$&-~]|%[0-7][1-9A-Fa-f]){1,256}/[1-9][0-9]{0,18}$")]
+    /// Write only if a lock is held with this fencing token: the percent-encoded lock name and the
+    /// token, such as `jobs/17`.
+    #[param(
+        rename = "If-Fence",
+        pattern = "^([!-$&-~]|%[0-7][1-9A-Fa-f]){1,256}/[1-9][0-9]{0,18}$"
+    )]
     if_fence: Option<String>,
 }
 
@@ -43,16 +59,26 @@ pub(crate) struct WriteOptions {
 
 impl WriteOptions {
     /// Parses [`WriteHeaders`], or fails with 400.
-    pub(crate) fn new(caller: &Caller, headers: &HeaderMap, sent: Instant) -> Result<Self, Problem> {
+    pub(crate) fn new(
+        caller: &Caller,
+        headers: &HeaderMap,
+        sent: Instant,
+    ) -> Result<Self, Problem> {
         let context = WriteContext {
             principal: caller.principal().cloned(),
             fences: fences(headers)?,
             ..WriteContext::default()
         };
-        Ok(Self { context, key: key(headers)?, age: age(headers)?, sent })
+        Ok(Self {
+            context,
+            key: key(headers)?,
+            age: age(headers)?,
+            sent,
+        })
     }
 
-    /// Fails with 400 if a request has an age but no idempotency key, because the client expects deduplication.
+    /// Fails with 400 if a request has an age but no idempotency key, because the client expects
+    /// deduplication.
     pub(crate) fn reject_age(&self) -> Result<(), Problem> {
         if self.age.is_zero() {
             return Ok(());
@@ -64,7 +90,11 @@ impl WriteOptions {
     }
 
     /// Admits and writes `op`, and returns the result with the response headers.
-    pub(crate) async fn write(&mut self, caller: &Caller, op: &Op) -> Result<(CommittedWrite, HeaderMap), Problem> {
+    pub(crate) async fn write(
+        &mut self,
+        caller: &Caller,
+        op: &Op,
+    ) -> Result<(CommittedWrite, HeaderMap), Problem> {
         if self.key.is_none() {
             self.reject_age()?;
         }
@@ -78,7 +108,8 @@ impl WriteOptions {
         }
         match written.reply {
             Reply::KeyReused => {
-                let detail = "Idempotency-Key: already used for a different request. Use a unique key for each request";
+                let detail = "Idempotency-Key: already used for a different request. Use a unique key for \
+                    each request";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail).with_headers(headers))
             }
             Reply::SessionFailed(SessionError::NotHeld) => Err(not_held().with_headers(headers)),
@@ -95,11 +126,18 @@ impl WriteOptions {
     ) -> Result<CommittedWrite, Problem> {
         let store = caller.store().await?;
         // The state machine cannot check credentials from this node's configuration.
-        if caller.principal().is_some_and(|principal| principal.token_id.is_none()) {
+        if caller
+            .principal()
+            .is_some_and(|principal| principal.token_id.is_none())
+        {
             caller.revalidate()?;
         }
         Ok(match key {
-            Some(key) => store.write_idempotent(&self.context, op, key, self.age + self.sent.elapsed()).await?,
+            Some(key) => {
+                store
+                    .write_idempotent(&self.context, op, key, self.age + self.sent.elapsed())
+                    .await?
+            }
             None => store.write_with(&self.context, op).await?,
         })
     }
@@ -107,25 +145,40 @@ impl WriteOptions {
 
 /// Parses the `Idempotency-Key` header.
 fn key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
-    let invalid = |reason: &str| Problem::new(Code::InvalidHeader, format!("Idempotency-Key: {reason}"));
+    let invalid =
+        |reason: &str| Problem::new(Code::InvalidHeader, format!("Idempotency-Key: {reason}"));
     let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
-    let Some(key) = values.next() else { return Ok(None) };
+    let Some(key) = values.next() else {
+        return Ok(None);
+    };
     if values.next().is_some() {
         return Err(invalid("specified more than once"));
     }
-    let key = key.to_str().map_err(|_| invalid("only visible ASCII characters are allowed, without spaces"))?;
-    key.parse().map(Some).map_err(|error: String| invalid(&error))
+    let key = key
+        .to_str()
+        .map_err(|_| invalid("only visible ASCII characters are allowed, without spaces"))?;
+    key.parse()
+        .map(Some)
+        .map_err(|error: String| invalid(&error))
 }
 
 /// Parses `Idempotency-Key-Age`: the time since the client first sent a request with this key.
 fn age(headers: &HeaderMap) -> Result<Duration, Problem> {
     let mut values = headers.get_all(IDEMPOTENCY_KEY_AGE).iter();
-    let Some(age) = values.next() else { return Ok(Duration::ZERO) };
-    let digits = age.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    let Some(age) = values.next() else {
+        return Ok(Duration::ZERO);
+    };
+    let digits = age
+        .to_str()
+        .ok()
+        .filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     let seconds: Option<u32> = digits.and_then(|text| text.parse().ok());
     match (seconds, values.next()) {
         (Some(seconds), None) => Ok(Duration::from_secs(seconds.into())),
-        _ => Err(Problem::new(Code::InvalidHeader, "Idempotency-Key-Age: expected a single integer number of seconds")),
+        _ => Err(Problem::new(
+            Code::InvalidHeader,
+            "Idempotency-Key-Age: expected a single integer number of seconds",
+        )),
     }
 }
 
@@ -136,7 +189,9 @@ mod tests {
     #[test]
     fn parses_idempotency_key() {
         let with = |values: &[&'static str]| {
-            let pairs = values.iter().map(|value| (IDEMPOTENCY_KEY, HeaderValue::from_static(value)));
+            let pairs = values
+                .iter()
+                .map(|value| (IDEMPOTENCY_KEY, HeaderValue::from_static(value)));
             let mut headers = HeaderMap::new();
             for (name, value) in pairs {
                 headers.append(name, value);
@@ -144,7 +199,10 @@ mod tests {
             headers
         };
         assert_eq!(key(&with(&[])).unwrap(), None);
-        assert_eq!(key(&with(&["order-1"])).unwrap().unwrap().as_str(), "order-1");
+        assert_eq!(
+            key(&with(&["order-1"])).unwrap().unwrap().as_str(),
+            "order-1"
+        );
         for (values, expected) in [
             (&["a", "a"][..], "Idempotency-Key: specified more than once"),
             (&[""], "Idempotency-Key: 0 bytes; must be 1 to 128"),
@@ -158,7 +216,9 @@ mod tests {
     #[test]
     fn parses_idempotency_key_age() {
         let with = |values: &[&'static str]| {
-            let pairs = values.iter().map(|value| (IDEMPOTENCY_KEY_AGE, HeaderValue::from_static(value)));
+            let pairs = values
+                .iter()
+                .map(|value| (IDEMPOTENCY_KEY_AGE, HeaderValue::from_static(value)));
             let mut headers = HeaderMap::new();
             for (name, value) in pairs {
                 headers.append(name, value);

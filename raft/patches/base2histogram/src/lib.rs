@@ -1,6 +1,10 @@
-//! No-op replacement for the `base2histogram` 0.2.3 crate, a mandatory dependency of openraft 0.10.0-alpha.37.
+//! No-op replacement for the `base2histogram` 0.2.3 crate, a mandatory dependency of openraft
+//! 0.10.0-alpha.37.
 //!
-//! openraft records batch sizes in these histograms, but exposes them only with its `runtime-stats` feature, which Hearth does not use. The first real histogram allocates 27 MiB of tables for all precisions, two thirds of an idle node's memory. This replacement stores nothing and reports 0 for every statistic.
+//! openraft records batch sizes in these histograms, but exposes them only with its `runtime-stats`
+//! feature, which Hearth does not use. The first real histogram allocates 27 MiB of tables for all
+//! precisions, two thirds of an idle node's memory. This replacement stores nothing and reports 0
+//! for every statistic.
 //!
 //! Remove it when openraft no longer requires the crate, or when the tables are built lazily.
 
@@ -72,7 +76,10 @@ impl AsciiChart {
 
     /// Discards the histogram.
     #[must_use]
-    #[allow(clippy::needless_pass_by_value, reason = "matches the signature in the original crate")]
+    #[allow(
+        clippy::needless_pass_by_value,
+        reason = "matches the signature in the original crate"
+    )]
     pub fn add<T>(self, _name: impl Into<String>, _histogram: Histogram<T>) -> Self {
         self
     }

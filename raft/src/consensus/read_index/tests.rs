@@ -1,12 +1,15 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::consensus::member::Member;
-use crate::consensus::types::Membership;
-use crate::peer::announced::AdvertisedCommitIndex;
+use crate::transport::peers::advertised_commit::AdvertisedCommitIndex;
+use crate::types::member::Member;
+use crate::types::raft::Membership;
 
 fn voters(configs: &[&[u64]]) -> StoredMembership {
-    let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
+    let configs: Vec<BTreeSet<u64>> = configs
+        .iter()
+        .map(|ids| ids.iter().copied().collect())
+        .collect();
     let members: BTreeMap<u64, Member> = (1..=6).map(|id| (id, Member::default())).collect();
     StoredMembership::new(None, Membership::new(configs, members).unwrap())
 }
@@ -30,10 +33,17 @@ fn quorum_requires_majority_of_every_voter_set() {
     ];
     for (configs, votes, expected) in cases {
         let votes = votes.iter().copied().collect();
-        assert_eq!(is_quorum(&voters(configs), &votes), expected, "{votes:?} of {configs:?}");
+        assert_eq!(
+            is_quorum(&voters(configs), &votes),
+            expected,
+            "{votes:?} of {configs:?}"
+        );
     }
     // There is no quorum before the cluster is bootstrapped.
-    assert!(!is_quorum(&StoredMembership::default(), &BTreeSet::from([1])));
+    assert!(!is_quorum(
+        &StoredMembership::default(),
+        &BTreeSet::from([1])
+    ));
 }
 
 #[test]

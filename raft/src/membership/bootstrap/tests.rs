@@ -1,19 +1,20 @@
 //! Tests which nodes may form or join a cluster. Uses real data directories, but no Raft.
 
+use std::collections::BTreeMap;
+
 use tempfile::TempDir;
 
 use super::*;
-use crate::consensus::types::{LogId, Membership, StoredMembership};
-use crate::membership::founding::{self, BootstrapAdmission};
-use crate::membership::initial::assign_ids;
-use crate::peer::greet;
-use crate::peer::hello;
-use crate::peer::members::NodeAddresses;
-use crate::peer::stream::PeerWriter;
-use std::collections::BTreeMap;
+use crate::membership::bootstrap::admission;
+use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::membership::bootstrap::policy::assign_ids;
+use crate::transport::handshake::registry::NodeAddresses;
+use crate::transport::handshake::{message, server};
+use crate::transport::socket::stream::PeerWriter;
+use crate::types::raft::{LogId, Membership, StoredMembership};
 
 /// The latest peer protocol version.
-const VERSION: u16 = *hello::PROTOCOL_VERSIONS.end();
+const VERSION: u16 = *message::PROTOCOL_VERSIONS.end();
 
 fn member(name: &str, peer: &str) -> Member {
     Member::new(name, peer)
@@ -28,17 +29,30 @@ fn empty_membership() -> StoredMembership {
 fn ids_do_not_depend_on_list_order() {
     let (a, b, c) = (member("a", "h:1"), member("b", "h:2"), member("c", "h:3"));
     let expected = vec![(1, a.clone()), (2, b.clone()), (3, c.clone())];
-    assert_eq!(assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(), expected);
-    assert_eq!(assign_ids("a", &[b.clone(), c.clone(), a.clone()]).unwrap(), expected);
+    assert_eq!(
+        assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(),
+        expected
+    );
+    assert_eq!(
+        assign_ids("a", &[b.clone(), c.clone(), a.clone()]).unwrap(),
+        expected
+    );
     let error = assign_ids("a", &[]).unwrap_err().to_string();
-    assert!(error.contains("not mounted") && error.contains("--rejoin"), "{error}");
+    assert!(
+        error.contains("not mounted") && error.contains("--rejoin"),
+        "{error}"
+    );
     let error = assign_ids("d", &[a.clone(), b]).unwrap_err().to_string();
-    assert_eq!(error, "initial_cluster: this node (d) is not in the list (a,b)");
+    assert_eq!(
+        error,
+        "initial_cluster: this node (d) is not in the list (a,b)"
+    );
     let error = assign_ids("a", &[a.clone(), a]).unwrap_err().to_string();
     assert_eq!(error, "initial_cluster: a member name is listed twice");
 }
 
-/// The nodes that must deny the cluster's existence overlap every majority that could have acknowledged a write.
+/// The nodes that must deny the cluster's existence overlap every majority that could have
+/// acknowledged a write.
 #[test]
 fn required_denials_overlap_every_majority() {
     let needed: Vec<usize> = (1..=7).map(required_denials).collect();
@@ -46,7 +60,10 @@ fn required_denials_overlap_every_majority() {
     for members in 2..100 {
         let others = members - 1;
         let others_in_a_majority = majority(members) - 1;
-        assert!(required_denials(members) + others_in_a_majority > others, "{members} members");
+        assert!(
+            required_denials(members) + others_in_a_majority > others,
+            "{members} members"
+        );
         assert!(required_denials(members) <= others, "{members} members");
     }
 }
@@ -61,14 +78,21 @@ async fn waiting_node_reports_missing_members() {
         never = bootstrap_node.serve_status(&n1.listener) => match never {},
         message = other.describe_join_wait(&list[0], None) => message,
     };
-    let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at 127.0.0.1:1: Connection refused";
-    assert!(message.starts_with(expected) && !message.contains("n1"), "{message}");
+    let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at 127.0.0.1:1: \
+        Connection refused";
+    assert!(
+        message.starts_with(expected) && !message.contains("n1"),
+        "{message}"
+    );
 
     list.extend([n3.member(), member("n5", "127.0.0.1:5")]);
     list[3].name = "n4".to_owned();
     let of_five = n3.empty_node(n3.open().0, &list, None);
     let message = of_five.describe_bootstrap_wait(&["n4".to_owned()]);
-    assert_eq!(message, "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4");
+    assert_eq!(
+        message,
+        "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4"
+    );
 }
 
 /// A node's disk and address, which persist across simulated restarts.
@@ -81,7 +105,11 @@ struct Node {
 impl Node {
     async fn new(name: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        Self { name, disk: TempDir::new().unwrap(), listener }
+        Self {
+            name,
+            disk: TempDir::new().unwrap(),
+            listener,
+        }
     }
 
     fn member(&self) -> Member {
@@ -104,7 +132,12 @@ impl Node {
         form_or_join(self.empty_node(dir, list, invited_to), &self.listener).await
     }
 
-    fn empty_node(&self, dir: Arc<DataDir>, list: &[Member], invited_to: Option<u128>) -> EmptyNode {
+    fn empty_node(
+        &self,
+        dir: Arc<DataDir>,
+        list: &[Member],
+        invited_to: Option<u128>,
+    ) -> EmptyNode {
         let members = assign_ids(self.name, list).unwrap();
         EmptyNode {
             policy: BootstrapPolicy::default(),
@@ -117,15 +150,30 @@ impl Node {
         }
     }
 
-    /// Accepts one bootstrap request. Returns the cluster ID of the caller's invitation, and the response writer.
+    /// Accepts one bootstrap request. Returns the cluster ID of the caller's invitation, and the
+    /// response writer.
     async fn accept_request(&self) -> (Option<u128>, PeerWriter) {
-        let own = LocalIdentity { cluster_id: 1, node_id: 1, name: self.name };
+        let own = LocalIdentity {
+            cluster_id: 1,
+            node_id: 1,
+            name: self.name,
+        };
         let (stream, _) = self.listener.accept().await.unwrap();
-        let caller =
-            greet::accept_handshake(stream, &own, &PeerRegistry::new(NodeAddresses::default(), None)).await.unwrap().unwrap();
-        let Caller { mut reader, writer, .. } = caller;
+        let caller = server::accept_handshake(
+            stream,
+            &own,
+            &PeerRegistry::new(NodeAddresses::default(), None),
+        )
+        .await
+        .unwrap()
+        .unwrap();
+        let Caller {
+            mut reader, writer, ..
+        } = caller;
         let frame = reader.next().await.unwrap().unwrap();
-        let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap() else { panic!() };
+        let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap() else {
+            panic!()
+        };
         (request.cluster_id, writer)
     }
 
@@ -138,17 +186,37 @@ impl Node {
         while served < count {
             let (stream, _) = self.listener.accept().await.unwrap();
             // The backlog may contain connections whose callers have already given up.
-            let Ok(Some(caller)) =
-                greet::accept_handshake(stream, &identity.handshake_identity(), &PeerRegistry::new(NodeAddresses::default(), None)).await
+            let Ok(Some(caller)) = server::accept_handshake(
+                stream,
+                &identity.handshake_identity(),
+                &PeerRegistry::new(NodeAddresses::default(), None),
+            )
+            .await
             else {
                 continue;
             };
-            let Caller { handshake: hello, mut reader, mut writer, .. } = caller;
-            let Ok(Some(frame)) = reader.next().await else { continue };
-            let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap() else { panic!() };
-            let response =
-                ResponseV1::Bootstrap(admission.handle_request(&hello.from_name, VERSION, &request, &empty_membership()).unwrap());
-            writer.write_all(&frame::encode("response", 0, &response).unwrap()).await.unwrap();
+            let Caller {
+                handshake: hello,
+                mut reader,
+                mut writer,
+                ..
+            } = caller;
+            let Ok(Some(frame)) = reader.next().await else {
+                continue;
+            };
+            let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap()
+            else {
+                panic!()
+            };
+            let response = ResponseV1::Bootstrap(
+                admission
+                    .handle_request(&hello.from_name, VERSION, &request, &empty_membership())
+                    .unwrap(),
+            );
+            writer
+                .write_all(&frame::encode("response", 0, &response).unwrap())
+                .await
+                .unwrap();
             served += 1;
         }
     }
@@ -166,12 +234,17 @@ impl Node {
 }
 
 async fn three_nodes() -> ([Node; 3], Vec<Member>) {
-    let nodes = [Node::new("n1").await, Node::new("n2").await, Node::new("n3").await];
+    let nodes = [
+        Node::new("n1").await,
+        Node::new("n2").await,
+        Node::new("n3").await,
+    ];
     let list = nodes.iter().map(Node::member).collect();
     (nodes, list)
 }
 
-/// Sets up a cluster that the bootstrap node has formed. n2 and n3 were up, but crashed before being invited.
+/// Sets up a cluster that the bootstrap node has formed. n2 and n3 were up, but crashed before
+/// being invited.
 async fn bootstrapped_cluster() -> ([Node; 3], Vec<Member>, u128) {
     let (nodes, list) = three_nodes().await;
     let [n1, n2, n3] = &nodes;
@@ -180,7 +253,10 @@ async fn bootstrapped_cluster() -> ([Node; 3], Vec<Member>, u128) {
         early = n2.bootstrap(&list) => panic!("{early:?}"),
         early = n3.bootstrap(&list) => panic!("{early:?}"),
     };
-    assert_eq!((formed.node_id, formed.pending_members.as_slice()), (1, [2, 3].as_slice()));
+    assert_eq!(
+        (formed.node_id, formed.pending_members.as_slice()),
+        (1, [2, 3].as_slice())
+    );
     (nodes, list, formed.cluster_id)
 }
 
@@ -192,10 +268,19 @@ async fn rejects_wiped_member_even_after_bootstrap_node_restart() {
     n3.wipe();
     let ((), rejection) = tokio::join!(n1.serve(1), n3.bootstrap(&list));
     let rejection = rejection.unwrap_err().to_string();
-    assert!(rejection.contains("lost its disk") && rejection.contains("--rejoin"), "{rejection}");
+    assert!(
+        rejection.contains("lost its disk") && rejection.contains("--rejoin"),
+        "{rejection}"
+    );
     // A node that never joined can still do so.
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
-    assert_eq!((joined.unwrap().node_id, n1.open().1.unwrap().pending_members), (2, vec![]));
+    assert_eq!(
+        (
+            joined.unwrap().node_id,
+            n1.open().1.unwrap().pending_members
+        ),
+        (2, vec![])
+    );
 }
 
 #[tokio::test]
@@ -212,11 +297,16 @@ async fn invited_node_joins_after_crash() {
     }
     let invited = n2.open().1.unwrap();
     assert!(!invited.has_joined() && invited.cluster_id == cluster_id);
-    // n2 is recorded as joined but crashes before receiving the response. Its invitation proves that it never participated.
+    // n2 is recorded as joined but crashes before receiving the response. Its invitation proves
+    // that it never participated.
     let (dir, identity) = n1.open();
-    let request =
-        BootstrapRequestV1 { cluster_id: Some(cluster_id), members: to_wire(&identity.clone().unwrap().initial_members) };
-    let admitted = BootstrapAdmission::new(dir, identity.unwrap()).handle_request("n2", VERSION, &request, &empty_membership()).unwrap();
+    let request = BootstrapRequestV1 {
+        cluster_id: Some(cluster_id),
+        members: to_wire(&identity.clone().unwrap().initial_members),
+    };
+    let admitted = BootstrapAdmission::new(dir, identity.unwrap())
+        .handle_request("n2", VERSION, &request, &empty_membership())
+        .unwrap();
     assert_eq!(admitted, BootstrapResponseV1::Admitted { cluster_id });
     assert_eq!(n1.open().1.unwrap().pending_members, [3]);
     let ((), joined) = tokio::join!(n1.serve(1), n2.bootstrap(&list));
@@ -227,36 +317,55 @@ async fn invited_node_joins_after_crash() {
 async fn admission_fails_unless_it_is_persisted() {
     let ([n1, ..], _, cluster_id) = bootstrapped_cluster().await;
     let (dir, identity) = n1.open();
-    let request =
-        BootstrapRequestV1 { cluster_id: Some(cluster_id), members: to_wire(&identity.clone().unwrap().initial_members) };
+    let request = BootstrapRequestV1 {
+        cluster_id: Some(cluster_id),
+        members: to_wire(&identity.clone().unwrap().initial_members),
+    };
     let admission = BootstrapAdmission::new(dir, identity.unwrap());
     // Block the path of the temporary identity file.
     let blocker = n1.disk.path().join("identity.new");
     std::fs::create_dir(&blocker).unwrap();
-    assert!(admission.handle_request("n2", VERSION, &request, &empty_membership()).is_err());
+    assert!(
+        admission
+            .handle_request("n2", VERSION, &request, &empty_membership())
+            .is_err()
+    );
     std::fs::remove_dir(&blocker).unwrap();
-    let uninvited = BootstrapRequestV1 { cluster_id: None, ..request.clone() };
+    let uninvited = BootstrapRequestV1 {
+        cluster_id: None,
+        ..request.clone()
+    };
     assert_eq!(
-        admission.handle_request("n2", VERSION, &uninvited, &empty_membership()).unwrap(),
+        admission
+            .handle_request("n2", VERSION, &uninvited, &empty_membership())
+            .unwrap(),
         BootstrapResponseV1::Invited { cluster_id }
     );
     assert_eq!(
-        admission.handle_request("n2", VERSION, &request, &empty_membership()).unwrap(),
+        admission
+            .handle_request("n2", VERSION, &request, &empty_membership())
+            .unwrap(),
         BootstrapResponseV1::Admitted { cluster_id }
     );
     assert_eq!(
-        admission.handle_request("n2", VERSION, &uninvited, &empty_membership()).unwrap(),
+        admission
+            .handle_request("n2", VERSION, &uninvited, &empty_membership())
+            .unwrap(),
         BootstrapResponseV1::Lost { cluster_id: 0 }
     );
     // Neither the bootstrap node itself nor an unlisted node is admitted.
     for name in ["n1", "n4"] {
         assert_eq!(
-            admission.handle_request(name, VERSION, &request, &empty_membership()).unwrap(),
+            admission
+                .handle_request(name, VERSION, &request, &empty_membership())
+                .unwrap(),
             BootstrapResponseV1::Member { cluster_id }
         );
         // The cluster ID is not disclosed to a caller that does not already know it.
         assert_eq!(
-            admission.handle_request(name, VERSION, &uninvited, &empty_membership()).unwrap(),
+            admission
+                .handle_request(name, VERSION, &uninvited, &empty_membership())
+                .unwrap(),
             BootstrapResponseV1::Member { cluster_id: 0 }
         );
     }
@@ -268,22 +377,51 @@ async fn node_removed_before_joining_is_rejected() {
     let ([n1, ..], list, cluster_id) = bootstrapped_cluster().await;
     let (dir, identity) = n1.open();
     let members = identity.clone().unwrap().initial_members;
-    let invited = BootstrapRequestV1 { cluster_id: Some(cluster_id), members: to_wire(&members) };
-    let uninvited = BootstrapRequestV1 { cluster_id: None, ..invited.clone() };
+    let invited = BootstrapRequestV1 {
+        cluster_id: Some(cluster_id),
+        members: to_wire(&members),
+    };
+    let uninvited = BootstrapRequestV1 {
+        cluster_id: None,
+        ..invited.clone()
+    };
     let admission = BootstrapAdmission::new(dir, identity.unwrap());
     let replicated = |ids: &[u64]| {
-        let all = ids.iter().map(|id| (*id, list[0].clone())).collect::<BTreeMap<_, _>>();
+        let all = ids
+            .iter()
+            .map(|id| (*id, list[0].clone()))
+            .collect::<BTreeMap<_, _>>();
         let membership = Membership::new(vec![ids.iter().copied().collect()], all).unwrap();
         StoredMembership::new(Some(LogId::new_term_index(1, 1)), membership)
     };
     let (all, without_n3) = (replicated(&[1, 2, 3]), replicated(&[1, 2]));
-    let respond = |request, replicated| admission.handle_request("n3", VERSION, request, replicated).unwrap();
-    assert_eq!(respond(&uninvited, &all), BootstrapResponseV1::Invited { cluster_id });
-    assert_eq!(respond(&uninvited, &without_n3), BootstrapResponseV1::Lost { cluster_id: 0 });
-    assert_eq!(respond(&invited, &without_n3), BootstrapResponseV1::Lost { cluster_id });
+    let respond = |request, replicated| {
+        admission
+            .handle_request("n3", VERSION, request, replicated)
+            .unwrap()
+    };
+    assert_eq!(
+        respond(&uninvited, &all),
+        BootstrapResponseV1::Invited { cluster_id }
+    );
+    assert_eq!(
+        respond(&uninvited, &without_n3),
+        BootstrapResponseV1::Lost { cluster_id: 0 }
+    );
+    assert_eq!(
+        respond(&invited, &without_n3),
+        BootstrapResponseV1::Lost { cluster_id }
+    );
     // The cluster no longer waits for the removed node.
-    let absent = |replicated| founding::absent_members(&members, &[2, 3], replicated).len();
-    assert_eq!((absent(&empty_membership()), absent(&all), absent(&without_n3)), (2, 2, 1));
+    let absent = |replicated| admission::absent_members(&members, &[2, 3], replicated).len();
+    assert_eq!(
+        (
+            absent(&empty_membership()),
+            absent(&all),
+            absent(&without_n3)
+        ),
+        (2, 2, 1)
+    );
 }
 
 #[tokio::test]
@@ -292,7 +430,8 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
     joined.unwrap();
     n1.wipe();
-    // n1 and n3, which never joined, are a majority. But n2's silence does not prove that no cluster exists.
+    // n1 and n3, which never joined, are a majority. But n2's silence does not prove that no
+    // cluster exists.
     let both = async {
         tokio::select! {
             formed = n1.bootstrap(&list) => panic!("{formed:?}"),
@@ -300,13 +439,20 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
             () = n2.drop_connections() => unreachable!(),
         }
     };
-    assert!(tokio::time::timeout(POLL_INTERVAL * 10, both).await.is_err());
+    assert!(
+        tokio::time::timeout(POLL_INTERVAL * 10, both)
+            .await
+            .is_err()
+    );
     let rejection = tokio::select! {
         rejection = n1.bootstrap(&list) => rejection.unwrap_err().to_string(),
         joined = n3.bootstrap(&list) => panic!("{joined:?}"),
         () = n2.serve(usize::MAX) => unreachable!(),
     };
-    assert!(rejection.contains("n2") && rejection.contains("already belongs to a cluster"), "{rejection}");
+    assert!(
+        rejection.contains("n2") && rejection.contains("already belongs to a cluster"),
+        "{rejection}"
+    );
     assert!(
         !rejection.contains(&format!("{cluster_id:032x}")),
         "the cluster ID must not be disclosed to an empty node: {rejection}"
@@ -337,7 +483,8 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
     assert_eq!(n3.open().1, None);
 }
 
-/// The bootstrap node admits n2 and loses its disk before n2 receives the response. n2 then counts toward a new cluster.
+/// The bootstrap node admits n2 and loses its disk before n2 receives the response. n2 then counts
+/// toward a new cluster.
 #[tokio::test]
 async fn denial_invalidates_earlier_admission() {
     let (nodes, list) = three_nodes().await;
@@ -347,12 +494,18 @@ async fn denial_invalidates_earlier_admission() {
     let bootstrap_node = async {
         let (_, mut writer) = n1.accept_request().await;
         let invited = ResponseV1::Bootstrap(BootstrapResponseV1::Invited { cluster_id: 7 });
-        writer.write_all(&frame::encode("response", 0, &invited).unwrap()).await.unwrap();
+        writer
+            .write_all(&frame::encode("response", 0, &invited).unwrap())
+            .await
+            .unwrap();
 
         let (invited_to, mut writer) = n1.accept_request().await;
         assert_eq!(invited_to, Some(7));
         let without_disk = n1.empty_node(n1.open().0, &list, None);
-        assert_eq!(without_disk.query_status(&list[1], None).await.unwrap().0, BootstrapResponseV1::Empty);
+        assert_eq!(
+            without_disk.query_status(&list[1], None).await.unwrap().0,
+            BootstrapResponseV1::Empty
+        );
         writer.write_all(&admitted).await.unwrap();
 
         // n2 retries and accepts the second admission.
@@ -369,11 +522,24 @@ fn rejects_node_below_feature_level_of_new_cluster() {
     assert_eq!(feature_level_for_version(VERSION), LEVEL_LATEST);
     let disk = tempfile::TempDir::new().unwrap();
     let initial_members = vec![(1, member("n1", "h:1")), (2, member("n2", "h:2"))];
-    let request = BootstrapRequestV1 { cluster_id: None, members: to_wire(&initial_members) };
+    let request = BootstrapRequestV1 {
+        cluster_id: None,
+        members: to_wire(&initial_members),
+    };
     let level = LEVEL_LATEST + 1;
-    let identity =
-        Identity { cluster_id: 7, node_id: 1, name: "n1".into(), initial_members, pending_members: vec![2], level };
-    let admission = BootstrapAdmission::new(Arc::new(DataDir::lock(disk.path()).unwrap()), identity);
-    let error = admission.handle_request("n2", VERSION, &request, &empty_membership()).unwrap_err().to_string();
+    let identity = Identity {
+        cluster_id: 7,
+        node_id: 1,
+        name: "n1".into(),
+        initial_members,
+        pending_members: vec![2],
+        level,
+    };
+    let admission =
+        BootstrapAdmission::new(Arc::new(DataDir::lock(disk.path()).unwrap()), identity);
+    let error = admission
+        .handle_request("n2", VERSION, &request, &empty_membership())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("upgrade it first"), "{error}");
 }

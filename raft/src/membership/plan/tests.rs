@@ -2,9 +2,13 @@
 
 use super::*;
 
-/// Builds a view of members n1, n2, …, led by n1. The first `voters` are voters, and those in `down` are unreachable.
+/// Builds a view of members n1, n2, …, led by n1. The first `voters` are voters, and those in
+/// `down` are unreachable.
 fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
-    let member = |id| Member { level: LEVEL_LATEST, ..Member::new(format!("n{id}"), format!("h{id}:7080")) };
+    let member = |id| Member {
+        level: LEVEL_LATEST,
+        ..Member::new(format!("n{id}"), format!("h{id}:7080"))
+    };
     MembershipView {
         leader: 1,
         membership_log_id: None,
@@ -20,15 +24,24 @@ fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
 }
 
 fn request(change: Change) -> ChangeRequest {
-    ChangeRequest { change, accepted: None, step: crate::membership::change::ChangeMode::Apply }
+    ChangeRequest {
+        change,
+        accepted: None,
+        step: crate::types::member_change::ChangeMode::Apply,
+    }
 }
 
 /// Plans `change` and describes the resulting voters or the rejection.
 fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -> String {
-    let request = ChangeRequest { accepted, ..request(change) };
+    let request = ChangeRequest {
+        accepted,
+        ..request(change)
+    };
     match view.plan(&request, 200, 10) {
         Ok(ChangePlan::Members(next)) => format!("{:?} of {}", next.voters, next.all.len()),
-        Ok(ChangePlan::MembersAfterTransfer(next)) => format!("after transfer, {:?} of {}", next.voters, next.all.len()),
+        Ok(ChangePlan::MembersAfterTransfer(next)) => {
+            format!("after transfer, {:?} of {}", next.voters, next.all.len())
+        }
         Ok(ChangePlan::TransferLeadership(to)) => format!("leader {to:?}"),
         Err(ChangeError::Risky { risk, .. }) => format!("risk {risk}"),
         Err(rejection) => format!("{rejection}"),
@@ -36,55 +49,168 @@ fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -
 }
 
 fn remove(member: &str) -> Change {
-    Change::Remove { member: member.to_owned() }
+    Change::Remove {
+        member: member.to_owned(),
+    }
 }
 
 fn promote(member: &str) -> Change {
-    Change::Promote { member: member.to_owned() }
+    Change::Promote {
+        member: member.to_owned(),
+    }
 }
 
 fn demote(member: &str) -> Change {
-    Change::Demote { member: member.to_owned() }
+    Change::Demote {
+        member: member.to_owned(),
+    }
 }
 
 fn transfer(member: &str) -> Change {
-    Change::Transfer { to: Some(member.to_owned()) }
+    Change::Transfer {
+        to: Some(member.to_owned()),
+    }
 }
 
 #[test]
 fn plans_or_rejects_voter_changes() {
     let cases = [
         (make_view(3, 3, &[]), remove("n3"), None, "risk even-voters"),
-        (make_view(3, 3, &[]), remove("n3"), Some(Risk::EvenVoters), "{1, 2} of 2"),
-        (make_view(3, 3, &[]), remove("n3"), Some(Risk::Quorum), "risk even-voters"),
+        (
+            make_view(3, 3, &[]),
+            remove("n3"),
+            Some(Risk::EvenVoters),
+            "{1, 2} of 2",
+        ),
+        (
+            make_view(3, 3, &[]),
+            remove("n3"),
+            Some(Risk::Quorum),
+            "risk even-voters",
+        ),
         (make_view(3, 3, &[3]), remove("n3"), None, "{1, 2} of 2"),
-        (make_view(3, 3, &[3]), remove("n2"), None, "no quorum: 1 of 2 voters are reachable from the leader, but the change requires 2"),
-        (make_view(3, 3, &[2, 3]), remove("n3"), None, "no quorum: 1 of 3 voters are reachable from the leader, but the change requires 2"),
+        (
+            make_view(3, 3, &[3]),
+            remove("n2"),
+            None,
+            "no quorum: 1 of 2 voters are reachable from the leader, but the change requires 2",
+        ),
+        (
+            make_view(3, 3, &[2, 3]),
+            remove("n3"),
+            None,
+            "no quorum: 1 of 3 voters are reachable from the leader, but the change requires 2",
+        ),
         (make_view(5, 5, &[]), remove("5"), None, "{1, 2, 3, 4} of 4"),
         (make_view(5, 5, &[5]), remove("n4"), None, "risk quorum"),
-        (make_view(5, 5, &[5]), remove("n4"), Some(Risk::Quorum), "{1, 2, 3, 5} of 4"),
-        (make_view(5, 5, &[]), remove("n1"), None, "after transfer, {2, 3, 4, 5} of 4"),
-        (make_view(1, 1, &[]), remove("n1"), None, "cannot remove or demote the last voter"),
+        (
+            make_view(5, 5, &[5]),
+            remove("n4"),
+            Some(Risk::Quorum),
+            "{1, 2, 3, 5} of 4",
+        ),
+        (
+            make_view(5, 5, &[]),
+            remove("n1"),
+            None,
+            "after transfer, {2, 3, 4, 5} of 4",
+        ),
+        (
+            make_view(1, 1, &[]),
+            remove("n1"),
+            None,
+            "cannot remove or demote the last voter",
+        ),
         (make_view(4, 3, &[4]), remove("n4"), None, "{1, 2, 3} of 3"),
-        (make_view(3, 3, &[]), remove("n9"), None, "member n9 not found; the members are n1, n2, n3"),
-        (make_view(2, 1, &[]), promote("n2"), None, "risk even-voters"),
-        (make_view(2, 1, &[]), promote("n2"), Some(Risk::EvenVoters), "{1, 2} of 2"),
-        (make_view(4, 3, &[]), promote("n4"), None, "{1, 2, 3, 4} of 4"),
-        (make_view(4, 3, &[4]), promote("n4"), None, "n4 is not reachable from the leader"),
-        (make_view(3, 3, &[]), promote("n3"), None, "n3 is already a voter"),
+        (
+            make_view(3, 3, &[]),
+            remove("n9"),
+            None,
+            "member n9 not found; the members are n1, n2, n3",
+        ),
+        (
+            make_view(2, 1, &[]),
+            promote("n2"),
+            None,
+            "risk even-voters",
+        ),
+        (
+            make_view(2, 1, &[]),
+            promote("n2"),
+            Some(Risk::EvenVoters),
+            "{1, 2} of 2",
+        ),
+        (
+            make_view(4, 3, &[]),
+            promote("n4"),
+            None,
+            "{1, 2, 3, 4} of 4",
+        ),
+        (
+            make_view(4, 3, &[4]),
+            promote("n4"),
+            None,
+            "n4 is not reachable from the leader",
+        ),
+        (
+            make_view(3, 3, &[]),
+            promote("n3"),
+            None,
+            "n3 is already a voter",
+        ),
         (make_view(4, 4, &[]), demote("n4"), None, "{1, 2, 3} of 4"),
-        (make_view(4, 3, &[]), demote("n4"), None, "n4 is not a voter"),
+        (
+            make_view(4, 3, &[]),
+            demote("n4"),
+            None,
+            "n4 is not a voter",
+        ),
         (make_view(3, 3, &[]), transfer("n2"), None, "leader Some(2)"),
-        (make_view(3, 3, &[]), transfer("n1"), None, "n1 is already the leader"),
-        (make_view(4, 3, &[]), transfer("n4"), None, "n4 is not a voter, so it cannot become the leader"),
-        (make_view(3, 3, &[2]), transfer("n2"), None, "n2 is not reachable from the leader"),
-        (make_view(3, 3, &[]), Change::Transfer { to: None }, None, "leader None"),
-        (make_view(1, 1, &[]), Change::Transfer { to: None }, None, "no other voter is reachable from the leader"),
-        (make_view(3, 3, &[]), Change::Upgrade, None, "the cluster is already at the latest feature level, 5"),
+        (
+            make_view(3, 3, &[]),
+            transfer("n1"),
+            None,
+            "n1 is already the leader",
+        ),
+        (
+            make_view(4, 3, &[]),
+            transfer("n4"),
+            None,
+            "n4 is not a voter, so it cannot become the leader",
+        ),
+        (
+            make_view(3, 3, &[2]),
+            transfer("n2"),
+            None,
+            "n2 is not reachable from the leader",
+        ),
+        (
+            make_view(3, 3, &[]),
+            Change::Transfer { to: None },
+            None,
+            "leader None",
+        ),
+        (
+            make_view(1, 1, &[]),
+            Change::Transfer { to: None },
+            None,
+            "no other voter is reachable from the leader",
+        ),
+        (
+            make_view(3, 3, &[]),
+            Change::Upgrade,
+            None,
+            "the cluster is already at the latest feature level, 5",
+        ),
     ];
     for (view, change, accepted, expected) in cases {
         let outcome = plan_outcome(&view, change.clone(), accepted);
-        assert_eq!(outcome, expected, "{change}, down: {:?}", view.members.all.len() - view.reachable.len());
+        assert_eq!(
+            outcome,
+            expected,
+            "{change}, down: {:?}",
+            view.members.all.len() - view.reachable.len()
+        );
     }
 }
 
@@ -93,14 +219,26 @@ fn rejects_promotion_of_lagging_learner() {
     let mut lagging = make_view(4, 3, &[]);
     lagging.lag_entries.insert(4, 11);
     let outcome = plan_outcome(&lagging, promote("n4"), None);
-    assert_eq!(outcome, "n4 lags by 11 log entries, but the maximum for promotion is 10. Retry after it has caught up");
+    assert_eq!(
+        outcome,
+        "n4 lags by 11 log entries, but the maximum for promotion is 10. Retry after it has \
+         caught up"
+    );
     lagging.lag_entries.insert(4, 10);
-    assert_eq!(plan_outcome(&lagging, promote("n4"), None), "{1, 2, 3, 4} of 4");
+    assert_eq!(
+        plan_outcome(&lagging, promote("n4"), None),
+        "{1, 2, 3, 4} of 4"
+    );
 }
 
 fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
     let replaces = replaces.map(ToOwned::to_owned);
-    Change::Add { name: name.to_owned(), peer: peer.to_owned(), role: Role::Voter, replaces }
+    Change::Add {
+        name: name.to_owned(),
+        peer: peer.to_owned(),
+        role: Role::Voter,
+        replaces,
+    }
 }
 
 #[test]
@@ -114,16 +252,38 @@ fn add_requires_valid_unused_name_and_address() {
             add("n3", "", None),
             "n3 is already a member (ID 3). If it lost its disk, start it once with --rejoin",
         ),
-        (add("n4", "h3:7080", None), "address h3:7080 is already used by member n3"),
-        (add("n4", "h4", None), "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)"),
-        (add("n 4", "", None), "name: \"n 4\" must consist of 1 to 64 letters, digits, dots, dashes and underscores"),
-        (add("n4", "", Some("n9")), "member n9 not found; the members are n1, n2, n3"),
-        (add("2", "", None), "name: 2 is ambiguous because it is also the ID of member n2. Choose another name"),
-        (add("2", "", Some("n2")), "name: 2 is ambiguous because it is also the ID of member n2. Choose another name"),
+        (
+            add("n4", "h3:7080", None),
+            "address h3:7080 is already used by member n3",
+        ),
+        (
+            add("n4", "h4", None),
+            "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)",
+        ),
+        (
+            add("n 4", "", None),
+            "name: \"n 4\" must consist of 1 to 64 letters, digits, dots, dashes and underscores",
+        ),
+        (
+            add("n4", "", Some("n9")),
+            "member n9 not found; the members are n1, n2, n3",
+        ),
+        (
+            add("2", "", None),
+            "name: 2 is ambiguous because it is also the ID of member n2. Choose another name",
+        ),
+        (
+            add("2", "", Some("n2")),
+            "name: 2 is ambiguous because it is also the ID of member n2. Choose another name",
+        ),
         (add("4", "", None), "{1, 2, 3} of 4"),
     ];
     for (change, expected) in cases {
-        assert_eq!(plan_outcome(&make_view(3, 3, &[]), change.clone(), None), expected, "{change}");
+        assert_eq!(
+            plan_outcome(&make_view(3, 3, &[]), change.clone(), None),
+            expected,
+            "{change}"
+        );
     }
     let full = make_view(MEMBERS_MAX as u64, 3, &[]);
     let outcome = plan_outcome(&full, add("n99", "", None), None);
@@ -137,48 +297,81 @@ fn member_with_numeric_name_can_replace_itself() {
     for (id, member) in &mut numbered.members.all {
         member.name = (id - 1).to_string();
     }
-    assert_eq!(plan_outcome(&numbered, add("1", "", Some("1")), None), "{1, 2, 3} of 4");
+    assert_eq!(
+        plan_outcome(&numbered, add("1", "", Some("1")), None),
+        "{1, 2, 3} of 4"
+    );
     let outcome = plan_outcome(&numbered, add("3", "", None), None);
-    assert_eq!(outcome, "name: 3 is ambiguous because it is also the ID of member 2. Choose another name");
+    assert_eq!(
+        outcome,
+        "name: 3 is ambiguous because it is also the ID of member 2. Choose another name"
+    );
 }
 
 #[test]
 fn second_successor_supersedes_first() {
     let mut members = make_view(3, 3, &[]);
     for id in [200, 201] {
-        let planned = members.plan(&request(add("n3", "", Some("n3"))), id, 10).unwrap();
-        let ChangePlan::Members(next) = planned else { panic!("{planned:?}") };
+        let planned = members
+            .plan(&request(add("n3", "", Some("n3"))), id, 10)
+            .unwrap();
+        let ChangePlan::Members(next) = planned else {
+            panic!("{planned:?}")
+        };
         assert_eq!(next.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, id]);
         let member = &next.all[&id];
         assert!(member.reserved && member.replaces == Some(3) && member.level == LEVEL_LATEST);
         members.members = next;
-        assert_eq!(members.find("n3").unwrap(), 3, "the name must still resolve to the old member");
+        assert_eq!(
+            members.find("n3").unwrap(),
+            3,
+            "the name must still resolve to the old member"
+        );
     }
 }
 
 #[test]
 fn raises_feature_level_only_if_all_members_support_it() {
     let mut view = make_view(3, 3, &[]);
-    view.members.all.values_mut().for_each(|member| member.level = LEVEL_LATEST - 1);
-    assert_eq!(plan_outcome(&view, Change::Upgrade, None), "risk no-downgrade");
+    view.members
+        .all
+        .values_mut()
+        .for_each(|member| member.level = LEVEL_LATEST - 1);
+    assert_eq!(
+        plan_outcome(&view, Change::Upgrade, None),
+        "risk no-downgrade"
+    );
     view.outdated.insert(2);
     let outcome = plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade));
-    let expected = "some members are unreachable or run an older release: n2. Upgrade every member first, and remove any that are permanently lost";
+    let expected = "some members are unreachable or run an older release: n2. Upgrade every member first, \
+        and remove any that are permanently lost";
     assert_eq!(outcome, expected);
     view.outdated.clear();
     // n2 supported the latest level, but may have been stopped for a downgrade.
     view.reachable.remove(&2);
-    assert_eq!(plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)), expected);
+    assert_eq!(
+        plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)),
+        expected
+    );
     // If n2 never returns, removing it unblocks the upgrade.
     assert_eq!(plan_outcome(&view, remove("n2"), None), "{1, 3} of 2");
     view.reachable.insert(2);
-    assert_eq!(plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)), "{1, 2, 3} of 3");
-    let upgrade = ChangeRequest { accepted: Some(Risk::Downgrade), ..request(Change::Upgrade) };
-    let Ok(ChangePlan::Members(next)) = view.plan(&upgrade, 200, 10) else { panic!("not planned") };
+    assert_eq!(
+        plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)),
+        "{1, 2, 3} of 3"
+    );
+    let upgrade = ChangeRequest {
+        accepted: Some(Risk::Downgrade),
+        ..request(Change::Upgrade)
+    };
+    let Ok(ChangePlan::Members(next)) = view.plan(&upgrade, 200, 10) else {
+        panic!("not planned")
+    };
     assert_eq!(feature_level(&next), LEVEL_LATEST);
 }
 
-/// The leader stores the addresses that members advertise, so a conflicting manual update would be overwritten.
+/// The leader stores the addresses that members advertise, so a conflicting manual update would be
+/// overwritten.
 #[test]
 fn manual_address_update_must_not_contradict_advertised_address() {
     let update = |peer: Option<&str>, http: Option<&str>| Change::UpdateAddress {
@@ -188,24 +381,45 @@ fn manual_address_update_must_not_contradict_advertised_address() {
     };
     let unreachable_view = make_view(3, 3, &[3]);
     let mut reachable_view = make_view(3, 3, &[]);
-    let addresses = NodeAddresses { peer: "h3:7080".to_owned(), http: "h3:8080".to_owned() };
+    let addresses = NodeAddresses {
+        peer: "h3:7080".to_owned(),
+        http: "h3:8080".to_owned(),
+    };
     reachable_view.advertised.insert(3, addresses);
     let (applied, rejected) = (
         "{1, 2, 3} of 3",
-        "n3 is reachable and advertises its own addresses. Set peer_advertise and http_advertise on that node and restart it",
+        "n3 is reachable and advertises its own addresses. Set peer_advertise and http_advertise \
+         on that node and restart it",
     );
     let cases = [
         (&unreachable_view, update(Some("h9:7080"), None), applied),
         (&unreachable_view, update(None, Some("h9:8080")), applied),
-        (&unreachable_view, update(Some("h2:7080"), None), "address h2:7080 is already used by member n2"),
+        (
+            &unreachable_view,
+            update(Some("h2:7080"), None),
+            "address h2:7080 is already used by member n2",
+        ),
         (&reachable_view, update(Some("h9:7080"), None), rejected),
         (&reachable_view, update(None, Some("h9:8080")), rejected),
         (&reachable_view, update(None, Some("h3:8080")), applied),
     ];
     for (view, change, expected) in cases {
-        assert_eq!(plan_outcome(view, change.clone(), None), expected, "{change:?}");
+        assert_eq!(
+            plan_outcome(view, change.clone(), None),
+            expected,
+            "{change:?}"
+        );
     }
     // If n3 runs with a copy of n1's configuration, its advertised address is ignored.
-    reachable_view.advertised.insert(3, NodeAddresses { peer: "h1:7080".to_owned(), http: "h3:8080".to_owned() });
-    assert_eq!(plan_outcome(&reachable_view, update(Some("h9:7080"), None), None), applied);
+    reachable_view.advertised.insert(
+        3,
+        NodeAddresses {
+            peer: "h1:7080".to_owned(),
+            http: "h3:8080".to_owned(),
+        },
+    );
+    assert_eq!(
+        plan_outcome(&reachable_view, update(Some("h9:7080"), None), None),
+        applied
+    );
 }

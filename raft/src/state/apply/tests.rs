@@ -1,21 +1,27 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::EntryPayload;
 
 use super::*;
 use crate::command::Command;
 use crate::command::op::{Condition, Predicate, Txn, TxnOp};
 use crate::command::reply::{ApplyResult, TxnError, TxnReply, TxnResult};
-use crate::consensus::types::{Entry, LogId};
 use crate::state::tests::{age, apply, apply_at, put, state_after};
-use openraft::EntryPayload;
+use crate::types::raft::{Entry, LogId};
 
 fn plain(op: &Op) -> Command {
     Command::encode(op).unwrap()
 }
 
 fn idempotent(op: &Op, key: &str) -> Command {
-    Command::encode_once(&Default::default(), op, &key.parse().unwrap(), Duration::from_secs(1)).unwrap()
+    Command::encode_once(
+        &Default::default(),
+        op,
+        &key.parse().unwrap(),
+        Duration::from_secs(1),
+    )
+    .unwrap()
 }
 
 fn put_if(only_if: Vec<Precondition>) -> Op {
@@ -54,30 +60,68 @@ fn failed_precondition_changes_nothing() {
     ];
     for only_if in satisfied {
         let mut state = state_after([put("k", b"1"), put("k", b"2")]);
-        assert_eq!(apply(&mut state, 3, put_if(only_if.clone())), Reply::Written { created: false });
-        let delete = Op::DeleteIf { key: "k".into(), only_if: vec![Precondition::Revisions(vec![3])] };
-        assert_eq!(apply(&mut state, 4, delete), Reply::Deleted { existed: true }, "{only_if:?}");
+        assert_eq!(
+            apply(&mut state, 3, put_if(only_if.clone())),
+            Reply::Written { created: false }
+        );
+        let delete = Op::DeleteIf {
+            key: "k".into(),
+            only_if: vec![Precondition::Revisions(vec![3])],
+        };
+        assert_eq!(
+            apply(&mut state, 4, delete),
+            Reply::Deleted { existed: true },
+            "{only_if:?}"
+        );
     }
     for only_if in unsatisfied {
         let mut state = state_after([put("k", b"1"), put("k", b"2")]);
         let before = (state.hash, state.data_bytes);
         let failed = Reply::PreconditionFailed { current: Some(2) };
-        assert_eq!(apply(&mut state, 3, put_if(only_if.clone())), failed, "{only_if:?}");
-        assert_eq!(apply(&mut state, 4, Op::DeleteIf { key: "k".into(), only_if }), failed);
+        assert_eq!(
+            apply(&mut state, 3, put_if(only_if.clone())),
+            failed,
+            "{only_if:?}"
+        );
+        assert_eq!(
+            apply(
+                &mut state,
+                4,
+                Op::DeleteIf {
+                    key: "k".into(),
+                    only_if
+                }
+            ),
+            failed
+        );
         assert_eq!((state.hash, state.data_bytes), before);
     }
     let mut state = State::default();
     let failed = Reply::PreconditionFailed { current: None };
-    assert_eq!(apply(&mut state, 1, put_if(vec![Precondition::Exists])), failed);
-    assert_eq!(apply(&mut state, 2, put_if(vec![Precondition::Absent])), Reply::Written { created: true });
+    assert_eq!(
+        apply(&mut state, 1, put_if(vec![Precondition::Exists])),
+        failed
+    );
+    assert_eq!(
+        apply(&mut state, 2, put_if(vec![Precondition::Absent])),
+        Reply::Written { created: true }
+    );
 }
 
 #[test]
 fn prefix_delete_is_atomic() {
     let mut state = state_after(["a", "a/1", "a/2", "a0", "b"].map(|key| put(key, b"v")));
-    let delete_prefix = |prefix: &str| Op::DeletePrefix { prefix: prefix.into() };
-    assert_eq!(apply(&mut state, 6, delete_prefix("a/")), Reply::PrefixDeleted { keys: 2 });
-    assert_eq!(apply(&mut state, 7, delete_prefix("a/")), Reply::PrefixDeleted { keys: 0 });
+    let delete_prefix = |prefix: &str| Op::DeletePrefix {
+        prefix: prefix.into(),
+    };
+    assert_eq!(
+        apply(&mut state, 6, delete_prefix("a/")),
+        Reply::PrefixDeleted { keys: 2 }
+    );
+    assert_eq!(
+        apply(&mut state, 7, delete_prefix("a/")),
+        Reply::PrefixDeleted { keys: 0 }
+    );
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["a", "a0", "b"]);
 
     let mut state = State::default();
@@ -86,19 +130,38 @@ fn prefix_delete_is_atomic() {
         apply(&mut state, index, put(&format!("many/{index}"), b""));
     }
     let too_large = Reply::PrefixTooLarge { keys_max: count };
-    assert_eq!(apply(&mut state, count + 2, delete_prefix("many/")), too_large);
+    assert_eq!(
+        apply(&mut state, count + 2, delete_prefix("many/")),
+        too_large
+    );
     assert_eq!(state.keys.len(), PREFIX_KEYS_MAX + 1);
-    apply(&mut state, count + 3, Op::Delete { key: "many/1".into() });
-    assert_eq!(apply(&mut state, count + 4, delete_prefix("many/")), Reply::PrefixDeleted { keys: count });
+    apply(
+        &mut state,
+        count + 3,
+        Op::Delete {
+            key: "many/1".into(),
+        },
+    );
+    assert_eq!(
+        apply(&mut state, count + 4, delete_prefix("many/")),
+        Reply::PrefixDeleted { keys: count }
+    );
     assert_eq!((state.keys.len(), state.hash, state.data_bytes), (0, 0, 0));
 }
 
 fn txn(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> Op {
-    Op::Txn(Txn { conditions, then, or_else })
+    Op::Txn(Txn {
+        conditions,
+        then,
+        or_else,
+    })
 }
 
 fn add(key: &str, by: i64) -> TxnOp {
-    TxnOp::Add { key: key.into(), by }
+    TxnOp::Add {
+        key: key.into(),
+        by,
+    }
 }
 
 fn txn_put(key: &str, value: &'static str) -> TxnOp {
@@ -120,17 +183,29 @@ fn get(key: &str) -> TxnOp {
 fn growth_estimate_counts_only_last_put_of_key() {
     let state = state_after([put("large", &[0; 1000])]);
     let growth = |then| state.growth_bytes(&txn(vec![], then, vec![]));
-    let (smaller, new) = (growth(vec![txn_put("large", "v")]), growth(vec![txn_put("new", "v")]));
+    let (smaller, new) = (
+        growth(vec![txn_put("large", "v")]),
+        growth(vec![txn_put("new", "v")]),
+    );
     assert!(smaller < -900 && new > 0, "{smaller} and {new}");
-    let several =
-        vec![txn_put("large", "1"), txn_put("large", "2"), txn_put("new", "v"), txn_put("large", "v")];
+    let several = vec![
+        txn_put("large", "1"),
+        txn_put("large", "2"),
+        txn_put("new", "v"),
+        txn_put("large", "v"),
+    ];
     assert_eq!(growth(several), smaller + new);
 }
 
 #[test]
 fn deletes_do_not_count_as_value_writes() {
     let state = state_after([put("k", b"1")]);
-    let absent = || vec![Condition { key: "k".into(), test: Predicate::Expect(Precondition::Absent) }];
+    let absent = || {
+        vec![Condition {
+            key: "k".into(),
+            test: Predicate::Expect(Precondition::Absent),
+        }]
+    };
     let delete = || vec![TxnOp::Delete { key: "k".into() }, get("k")];
     for (op, expected) in [
         (put("k", b""), true),
@@ -147,8 +222,14 @@ fn deletes_do_not_count_as_value_writes() {
 #[test]
 fn later_operations_see_earlier_ones() {
     let mut state = state_after([put("a", b"1"), put("gone", b"x")]);
-    let value = Condition { key: "a".into(), test: Predicate::Value("1".into()) };
-    let absent = Condition { key: "n".into(), test: Predicate::Expect(Precondition::Absent) };
+    let value = Condition {
+        key: "a".into(),
+        test: Predicate::Value("1".into()),
+    };
+    let absent = Condition {
+        key: "n".into(),
+        test: Predicate::Expect(Precondition::Absent),
+    };
     let then = vec![
         TxnOp::Delete { key: "gone".into() },
         get("gone"),
@@ -157,7 +238,9 @@ fn later_operations_see_earlier_ones() {
         add("n", -7),
         get("n"),
     ];
-    let Reply::Txn(reply) = apply(&mut state, 3, txn(vec![value, absent], then, vec![])) else { panic!() };
+    let Reply::Txn(reply) = apply(&mut state, 3, txn(vec![value, absent], then, vec![])) else {
+        panic!()
+    };
     let TxnReply { succeeded, results } = *reply;
     assert!(succeeded);
     let (got, rest) = results.split_last().unwrap();
@@ -169,14 +252,33 @@ fn later_operations_see_earlier_ones() {
         TxnResult::Added(-2),
     ];
     assert_eq!(rest, expected);
-    let TxnResult::Get(Some(got)) = got else { panic!("{got:?}") };
-    assert_eq!((&*got.value, got.revision, got.created_revision), (&b"-2"[..], 3, 3));
-    assert_eq!(state.keys.get("gone").unwrap().created_revision, 3, "the key should have been recreated");
+    let TxnResult::Get(Some(got)) = got else {
+        panic!("{got:?}")
+    };
+    assert_eq!(
+        (&*got.value, got.revision, got.created_revision),
+        (&b"-2"[..], 3, 3)
+    );
+    assert_eq!(
+        state.keys.get("gone").unwrap().created_revision,
+        3,
+        "the key should have been recreated"
+    );
 
     // The condition on `n` no longer holds.
-    let absent = Condition { key: "n".into(), test: Predicate::Expect(Precondition::Absent) };
-    let reply = apply(&mut state, 4, txn(vec![absent], vec![txn_put("n", "x")], vec![add("n", 1)]));
-    let expected = TxnReply { succeeded: false, results: vec![TxnResult::Added(-1)] };
+    let absent = Condition {
+        key: "n".into(),
+        test: Predicate::Expect(Precondition::Absent),
+    };
+    let reply = apply(
+        &mut state,
+        4,
+        txn(vec![absent], vec![txn_put("n", "x")], vec![add("n", 1)]),
+    );
+    let expected = TxnReply {
+        succeeded: false,
+        results: vec![TxnResult::Added(-1)],
+    };
     assert_eq!(reply, Reply::Txn(Box::new(expected)));
 }
 
@@ -194,17 +296,39 @@ fn failed_operation_rolls_back_transaction() {
     for (number, by, reason) in cases {
         let mut state = state_after([put("n", number.as_bytes()), put("b", b"x")]);
         let before = state.clone();
-        let then =
-            vec![txn_put("a", "1"), TxnOp::Delete { key: "b".into() }, add("n", by), txn_put("z", "1")];
-        let rejected = Reply::TxnFailed { succeeded: true, operation: 2, reason };
-        assert_eq!(apply(&mut state, 3, txn(vec![], then, vec![])), rejected, "{number:?}");
-        assert_eq!((state.hash, state.data_bytes), (before.hash, before.data_bytes));
+        let then = vec![
+            txn_put("a", "1"),
+            TxnOp::Delete { key: "b".into() },
+            add("n", by),
+            txn_put("z", "1"),
+        ];
+        let rejected = Reply::TxnFailed {
+            succeeded: true,
+            operation: 2,
+            reason,
+        };
+        assert_eq!(
+            apply(&mut state, 3, txn(vec![], then, vec![])),
+            rejected,
+            "{number:?}"
+        );
+        assert_eq!(
+            (state.hash, state.data_bytes),
+            (before.hash, before.data_bytes)
+        );
         assert!(state.keys.iter().eq(before.keys.iter()));
         assert_eq!(state.revision(), 3);
     }
-    for (number, by, sum) in [("-5", 5, 0), ("9223372036854775806", 1, i64::MAX), ("+07", 1, 8)] {
+    for (number, by, sum) in [
+        ("-5", 5, 0),
+        ("9223372036854775806", 1, i64::MAX),
+        ("+07", 1, 8),
+    ] {
         let mut state = state_after([put("n", number.as_bytes())]);
-        let expected = TxnReply { succeeded: true, results: vec![TxnResult::Added(sum)] };
+        let expected = TxnReply {
+            succeeded: true,
+            results: vec![TxnResult::Added(sum)],
+        };
         let reply = apply(&mut state, 2, txn(vec![], vec![add("n", by)], vec![]));
         assert_eq!(reply, Reply::Txn(Box::new(expected)));
     }
@@ -217,12 +341,25 @@ fn limits_transaction_read_size() {
     let reads = |count| txn(vec![], vec![get("k"); count], vec![]);
     assert!(matches!(apply(&mut state, 2, reads(4)), Reply::Txn(_)));
     let reason = TxnError::ResultTooLarge { bytes_max: 4 << 20 };
-    let rejected = Reply::TxnFailed { succeeded: true, operation: 4, reason };
+    let rejected = Reply::TxnFailed {
+        succeeded: true,
+        operation: 4,
+        reason,
+    };
     assert_eq!(apply(&mut state, 3, reads(5)), rejected);
     // A response that is cached for retries has a separate limit.
-    let reason = TxnError::ResultTooLarge { bytes_max: 16 << 10 };
+    let reason = TxnError::ResultTooLarge {
+        bytes_max: 16 << 10,
+    };
     let cached = apply_at(&mut state, 4, 0, idempotent(&reads(1), "key")).reply;
-    assert_eq!(cached, Reply::TxnFailed { succeeded: true, operation: 0, reason });
+    assert_eq!(
+        cached,
+        Reply::TxnFailed {
+            succeeded: true,
+            operation: 0,
+            reason
+        }
+    );
 }
 
 #[test]
@@ -231,13 +368,19 @@ fn keys_expire_by_command_timestamp() {
     let expire = |state: &mut State, index, clock_ms, keys_max| {
         apply_at(state, index, clock_ms, plain(&Op::Expire { keys_max })).reply
     };
-    for (index, (key, ttl_ms)) in (1..).zip([("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)]) {
+    for (index, (key, ttl_ms)) in
+        (1..).zip([("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)])
+    {
         apply_at(&mut state, index, 1000, plain(&put_with_ttl(key, ttl_ms)));
     }
     // A put without a TTL clears the TTL, an add preserves it, and a put with a TTL replaces it.
     apply_at(&mut state, 6, 1000, plain(&put("d", b"for good")));
     apply_at(&mut state, 7, 1000, plain(&put_with_ttl("e", 400)));
-    assert_eq!(expire(&mut state, 8, 1100, 10), Reply::Expired { keys: 0 }, "keys must not expire early");
+    assert_eq!(
+        expire(&mut state, 8, 1100, 10),
+        Reply::Expired { keys: 0 },
+        "keys must not expire early"
+    );
     assert_eq!(expire(&mut state, 9, 1101, 1), Reply::Expired { keys: 1 });
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["b", "c", "d", "e"]);
     assert_eq!(expire(&mut state, 10, 1101, 10), Reply::Expired { keys: 1 });
@@ -249,7 +392,12 @@ fn keys_expire_by_command_timestamp() {
     assert!(state.expiries.is_empty());
 
     apply_at(&mut state, 13, 10_000, plain(&put_with_ttl("n", 100)));
-    apply_at(&mut state, 14, 10_000, plain(&Op::Delete { key: "n".into() }));
+    apply_at(
+        &mut state,
+        14,
+        10_000,
+        plain(&Op::Delete { key: "n".into() }),
+    );
     let counter = TxnOp::Put {
         key: "n".into(),
         value: "1".into(),
@@ -257,8 +405,16 @@ fn keys_expire_by_command_timestamp() {
         ttl_ms: NonZeroU64::new(50),
         session: None,
     };
-    apply_at(&mut state, 15, 10_000, plain(&txn(vec![], vec![counter, add("n", 1)], vec![])));
-    assert_eq!(state.keys.get("n").unwrap().expires_at_ms, NonZeroU64::new(10_051));
+    apply_at(
+        &mut state,
+        15,
+        10_000,
+        plain(&txn(vec![], vec![counter, add("n", 1)], vec![])),
+    );
+    assert_eq!(
+        state.keys.get("n").unwrap().expires_at_ms,
+        NonZeroU64::new(10_051)
+    );
     assert_eq!(state.expiries.len(), 1);
 }
 
@@ -268,49 +424,97 @@ fn idempotent_write_is_applied_once() {
     let (first, other) = (age("n", 1), age("n", 2));
     let applied = apply_at(&mut state, 1, 1000, idempotent(&first, "key"));
     assert_eq!(applied, Reply::Written { created: true }.into());
-    // A retry returns the original response, even though the revision and `created` would now differ.
+    // A retry returns the original response, even though the revision and `created` would now
+    // differ.
     let retried = apply_at(&mut state, 2, 1500, idempotent(&first, "key"));
-    assert_eq!(retried, ApplyResult { reply: Reply::Written { created: true }, replay_of: Some(1) });
-    assert_eq!(apply_at(&mut state, 3, 1500, idempotent(&other, "key")), Reply::KeyReused.into());
+    assert_eq!(
+        retried,
+        ApplyResult {
+            reply: Reply::Written { created: true },
+            replay_of: Some(1)
+        }
+    );
+    assert_eq!(
+        apply_at(&mut state, 3, 1500, idempotent(&other, "key")),
+        Reply::KeyReused.into()
+    );
     assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [1]);
     // A cached rejection is replayed, even though the write would now succeed.
     let absent = put_if(vec![Precondition::Exists]);
     let rejected = Reply::PreconditionFailed { current: None };
-    assert_eq!(apply_at(&mut state, 4, 1500, idempotent(&absent, "refused")).reply, rejected);
+    assert_eq!(
+        apply_at(&mut state, 4, 1500, idempotent(&absent, "refused")).reply,
+        rejected
+    );
     apply(&mut state, 5, put("k", b""));
-    assert_eq!(apply_at(&mut state, 6, 1500, idempotent(&absent, "refused")).reply, rejected);
+    assert_eq!(
+        apply_at(&mut state, 6, 1500, idempotent(&absent, "refused")).reply,
+        rejected
+    );
     // The idempotency window has elapsed.
-    assert_eq!(apply_at(&mut state, 7, 2500, idempotent(&first, "key")).replay_of, None);
+    assert_eq!(
+        apply_at(&mut state, 7, 2500, idempotent(&first, "key")).replay_of,
+        None
+    );
     assert_eq!(state.ages.get("n").unwrap().len(), 2);
 }
 
-/// The state machine never evicts early. The leader is responsible for limiting the number of cached responses.
+/// The state machine never evicts early. The leader is responsible for limiting the number of
+/// cached responses.
 #[test]
 fn responses_stay_cached_for_full_window() {
     let mut state = State::default();
     let write = |number: u64| idempotent(&age("n", 1), &format!("key-{number}"));
     // All timestamps fall within the one-second window of the first write.
     for number in 1..=2000 {
-        assert_eq!(apply_at(&mut state, number, 1000 + number / 3, write(number)).replay_of, None);
+        assert_eq!(
+            apply_at(&mut state, number, 1000 + number / 3, write(number)).replay_of,
+            None
+        );
     }
     for number in 1..=2000 {
-        assert_eq!(apply_at(&mut state, 2000 + number, 1999, write(number)).replay_of, Some(number));
+        assert_eq!(
+            apply_at(&mut state, 2000 + number, 1999, write(number)).replay_of,
+            Some(number)
+        );
     }
-    assert_eq!((state.ages.get("n").unwrap().len(), state.cached_responses.len()), (2000, 2000));
+    assert_eq!(
+        (
+            state.ages.get("n").unwrap().len(),
+            state.cached_responses.len()
+        ),
+        (2000, 2000)
+    );
     let bytes = state.cached_responses.memory_bytes();
     assert!((2000 * 100..2000 * 120).contains(&bytes), "{bytes}");
     apply_at(&mut state, 4001, 20_000, plain(&Op::Expire { keys_max: 1 }));
     apply_at(&mut state, 4002, 20_000, plain(&Op::Expire { keys_max: 1 }));
-    assert_eq!((state.cached_responses.len(), state.cached_responses.memory_bytes()), (0, 0));
+    assert_eq!(
+        (
+            state.cached_responses.len(),
+            state.cached_responses.memory_bytes()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
 fn cached_responses_expire_in_insertion_order() {
     let mut state = State::default();
-    let cached_keys =
-        |state: &State| state.cached_responses.iter().map(|entry| entry.key().to_owned()).collect::<Vec<_>>();
+    let cached_keys = |state: &State| {
+        state
+            .cached_responses
+            .iter()
+            .map(|entry| entry.key().to_owned())
+            .collect::<Vec<_>>()
+    };
     for (index, key) in (1..).zip(["c", "a", "d", "b"]) {
-        apply_at(&mut state, index, 1000 + index, idempotent(&age("n", 1), key));
+        apply_at(
+            &mut state,
+            index,
+            1000 + index,
+            idempotent(&age("n", 1), key),
+        );
     }
     apply_at(&mut state, 5, 2001, idempotent(&age("n", 1), "e"));
     assert_eq!(cached_keys(&state), ["a", "b", "d", "e"]);
@@ -328,17 +532,28 @@ fn cached_responses_expire_in_insertion_order() {
 fn oversized_idempotency_table_shrinks_gradually() {
     let mut state = State::default();
     for index in 1..=200 {
-        apply_at(&mut state, index, 1000, idempotent(&age("n", 1), &format!("key-{index}")));
+        apply_at(
+            &mut state,
+            index,
+            1000,
+            idempotent(&age("n", 1), &format!("key-{index}")),
+        );
     }
     apply_at(&mut state, 201, 2000, idempotent(&age("n", 1), "small"));
     assert_eq!(state.cached_responses.len(), 201 - 64);
     for index in 202..205 {
-        apply_at(&mut state, index, 2000, idempotent(&age("n", 1), &format!("small-{index}")));
+        apply_at(
+            &mut state,
+            index,
+            2000,
+            idempotent(&age("n", 1), &format!("small-{index}")),
+        );
     }
     assert_eq!(state.cached_responses.len(), 4);
 }
 
-/// Checks the events that watchers receive for each operation, in order. An operation that changes no key produces no event.
+/// Checks the events that watchers receive for each operation, in order. An operation that changes
+/// no key produces no event.
 #[test]
 fn records_each_key_change_once() {
     let mut state = State::default();
@@ -347,7 +562,15 @@ fn records_each_key_change_once() {
         index += 1;
         let payload = EntryPayload::Normal(command.with_clock(clock_ms));
         let mut changes = Changes::default();
-        state.apply(Entry { log_id: LogId::new_term_index(1, index), payload }, &mut changes).unwrap();
+        state
+            .apply(
+                Entry {
+                    log_id: LogId::new_term_index(1, index),
+                    payload,
+                },
+                &mut changes,
+            )
+            .unwrap();
         let descriptions = changes.list.into_iter().map(|changed| {
             assert_eq!(changed.revision, index);
             let description = match changed.change {
@@ -371,26 +594,62 @@ fn records_each_key_change_once() {
 
     assert_eq!(changes_of(1, plain(&put("k", b"1"))), ["k: 1 new"]);
     assert_eq!(changes_of(1, plain(&put("k", b"2"))), ["k: 2"]);
-    assert_eq!(changes_of(1, plain(&put_if(vec![Precondition::Absent]))), none);
-    assert_eq!(changes_of(1, plain(&put_if(vec![Precondition::Exists]))), ["k: new"]);
+    assert_eq!(
+        changes_of(1, plain(&put_if(vec![Precondition::Absent]))),
+        none
+    );
+    assert_eq!(
+        changes_of(1, plain(&put_if(vec![Precondition::Exists]))),
+        ["k: new"]
+    );
     assert_eq!(changes_of(1, plain(&age("n", 3))), none);
-    assert_eq!(changes_of(1, plain(&Op::Delete { key: "gone".into() })), none);
-    let ops = vec![txn_put("a", "t"), txn_put("a", "t"), delete("a"), delete("a"), add("c", 1), add("c", 1)];
-    assert_eq!(changes_of(1, all(ops)), ["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"]);
+    assert_eq!(
+        changes_of(1, plain(&Op::Delete { key: "gone".into() })),
+        none
+    );
+    let ops = vec![
+        txn_put("a", "t"),
+        txn_put("a", "t"),
+        delete("a"),
+        delete("a"),
+        add("c", 1),
+        add("c", 1),
+    ];
+    assert_eq!(
+        changes_of(1, all(ops)),
+        ["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"]
+    );
     // The last operation is rejected, so the entire transaction is rolled back.
-    assert_eq!(changes_of(1, all(vec![txn_put("a", "t"), delete("c"), add("k", 1)])), none);
+    assert_eq!(
+        changes_of(1, all(vec![txn_put("a", "t"), delete("c"), add("k", 1)])),
+        none
+    );
     // A retried write gets the cached response and is not applied again.
-    assert_eq!(changes_of(1, idempotent(&put("o", b"1"), "key")), ["o: 1 new"]);
+    assert_eq!(
+        changes_of(1, idempotent(&put("o", b"1"), "key")),
+        ["o: 1 new"]
+    );
     assert_eq!(changes_of(1, idempotent(&put("o", b"1"), "key")), none);
     assert_eq!(changes_of(1, plain(&put_with_ttl("e2", 20))), ["e2: v new"]);
     assert_eq!(changes_of(1, plain(&put_with_ttl("e1", 10))), ["e1: v new"]);
     // Keys are removed in order of expiry time.
-    assert_eq!(changes_of(100, plain(&Op::Expire { keys_max: 9 })), ["e1: Expired", "e2: Expired"]);
-    let prefix = |prefix: &str| Op::DeletePrefix { prefix: prefix.into() };
+    assert_eq!(
+        changes_of(100, plain(&Op::Expire { keys_max: 9 })),
+        ["e1: Expired", "e2: Expired"]
+    );
+    let prefix = |prefix: &str| Op::DeletePrefix {
+        prefix: prefix.into(),
+    };
     assert_eq!(changes_of(100, plain(&put("c/1", b"1"))), ["c/1: 1 new"]);
-    assert_eq!(changes_of(100, plain(&prefix("c"))), ["c: Deleted", "c/1: Deleted"]);
+    assert_eq!(
+        changes_of(100, plain(&prefix("c"))),
+        ["c: Deleted", "c/1: Deleted"]
+    );
     assert_eq!(changes_of(100, plain(&prefix("c"))), none);
-    assert_eq!(changes_of(100, plain(&Op::Delete { key: "k".into() })), ["k: Deleted"]);
+    assert_eq!(
+        changes_of(100, plain(&Op::Delete { key: "k".into() })),
+        ["k: Deleted"]
+    );
 }
 
 #[test]
@@ -403,21 +662,40 @@ fn tracks_next_expiry_time() {
     assert_eq!(state.next_expiry_ms(), 1201);
     apply_at(&mut state, 3, 1201, plain(&Op::Expire { keys_max: 10 }));
     assert_eq!(state.next_expiry_ms(), 1501);
-    apply_at(&mut state, 4, 1300, plain(&Op::Delete { key: "later".into() }));
+    apply_at(
+        &mut state,
+        4,
+        1300,
+        plain(&Op::Delete {
+            key: "later".into(),
+        }),
+    );
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
     apply_at(&mut state, 5, 2000, idempotent(&put_if(vec![]), "key"));
     assert_eq!(state.next_expiry_ms(), 3000 + RESPONSE_EXPIRY_GRACE_MS);
-    apply_at(&mut state, 6, 3000 + RESPONSE_EXPIRY_GRACE_MS, plain(&Op::Expire { keys_max: 10 }));
+    apply_at(
+        &mut state,
+        6,
+        3000 + RESPONSE_EXPIRY_GRACE_MS,
+        plain(&Op::Expire { keys_max: 10 }),
+    );
     assert_eq!(state.next_expiry_ms(), u64::MAX);
 }
 
 #[test]
 fn a_backlog_of_expired_keys_does_not_delay_a_later_key() {
-    let mut state =
-        state_after((0..100).map(|number| put_with_ttl(&number.to_string(), 1)).chain([put_with_ttl("later", 500)]));
+    let mut state = state_after(
+        (0..100)
+            .map(|number| put_with_ttl(&number.to_string(), 1))
+            .chain([put_with_ttl("later", 500)]),
+    );
     apply_at(&mut state, 102, 2000, plain(&Op::Expire { keys_max: 10 }));
-    assert!(state.keys.len() == 91 && !state.keys.contains_key("later") && !state.keys.contains_key("0"));
+    assert!(
+        state.keys.len() == 91
+            && !state.keys.contains_key("later")
+            && !state.keys.contains_key("0")
+    );
 }
 
 #[test]
@@ -425,17 +703,50 @@ fn no_command_grows_the_data_beyond_the_quota() {
     let state = state_after([
         put("n", b"9"),
         put("old", b"0123456789"),
-        Op::OpenSession { ttl_ms: 1000, metadata: Bytes::new() },
+        Op::OpenSession {
+            ttl_ms: 1000,
+            metadata: Bytes::new(),
+        },
     ]);
-    let txn = |then| Op::Txn(Txn { then, ..Txn::default() });
-    let lock = Op::AcquireLock { lock: "l".into(), session: 3, permits: 1, value: Bytes::new(), wait: true };
+    let txn = |then| {
+        Op::Txn(Txn {
+            then,
+            ..Txn::default()
+        })
+    };
+    let lock = Op::AcquireLock {
+        lock: "l".into(),
+        session: 3,
+        permits: 1,
+        value: Bytes::new(),
+        wait: true,
+    };
     for (op, fits) in [
         (put("old", b"01234567890"), false),
         (age("n", 1), false),
         (lock, false),
-        (Op::Add { key: "n".into(), by: 1, only_if: vec![] }, false),
-        (txn(vec![txn_put("old", ""), txn_put("new", "longer than the space that was freed")]), false),
-        (txn(vec![txn_put("new", "x"), TxnOp::Delete { key: "old".into() }]), true),
+        (
+            Op::Add {
+                key: "n".into(),
+                by: 1,
+                only_if: vec![],
+            },
+            false,
+        ),
+        (
+            txn(vec![
+                txn_put("old", ""),
+                txn_put("new", "longer than the space that was freed"),
+            ]),
+            false,
+        ),
+        (
+            txn(vec![
+                txn_put("new", "x"),
+                TxnOp::Delete { key: "old".into() },
+            ]),
+            true,
+        ),
         (put("old", b"9876543210"), true),
         (Op::Delete { key: "n".into() }, true),
     ] {
@@ -443,8 +754,16 @@ fn no_command_grows_the_data_beyond_the_quota() {
         for quota in [state.data_bytes, 1] {
             let mut after = state.clone();
             let reply = apply_at(&mut after, 4, 0, idempotent(&op, "key").with_quota(quota)).reply;
-            assert_eq!(reply != Reply::Rejected(Rejection::QuotaExceeded(quota)), fits, "{op:?}");
-            assert_eq!(after.hash != state.hash, fits, "a rejection is not cached: {op:?}");
+            assert_eq!(
+                reply != Reply::Rejected(Rejection::QuotaExceeded(quota)),
+                fits,
+                "{op:?}"
+            );
+            assert_eq!(
+                after.hash != state.hash,
+                fits,
+                "a rejection is not cached: {op:?}"
+            );
             assert!(after.data_bytes <= state.data_bytes);
         }
     }

@@ -7,24 +7,54 @@ use crate::command::Command;
 use crate::command::op::{Txn, TxnOp};
 use crate::state::tests::{apply, apply_at, context_of, create_token, put, state_after};
 
-const OPEN: Op = Op::OpenSession { ttl_ms: 1000, metadata: Bytes::new() };
+const OPEN: Op = Op::OpenSession {
+    ttl_ms: 1000,
+    metadata: Bytes::new(),
+};
 
 fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
-    apply_at(state, state.revision() + 1, 0, Command::encode_with(&context_of(name), op).unwrap()).reply
+    apply_at(
+        state,
+        state.revision() + 1,
+        0,
+        Command::encode_with(&context_of(name), op).unwrap(),
+    )
+    .reply
 }
 
 fn with_tokens() -> State {
-    state_after([create_token("a", 0), create_token("b", 0), create_token("short", 5000)])
+    state_after([
+        create_token("a", 0),
+        create_token("b", 0),
+        create_token("short", 5000),
+    ])
 }
 
 fn acquire(session: u64) -> Op {
-    Op::AcquireLock { lock: "l".into(), session, permits: 1, value: Bytes::new(), wait: true }
+    Op::AcquireLock {
+        lock: "l".into(),
+        session,
+        permits: 1,
+        value: Bytes::new(),
+        wait: true,
+    }
 }
 
 /// Revokes the token `b` and lets `short` expire.
 fn invalidate(state: &mut State) {
-    apply_as(state, "a", &Op::RevokeToken { name_or_id: "b".into() });
-    apply_at(state, state.revision() + 1, 10_000, Command::encode(&Op::Expire { keys_max: 9 }).unwrap());
+    apply_as(
+        state,
+        "a",
+        &Op::RevokeToken {
+            name_or_id: "b".into(),
+        },
+    );
+    apply_at(
+        state,
+        state.revision() + 1,
+        10_000,
+        Command::encode(&Op::Expire { keys_max: 9 }).unwrap(),
+    );
 }
 
 #[test]
@@ -32,7 +62,8 @@ fn invalid_token_cannot_write_or_replay() {
     let mut state = with_tokens();
     let write = |state: &mut State, name| {
         let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
-        let command = Command::encode_once(&context_of(name), &put(name, b""), &key, window).unwrap();
+        let command =
+            Command::encode_once(&context_of(name), &put(name, b""), &key, window).unwrap();
         apply_at(state, state.revision() + 1, 0, command).reply
     };
     for name in ["a", "b", "short"] {
@@ -44,9 +75,15 @@ fn invalid_token_cannot_write_or_replay() {
     }
     invalidate(&mut state);
     let hash = state.hash;
-    for (name, rejection) in [("b", Rejection::TokenRevoked), ("short", Rejection::TokenExpired)] {
+    for (name, rejection) in [
+        ("b", Rejection::TokenRevoked),
+        ("short", Rejection::TokenExpired),
+    ] {
         assert_eq!(write(&mut state, name), Reply::Rejected(rejection));
-        assert_eq!(apply_as(&mut state, name, &create_token("new", 0)), Reply::Rejected(rejection));
+        assert_eq!(
+            apply_as(&mut state, name, &create_token("new", 0)),
+            Reply::Rejected(rejection)
+        );
     }
     assert_eq!(state.hash, hash);
 }
@@ -71,13 +108,28 @@ fn restricted_principal_can_use_only_own_sessions() {
             session,
             only_if: vec![],
         },
-        Op::Txn(Txn { or_else: vec![attach], ..Txn::default() }),
+        Op::Txn(Txn {
+            or_else: vec![attach],
+            ..Txn::default()
+        }),
         acquire(session),
-        Op::ReleaseLock { lock: "l".into(), session },
-        Op::EndSession { session, expired: false },
+        Op::ReleaseLock {
+            lock: "l".into(),
+            session,
+        },
+        Op::EndSession {
+            session,
+            expired: false,
+        },
     ] {
-        assert_eq!(apply_as(&mut state, "b", &op), Reply::Rejected(Rejection::ForeignSession(session)));
-        assert!(!matches!(apply_as(&mut state, "a", &op), Reply::Rejected(_)), "{op:?}");
+        assert_eq!(
+            apply_as(&mut state, "b", &op),
+            Reply::Rejected(Rejection::ForeignSession(session))
+        );
+        assert!(
+            !matches!(apply_as(&mut state, "a", &op), Reply::Rejected(_)),
+            "{op:?}"
+        );
     }
 }
 
@@ -91,11 +143,21 @@ fn revocation_drops_lock_waiters_but_keeps_holders() {
         session
     });
     let queue = |state: &State| -> Vec<_> {
-        state.lock_entries("l").map(|entry| (entry.request.session, entry.granted)).collect()
+        state
+            .lock_entries("l")
+            .map(|entry| (entry.request.session, entry.granted))
+            .collect()
     };
     invalidate(&mut state);
     assert_eq!(queue(&state)[0], (sessions[0], true));
-    apply(&mut state, 99, Op::EndSession { session: sessions[0], expired: true });
+    apply(
+        &mut state,
+        99,
+        Op::EndSession {
+            session: sessions[0],
+            expired: true,
+        },
+    );
     assert_eq!(queue(&state), [(sessions[3], true)]);
 }
 
@@ -104,25 +166,54 @@ fn one_principal_cannot_open_all_sessions() {
     let mut state = with_tokens();
     for (name, already_open, limit) in [("a", 74_999, 75_000), ("b", 24_999, 100_000)] {
         state.session_usage.add(name, already_open);
-        assert_eq!(apply_as(&mut state, name, &OPEN), Reply::Written { created: true });
-        assert_eq!(apply_as(&mut state, name, &OPEN), Reply::Rejected(Rejection::TooManySessions(limit)));
+        assert_eq!(
+            apply_as(&mut state, name, &OPEN),
+            Reply::Written { created: true }
+        );
+        assert_eq!(
+            apply_as(&mut state, name, &OPEN),
+            Reply::Rejected(Rejection::TooManySessions(limit))
+        );
     }
-    apply_as(&mut state, "a", &Op::EndSession { session: 4, expired: false });
-    assert_eq!(apply_as(&mut state, "a", &OPEN), Reply::Written { created: true });
+    apply_as(
+        &mut state,
+        "a",
+        &Op::EndSession {
+            session: 4,
+            expired: false,
+        },
+    );
+    assert_eq!(
+        apply_as(&mut state, "a", &OPEN),
+        Reply::Written { created: true }
+    );
 }
 
 #[test]
 fn expired_tokens_release_name_and_capacity() {
-    let mut state = state_after((0..TOKENS_MAX).map(|number| create_token(&number.to_string(), 5000)));
+    let mut state =
+        state_after((0..TOKENS_MAX).map(|number| create_token(&number.to_string(), 5000)));
     let create = |name: &str| Op::CreateToken {
         id: "new".into(),
         name: name.into(),
         ttl_ms: None,
         data: Bytes::new(),
     };
-    assert_eq!(apply(&mut state, 2000, create("7")), Reply::Rejected(Rejection::TokenNameTaken));
-    assert_eq!(apply(&mut state, 2001, create("x")), Reply::Rejected(Rejection::TooManyTokens(1000)));
-    assert_eq!(apply(&mut state, 9000, create("7")), Reply::Written { created: true });
+    assert_eq!(
+        apply(&mut state, 2000, create("7")),
+        Reply::Rejected(Rejection::TokenNameTaken)
+    );
+    assert_eq!(
+        apply(&mut state, 2001, create("x")),
+        Reply::Rejected(Rejection::TooManyTokens(1000))
+    );
+    assert_eq!(
+        apply(&mut state, 9000, create("7")),
+        Reply::Written { created: true }
+    );
     assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
-    assert_eq!(state.check_token("7", state.clock_ms), Err(Rejection::TokenExpired));
+    assert_eq!(
+        state.check_token("7", state.clock_ms),
+        Err(Rejection::TokenExpired)
+    );
 }

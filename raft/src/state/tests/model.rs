@@ -1,24 +1,27 @@
-//! Model-based test: random operation sequences must produce the same replies, revisions and contents as a simple model, including across snapshots and checkpoints.
+//! Model-based test: random operation sequences must produce the same replies, revisions and
+//! contents as a simple model, including across snapshots and checkpoints.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::Duration;
 
+use openraft::EntryPayload;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::checkpoint::Checkpoints;
-use crate::command::op::{Condition, Precondition, INTERNAL_KEY_PREFIX, Predicate, Txn, TxnOp};
-use crate::command::reply::{ApplyResult, TxnValue, Reply, SessionError, TxnError, TxnReply, TxnResult};
-use crate::consensus::types::{Entry, LogId};
-use crate::snapshot::transfer;
+use crate::command::op::{Condition, INTERNAL_KEY_PREFIX, Precondition, Predicate, Txn, TxnOp};
+use crate::command::reply::{
+    ApplyResult, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
+};
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
 use crate::state::locks::{LockEntry, LockRequest};
-use openraft::EntryPayload;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::snapshot::transfer;
+use crate::types::raft::{Entry, LogId};
 
 const WINDOW_MS: u64 = 1000;
 
@@ -70,10 +73,19 @@ struct Model {
 impl Model {
     fn apply(&mut self, revision: u64, clock: u64, key: Option<&str>, op: &Op) -> ApplyResult {
         self.clock = self.clock.max(clock);
-        let Some(key) = key else { return self.op(revision, op, 4 << 20).into() };
-        if let Some(cached) = self.cached_replies.iter().find(|a| a.key == key && a.expires > self.clock) {
+        let Some(key) = key else {
+            return self.op(revision, op, 4 << 20).into();
+        };
+        if let Some(cached) = self
+            .cached_replies
+            .iter()
+            .find(|a| a.key == key && a.expires > self.clock)
+        {
             return match cached.op == *op {
-                true => ApplyResult { reply: cached.reply.clone(), replay_of: Some(cached.revision) },
+                true => ApplyResult {
+                    reply: cached.reply.clone(),
+                    replay_of: Some(cached.revision),
+                },
                 false => Reply::KeyReused.into(),
             };
         }
@@ -92,47 +104,72 @@ impl Model {
     }
 
     fn evict_expired(&mut self) {
-        self.cached_replies.retain(|entry| entry.expires > self.clock);
+        self.cached_replies
+            .retain(|entry| entry.expires > self.clock);
     }
 
     fn op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
         match op {
-            Op::Put { key, value, content_type } => {
-                Reply::Written { created: self.put(revision, key, value, content_type, None) }
-            }
-            Op::PutWith { key, value, content_type, ttl_ms, only_if } => {
+            Op::Put {
+                key,
+                value,
+                content_type,
+            } => Reply::Written {
+                created: self.put(revision, key, value, content_type, None),
+            },
+            Op::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                only_if,
+            } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
-                Reply::Written { created: self.put(revision, key, value, content_type, *ttl_ms) }
+                Reply::Written {
+                    created: self.put(revision, key, value, content_type, *ttl_ms),
+                }
             }
-            Op::Delete { key } => Reply::Deleted { existed: self.keys.remove(key.as_str()).is_some() },
+            Op::Delete { key } => Reply::Deleted {
+                existed: self.keys.remove(key.as_str()).is_some(),
+            },
             Op::DeleteIf { key, only_if } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
-                Reply::Deleted { existed: self.keys.remove(key.as_str()).is_some() }
+                Reply::Deleted {
+                    existed: self.keys.remove(key.as_str()).is_some(),
+                }
             }
             Op::DeletePrefix { prefix } => {
                 let before = self.keys.len();
                 self.keys.retain(|key, _| !key.starts_with(prefix));
-                Reply::PrefixDeleted { keys: (before - self.keys.len()) as u64 }
+                Reply::PrefixDeleted {
+                    keys: (before - self.keys.len()) as u64,
+                }
             }
             Op::AgeAppend { name, age } => {
                 self.age_revisions.insert(name.clone(), revision);
                 let list = self.ages.entry(name.clone()).or_default();
                 list.push(*age);
-                Reply::Written { created: list.len() == 1 }
+                Reply::Written {
+                    created: list.len() == 1,
+                }
             }
-            Op::AgeDelete { name } => Reply::Deleted { existed: self.ages.remove(name).is_some() },
+            Op::AgeDelete { name } => Reply::Deleted {
+                existed: self.ages.remove(name).is_some(),
+            },
             Op::AgeDeleteIf { name, only_if } => {
                 let current = self.ages.get(name).map(|_| self.age_revisions[name]);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
-                Reply::Deleted { existed: self.ages.remove(name).is_some() }
+                Reply::Deleted {
+                    existed: self.ages.remove(name).is_some(),
+                }
             }
             Op::Txn(txn) => self.txn(revision, txn, bytes_max),
             Op::Expire { keys_max } => {
@@ -140,7 +177,9 @@ impl Model {
                     .keys
                     .iter()
                     .filter_map(|(key, v)| {
-                        v.expires.filter(|index| *index <= self.clock).map(|index| (index, key.clone()))
+                        v.expires
+                            .filter(|index| *index <= self.clock)
+                            .map(|index| (index, key.clone()))
                     })
                     .collect();
                 due.sort();
@@ -151,9 +190,17 @@ impl Model {
                     self.keys.remove(key);
                 }
                 self.evict_expired();
-                Reply::Expired { keys: due.len() as u64 }
+                Reply::Expired {
+                    keys: due.len() as u64,
+                }
             }
-            Op::PutInSession { key, value, content_type, session, only_if } => {
+            Op::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
+                only_if,
+            } => {
                 let current = self.keys.get(key.as_str()).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
@@ -171,12 +218,20 @@ impl Model {
             }
             Op::EndSession { session, .. } => {
                 self.keys.retain(|_, value| value.session != Some(*session));
-                self.locks.values_mut().for_each(|queue| queue.retain(|entry| entry.session != *session));
-                Reply::Deleted { existed: self.sessions.remove(session).is_some() }
+                self.locks
+                    .values_mut()
+                    .for_each(|queue| queue.retain(|entry| entry.session != *session));
+                Reply::Deleted {
+                    existed: self.sessions.remove(session).is_some(),
+                }
             }
-            Op::AcquireLock { lock, session, permits, value, wait } => {
-                self.acquire_lock(revision, lock, *session, *permits, value, *wait)
-            }
+            Op::AcquireLock {
+                lock,
+                session,
+                permits,
+                value,
+                wait,
+            } => self.acquire_lock(revision, lock, *session, *permits, value, *wait),
             Op::ReleaseLock { lock, session } | Op::CancelWait { lock, session, .. } => {
                 let queue = self.locks.entry(lock.clone()).or_default();
                 let Some(index) = queue.iter().position(|entry| entry.session == *session) else {
@@ -185,20 +240,38 @@ impl Model {
                 let granted = index < queue[index].permits as usize;
                 if matches!(op, Op::CancelWait { revision, .. } if granted || *revision != queue[index].revision)
                 {
-                    return Reply::Lock { token: queue[index].token, granted };
+                    return Reply::Lock {
+                        token: queue[index].token,
+                        granted,
+                    };
                 }
                 queue.remove(index);
                 Reply::Deleted { existed: true }
             }
             Op::Add { key, by, only_if } => {
-                if let Some(rejection) = self.failed_precondition(only_if, self.keys.get(key).map(|v| v.revision)) {
+                if let Some(rejection) =
+                    self.failed_precondition(only_if, self.keys.get(key).map(|v| v.revision))
+                {
                     return rejection;
                 }
-                let then = vec![TxnOp::Add { key: key.clone(), by: *by }];
-                match self.txn(revision, &Txn { then, ..Txn::default() }, 0) {
-                    Reply::Txn(_) => {
-                        Reply::Added(str::from_utf8(&self.keys[key].bytes).unwrap().parse().unwrap())
-                    }
+                let then = vec![TxnOp::Add {
+                    key: key.clone(),
+                    by: *by,
+                }];
+                match self.txn(
+                    revision,
+                    &Txn {
+                        then,
+                        ..Txn::default()
+                    },
+                    0,
+                ) {
+                    Reply::Txn(_) => Reply::Added(
+                        str::from_utf8(&self.keys[key].bytes)
+                            .unwrap()
+                            .parse()
+                            .unwrap(),
+                    ),
                     rejection => rejection,
                 }
             }
@@ -208,10 +281,13 @@ impl Model {
 
     /// Returns the reply for the first failed precondition, if any.
     fn failed_precondition(&self, only_if: &[Precondition], current: Option<u64>) -> Option<Reply> {
-        only_if.iter().find(|expect| !self.holds(expect, current)).map(|failed| match failed {
-            Precondition::Held { .. } => Reply::SessionFailed(SessionError::NotHeld),
-            _ => Reply::PreconditionFailed { current },
-        })
+        only_if
+            .iter()
+            .find(|expect| !self.holds(expect, current))
+            .map(|failed| match failed {
+                Precondition::Held { .. } => Reply::SessionFailed(SessionError::NotHeld),
+                _ => Reply::PreconditionFailed { current },
+            })
     }
 
     fn holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
@@ -221,10 +297,14 @@ impl Model {
             (Precondition::Revisions(_), None) => false,
             (Precondition::Revisions(revisions), Some(revision)) => revisions.contains(&revision),
             (Precondition::NotRevisions(_), None) => true,
-            (Precondition::NotRevisions(revisions), Some(revision)) => !revisions.contains(&revision),
+            (Precondition::NotRevisions(revisions), Some(revision)) => {
+                !revisions.contains(&revision)
+            }
             (Precondition::Held { lock, token }, _) => {
                 let queue = self.locks.get(lock).map_or(&[][..], Vec::as_slice);
-                let holders = queue.iter().take(queue.first().map_or(0, |first| first.permits as usize));
+                let holders = queue
+                    .iter()
+                    .take(queue.first().map_or(0, |first| first.permits as usize));
                 holders.into_iter().any(|entry| entry.token == *token)
             }
         }
@@ -245,10 +325,18 @@ impl Model {
         }
         let queue = self.locks.entry(lock.to_owned()).or_default();
         if let Some(first) = queue.first().filter(|first| first.permits != permits) {
-            return rejected(SessionError::PermitsMismatch { permits: first.permits });
+            return rejected(SessionError::PermitsMismatch {
+                permits: first.permits,
+            });
         }
         let position = queue.iter().position(|entry| entry.session == session);
-        let entry = |token| QueueEntry { token, session, permits, value: value.to_vec(), revision };
+        let entry = |token| QueueEntry {
+            token,
+            session,
+            permits,
+            value: value.to_vec(),
+            revision,
+        };
         match position {
             Some(position) => {
                 let token = queue[position].token;
@@ -261,7 +349,10 @@ impl Model {
             None if queue.len() >= permits as usize && !wait => rejected(SessionError::LockTaken),
             None => {
                 queue.push(entry(revision));
-                Reply::Lock { token: revision, granted: queue.len() <= permits as usize }
+                Reply::Lock {
+                    token: revision,
+                    granted: queue.len() <= permits as usize,
+                }
             }
         }
     }
@@ -299,7 +390,9 @@ impl Model {
         let mut results = Vec::new();
         for (index, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
             let result = match op {
-                TxnOp::Put { session: Some(id), .. } if !self.sessions.contains_key(id) => {
+                TxnOp::Put {
+                    session: Some(id), ..
+                } if !self.sessions.contains_key(id) => {
                     *self = before;
                     return Reply::TxnFailed {
                         succeeded,
@@ -307,12 +400,20 @@ impl Model {
                         reason: TxnError::Session(*id, SessionError::NoSession),
                     };
                 }
-                TxnOp::Put { key, value, content_type, ttl_ms, session } => {
+                TxnOp::Put {
+                    key,
+                    value,
+                    content_type,
+                    ttl_ms,
+                    session,
+                } => {
                     let created = self.put(revision, key, value, content_type, *ttl_ms);
                     self.keys.get_mut(key).unwrap().session = *session;
                     TxnResult::Put { created }
                 }
-                TxnOp::Delete { key } => TxnResult::Deleted { existed: self.keys.remove(key).is_some() },
+                TxnOp::Delete { key } => TxnResult::Deleted {
+                    existed: self.keys.remove(key).is_some(),
+                },
                 TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| TxnValue {
                     value: v.bytes.clone().into(),
                     content_type: v.content_type.clone(),
@@ -322,23 +423,36 @@ impl Model {
                 })),
                 TxnOp::Add { key, by } => {
                     let old = self.keys.get(key).cloned();
-                    let text =
-                        old.as_ref().map_or("0".into(), |v| String::from_utf8(v.bytes.clone()).unwrap());
+                    let text = old
+                        .as_ref()
+                        .map_or("0".into(), |v| String::from_utf8(v.bytes.clone()).unwrap());
                     let sum = match text.parse::<i64>() {
                         Ok(number) => number.checked_add(*by).ok_or(TxnError::Overflow),
                         Err(_) => Err(TxnError::NotAnInteger),
                     };
                     match sum {
                         Ok(sum) => {
-                            let content_type = old.as_ref().map_or("text/plain", |v| &v.content_type);
-                            self.put(revision, key, sum.to_string().as_bytes(), content_type, None);
+                            let content_type =
+                                old.as_ref().map_or("text/plain", |v| &v.content_type);
+                            self.put(
+                                revision,
+                                key,
+                                sum.to_string().as_bytes(),
+                                content_type,
+                                None,
+                            );
                             let new = self.keys.get_mut(key).unwrap();
-                            (new.expires, new.session) = old.map_or((None, None), |v| (v.expires, v.session));
+                            (new.expires, new.session) =
+                                old.map_or((None, None), |v| (v.expires, v.session));
                             TxnResult::Added(sum)
                         }
                         Err(reason) => {
                             *self = before;
-                            return Reply::TxnFailed { succeeded, operation: index, reason };
+                            return Reply::TxnFailed {
+                                succeeded,
+                                operation: index,
+                                reason,
+                            };
                         }
                     }
                 }
@@ -348,7 +462,11 @@ impl Model {
                 if read > bytes_max {
                     *self = before;
                     let reason = TxnError::ResultTooLarge { bytes_max };
-                    return Reply::TxnFailed { succeeded, operation: index, reason };
+                    return Reply::TxnFailed {
+                        succeeded,
+                        operation: index,
+                        reason,
+                    };
                 }
             }
             results.push(result);
@@ -374,46 +492,88 @@ impl Model {
             })
             .collect();
         assert_eq!(keys, self.keys);
-        let ages: BTreeMap<String, Vec<u8>> =
-            state.ages.iter().map(|(name, list)| (name.to_string(), list.iter().collect())).collect();
+        let ages: BTreeMap<String, Vec<u8>> = state
+            .ages
+            .iter()
+            .map(|(name, list)| (name.to_string(), list.iter().collect()))
+            .collect();
         assert_eq!(ages, self.ages);
-        let sessions: BTreeMap<u64, u64> =
-            state.sessions_after(0).map(|session| (session.id, session.ttl_ms)).collect();
+        let sessions: BTreeMap<u64, u64> = state
+            .sessions_after(0)
+            .map(|session| (session.id, session.ttl_ms))
+            .collect();
         assert_eq!(sessions, self.sessions);
         for (lock, expected) in &self.locks {
             let queue = state.lock_entries(lock).enumerate().map(|(index, entry)| {
                 let LockEntry {
-                    token, granted, request: LockRequest { session, permits, value, .. }, ..
+                    token,
+                    granted,
+                    request:
+                        LockRequest {
+                            session,
+                            permits,
+                            value,
+                            ..
+                        },
+                    ..
                 } = entry;
                 assert_eq!(granted, index < permits as usize);
                 // The revision matters only while the entry waits.
-                let revision = if granted { expected[index].revision } else { entry.revision };
-                QueueEntry { token, session, permits, value: value.to_vec(), revision }
+                let revision = if granted {
+                    expected[index].revision
+                } else {
+                    entry.revision
+                };
+                QueueEntry {
+                    token,
+                    session,
+                    permits,
+                    value: value.to_vec(),
+                    revision,
+                }
             });
             assert_eq!(&queue.collect::<Vec<_>>(), expected, "{lock}");
         }
         assert_eq!(state.clock_ms, self.clock);
-        let mut cached: Vec<(&str, u64)> =
-            state.cached_responses.iter().map(|cached_entry| (cached_entry.key(), cached_entry.revision())).collect();
+        let mut cached: Vec<(&str, u64)> = state
+            .cached_responses
+            .iter()
+            .map(|cached_entry| (cached_entry.key(), cached_entry.revision()))
+            .collect();
         cached.sort_by_key(|(_, revision)| *revision);
-        let expected: Vec<(&str, u64)> = self.cached_replies.iter().map(|a| (a.key.as_str(), a.revision)).collect();
+        let expected: Vec<(&str, u64)> = self
+            .cached_replies
+            .iter()
+            .map(|a| (a.key.as_str(), a.revision))
+            .collect();
         assert_eq!(cached, expected);
     }
 }
 
-/// Maps the random numbers in `op` to existing session IDs and fencing tokens. Otherwise, almost none of them would be valid.
+/// Maps the random numbers in `op` to existing session IDs and fencing tokens. Otherwise, almost
+/// none of them would be valid.
 fn with_valid_ids(mut op: Op, model: &Model) -> Op {
     let index_of = |number: u64, len: usize| usize::try_from(number).unwrap() % len;
     let pick_session = |number: &mut u64| {
         let known = model.sessions.len().max(1);
-        *number = model.sessions.keys().nth(index_of(*number, known)).copied().unwrap_or(*number);
+        *number = model
+            .sessions
+            .keys()
+            .nth(index_of(*number, known))
+            .copied()
+            .unwrap_or(*number);
     };
     match &mut op {
-        Op::PutInSession { session, only_if, .. } => {
+        Op::PutInSession {
+            session, only_if, ..
+        } => {
             pick_session(session);
             for expect in only_if {
                 if let Precondition::Held { lock, token } = expect
-                    && let Some(entry) = model.locks.get(lock).and_then(|queue| queue.get(index_of(*token, 3)))
+                    && let Some(entry) = model
+                        .locks
+                        .get(lock)
+                        .and_then(|queue| queue.get(index_of(*token, 3)))
                 {
                     *token = entry.token;
                 }
@@ -424,14 +584,27 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
         | Op::ReleaseLock { session, .. } => {
             pick_session(session);
         }
-        Op::CancelWait { lock, session, revision } => {
+        Op::CancelWait {
+            lock,
+            session,
+            revision,
+        } => {
             pick_session(session);
-            let entry = model.locks.get(lock).into_iter().flatten().find(|entry| entry.session == *session);
+            let entry = model
+                .locks
+                .get(lock)
+                .into_iter()
+                .flatten()
+                .find(|entry| entry.session == *session);
             *revision += entry.map_or(0, |entry| entry.revision);
         }
         Op::Txn(txn) => {
             for op in &mut txn.then {
-                if let TxnOp::Put { session: Some(session), .. } = op {
+                if let TxnOp::Put {
+                    session: Some(session),
+                    ..
+                } = op
+                {
                     pick_session(session);
                 }
             }
@@ -441,10 +614,15 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
     op
 }
 
-/// One test step: either an operation with an offset to the leader's clock, or a round trip of the state through a snapshot or a checkpoint.
+/// One test step: either an operation with an offset to the leader's clock, or a round trip of the
+/// state through a snapshot or a checkpoint.
 #[derive(Debug, Clone)]
 enum Step {
-    Apply { op: Op, key: Option<String>, clock_ms: i64 },
+    Apply {
+        op: Op,
+        key: Option<String>,
+        clock_ms: i64,
+    },
     Snapshot,
     Checkpoint,
 }
@@ -454,7 +632,8 @@ fn key() -> impl Strategy<Value = String> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    let some = ["", "1", "-7", "9223372036854775807", "x"].map(|text| Bytes::from_static(text.as_bytes()));
+    let some =
+        ["", "1", "-7", "9223372036854775807", "x"].map(|text| Bytes::from_static(text.as_bytes()));
     prop_oneof![8 => prop::sample::select(some.to_vec()), 1 => Just(Bytes::from(vec![b'y'; 5000]))]
 }
 
@@ -483,15 +662,20 @@ fn lock() -> impl Strategy<Value = String> {
 
 fn txn_op() -> impl Strategy<Value = TxnOp> {
     prop_oneof![
-        (key(), value(), content_type(), ttl(), prop::option::weighted(0.3, 0..40u64)).prop_map(
-            |(key, value, content_type, ttl_ms, session)| TxnOp::Put {
+        (
+            key(),
+            value(),
+            content_type(),
+            ttl(),
+            prop::option::weighted(0.3, 0..40u64)
+        )
+            .prop_map(|(key, value, content_type, ttl_ms, session)| TxnOp::Put {
                 key,
                 value,
                 content_type,
                 ttl_ms,
                 session: session.filter(|_| ttl_ms.is_none())
-            }
-        ),
+            }),
         key().prop_map(|key| TxnOp::Delete { key }),
         key().prop_map(|key| TxnOp::Get { key }),
         (key(), -9..9i64).prop_map(|(key, by)| TxnOp::Add { key, by }),
@@ -499,7 +683,10 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 }
 
 fn condition() -> impl Strategy<Value = Condition> {
-    let test = prop_oneof![expect().prop_map(Predicate::Expect), value().prop_map(Predicate::Value)];
+    let test = prop_oneof![
+        expect().prop_map(Predicate::Expect),
+        value().prop_map(Predicate::Value)
+    ];
     (key(), test).prop_map(|(key, test)| Condition { key, test })
 }
 
@@ -549,7 +736,10 @@ fn session_op() -> impl Strategy<Value = Op> {
 }
 
 fn apply_step() -> impl Strategy<Value = Step> {
-    let key = prop::option::weighted(0.4, prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]));
+    let key = prop::option::weighted(
+        0.4,
+        prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]),
+    );
     (op(), key, -200..500i64).prop_map(|(op, key, clock_ms)| Step::Apply {
         op,
         key: key.map(String::from),
@@ -569,23 +759,33 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
     let mut sent: BTreeMap<String, Op> = BTreeMap::new();
     for step in steps {
         match step {
-            Step::Apply { op, key, clock_ms: clock_offset_ms } => {
+            Step::Apply {
+                op,
+                key,
+                clock_ms: clock_offset_ms,
+            } => {
                 revision += 1;
                 clock_ms = u64::try_from(clock_ms.cast_signed() + clock_offset_ms).unwrap();
                 let op = with_valid_ids(op, &model);
                 let op = match &key {
-                    Some(key) if clock_offset_ms % 3 != 0 => sent.entry(key.clone()).or_insert(op).clone(),
+                    Some(key) if clock_offset_ms % 3 != 0 => {
+                        sent.entry(key.clone()).or_insert(op).clone()
+                    }
                     _ => op,
                 };
                 let command = match &key {
                     None => Command::encode(&op).unwrap(),
                     Some(key) => {
-                        let (key, window) = (key.parse().unwrap(), Duration::from_millis(WINDOW_MS));
+                        let (key, window) =
+                            (key.parse().unwrap(), Duration::from_millis(WINDOW_MS));
                         Command::encode_once(&Default::default(), &op, &key, window).unwrap()
                     }
                 };
                 let payload = EntryPayload::Normal(command.with_clock(clock_ms));
-                let entry = Entry { log_id: LogId::new_term_index(1, revision), payload };
+                let entry = Entry {
+                    log_id: LogId::new_term_index(1, revision),
+                    payload,
+                };
                 let expected = model.apply(revision, clock_ms, key.as_deref(), &op);
                 assert_eq!(
                     state.apply(entry, &mut Changes::default()).unwrap(),
@@ -597,10 +797,15 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
             Step::Snapshot => {
                 let mut bytes = Vec::new();
                 transfer::write(&state, &mut bytes).unwrap();
-                let restored = transfer::read(&bytes[..], |_| crate::state::tests::NullSink).unwrap().0;
+                let restored = transfer::read(&bytes[..], |_| crate::state::tests::NullSink)
+                    .unwrap()
+                    .0;
                 assert_eq!(content(&restored), content(&state));
                 // The checkpoint is unchanged, so keep the dirty set.
-                state = State { dirty: std::mem::take(&mut state.dirty), ..restored };
+                state = State {
+                    dirty: std::mem::take(&mut state.dirty),
+                    ..restored
+                };
             }
             Step::Checkpoint => {
                 let expected = content(&state);
@@ -612,12 +817,20 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
 }
 
 fn config(cases: u32) -> ProptestConfig {
-    let cases = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(cases);
-    ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }
+    let cases = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(cases);
+    ProptestConfig {
+        cases,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
 }
 
 fn open(dir: &Path) -> (Checkpoints, View) {
-    let duration = prometheus::Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
+    let duration =
+        prometheus::Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
     Checkpoints::create(dir).unwrap();
     Checkpoints::open(dir, duration, prometheus::IntGauge::new("w", "w").unwrap()).unwrap()
 }

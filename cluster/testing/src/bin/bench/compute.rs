@@ -8,9 +8,13 @@
 //! | `slow` | 200 concurrent `/local_program` requests without the lock file | all complete within 3.5 s |
 //! | `yield` | writes while all three nodes are saturated with compute for a minute | no election, p99 at most 3 times the baseline |
 //!
-//! Every load is a closed loop of N connections with one request in flight each. The two sides of a comparison alternate in each round and the median is reported, so that background activity on the machine affects both equally.
+//! Every load is a closed loop of N connections with one request in flight each. The two sides of a
+//! comparison alternate in each round and the median is reported, so that background activity on
+//! the machine affects both equally.
 //!
-//! Known limitation: clients and servers share the CPUs. In `yield`, the threads that generate compute load run at idle priority because they stand in for other machines. The writer threads run at normal priority.
+//! Known limitation: clients and servers share the CPUs. In `yield`, the threads that generate
+//! compute load run at idle priority because they stand in for other machines. The writer threads
+//! run at normal priority.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -47,7 +51,12 @@ const WARMUP: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Scenarios to run, in order.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "cpu,burst,program,slow,yield")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "cpu,burst,program,slow,yield"
+    )]
     only: Vec<Scenario>,
     /// Measurement time per round, in seconds.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
@@ -102,18 +111,30 @@ impl Arguments {
     /// Measures the requests per second for `path` over one window.
     async fn rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
         let clients = get_clients(&[address], self.connections as usize, path).await?;
-        Ok(measure_for(clients, Duration::from_secs(self.seconds)).await?.rate())
+        Ok(measure_for(clients, Duration::from_secs(self.seconds))
+            .await?
+            .rate())
     }
 
     /// Measures the requests per second for `path` during one burst.
     async fn burst_rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
-        Ok(measure_burst(get_clients(&[address], self.connections as usize, path).await?, BURST).await?.rate())
+        Ok(measure_burst(
+            get_clients(&[address], self.connections as usize, path).await?,
+            BURST,
+        )
+        .await?
+        .rate())
     }
 
     /// Compares `/cpu` without a pool with the no-op route.
     async fn cpu(&self) -> Result<()> {
-        let cluster =
-            self.servers.start(1, &["--compute-cpu-pool=0", "--compute-local-program-pool=0"]).await?;
+        let cluster = self
+            .servers
+            .start(
+                1,
+                &["--compute-cpu-pool=0", "--compute-local-program-pool=0"],
+            )
+            .await?;
         let address = cluster.node(0).http;
         let (mut noop, mut cpu) = (Vec::new(), Vec::new());
         for _ in 0..self.rounds {
@@ -132,16 +153,21 @@ impl Arguments {
 
     /// Compares a burst served from the pool with a burst to the no-op route.
     async fn burst(&self) -> Result<()> {
-        let cluster = self.servers.start(1, &["--compute-local-program-pool=0"]).await?;
+        let cluster = self
+            .servers
+            .start(1, &["--compute-local-program-pool=0"])
+            .await?;
         let node = cluster.node(0);
         let ready = "hearth_compute_pool_ready";
         let pool_hits = "hearth_compute_source_total{endpoint=\"cpu\",source=\"pool\",node=\"n1\"}";
         let (mut noop, mut burst, mut from_pool) = (Vec::new(), Vec::new(), 0);
         for _ in 0..self.rounds * 3 {
-            wait::until(FILL_TIMEOUT, "the pool is full", async || match node.client.metric(ready).await {
-                Ok(results) if results >= BURST => Ok(()),
-                Ok(results) => Err(format!("{results} ready")),
-                Err(error) => Err(format!("{error:#}")),
+            wait::until(FILL_TIMEOUT, "the pool is full", async || {
+                match node.client.metric(ready).await {
+                    Ok(results) if results >= BURST => Ok(()),
+                    Ok(results) => Err(format!("{results} ready")),
+                    Err(error) => Err(format!("{error:#}")),
+                }
             })
             .await?;
             noop.push(self.burst_rate(node.http, NOOP_ROUTE).await?);
@@ -152,7 +178,8 @@ impl Arguments {
         let (noop, burst) = (median(noop), median(burst));
         let share = from_pool as f64 / (BURST * u64::from(self.rounds * 3)) as f64 * 100.0;
         println!(
-            "burst    {BURST} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % (target: 95), {share:.1} % from the pool",
+            "burst    {BURST} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % \
+             (target: 95), {share:.1} % from the pool",
             percent(burst, noop)
         );
         Ok(())
@@ -161,20 +188,33 @@ impl Arguments {
     /// Compares `/local_program` without a pool with `os.system`.
     async fn program(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
+        let variable = format!(
+            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+            lock.path().display()
+        );
         let cluster = self
             .servers
-            .start(1, &[&variable, "--compute-local-program-pool=0", "--compute-cpu-pool=0"])
+            .start(
+                1,
+                &[
+                    &variable,
+                    "--compute-local-program-pool=0",
+                    "--compute-cpu-pool=0",
+                ],
+            )
             .await?;
         let program = binary::hearthd()?.with_file_name("very_important_value");
         let (mut old, mut new) = (Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            old.push(os_system_rate(&program, lock.path(), Duration::from_secs(self.seconds)).await?);
+            old.push(
+                os_system_rate(&program, lock.path(), Duration::from_secs(self.seconds)).await?,
+            );
             new.push(self.rate(cluster.node(0).http, "/local_program").await?);
         }
         let (old, new) = (median(old), median(new));
         println!(
-            "program  os.system {old:.0}/s, /local_program live {new:.0}/s: {:.2} times (target: 3), {:.2} times 480/s",
+            "program  os.system {old:.0}/s, /local_program live {new:.0}/s: {:.2} times (target: \
+             3), {:.2} times 480/s",
             new / old,
             new / 480.0
         );
@@ -185,15 +225,28 @@ impl Arguments {
     async fn slow(&self) -> Result<()> {
         let directory = tempfile::tempdir().context("create a temporary directory")?;
         let missing = directory.path().join("lock");
-        let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", missing.display());
-        let cluster = self.servers.start(1, &[&variable, "--compute-local-program-pool=0"]).await?;
+        let variable = format!(
+            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+            missing.display()
+        );
+        let cluster = self
+            .servers
+            .start(1, &[&variable, "--compute-local-program-pool=0"])
+            .await?;
         let address = cluster.node(0).http;
         let started = Instant::now();
-        let slow = measure_burst(get_clients(&[address], SLOW_CALLS, "/local_program").await?, SLOW_CALLS as u64);
-        let others = measure_for(get_clients(&[address], 4, NOOP_ROUTE).await?, Duration::from_millis(2500));
+        let slow = measure_burst(
+            get_clients(&[address], SLOW_CALLS, "/local_program").await?,
+            SLOW_CALLS as u64,
+        );
+        let others = measure_for(
+            get_clients(&[address], 4, NOOP_ROUTE).await?,
+            Duration::from_millis(2500),
+        );
         let (slow, others) = tokio::try_join!(slow, others)?;
         println!(
-            "slow     {SLOW_CALLS} requests without the lock file: slowest {:.3} s (target: 3.5), total {:.3} s; concurrent {NOOP_ROUTE} p99 {:.2} ms",
+            "slow     {SLOW_CALLS} requests without the lock file: slowest {:.3} s (target: 3.5), \
+             total {:.3} s; concurrent {NOOP_ROUTE} p99 {:.2} ms",
             slow.quantile_ms(1.0) / 1000.0,
             started.elapsed().as_secs_f64(),
             others.quantile_ms(0.99)
@@ -204,14 +257,21 @@ impl Arguments {
     /// Measures writes with and without a saturating compute load.
     async fn writes_under_load(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let variable = format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", lock.path().display());
+        let variable = format!(
+            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+            lock.path().display()
+        );
         let mut cluster = self.servers.start(3, &[&variable]).await?;
         cluster.leader().await?;
-        let (nodes, duration) = (setup::addresses(&cluster), Duration::from_secs(self.yield_seconds));
+        let (nodes, duration) = (
+            setup::addresses(&cluster),
+            Duration::from_secs(self.yield_seconds),
+        );
         let writes = async |duration| {
             let mut writers = Vec::new();
             for (i, node) in (0..WRITERS).zip(nodes.iter().cycle()) {
-                let request = Request::new(put(&format!("/v1/kv/yield{i}"), &"v".repeat(256)), None);
+                let request =
+                    Request::new(put(&format!("/v1/kv/yield{i}"), &"v".repeat(256)), None);
                 writers.extend(requests::connect_with(&[*node], 1, &request).await?);
             }
             measure_for(writers, duration).await
@@ -219,11 +279,18 @@ impl Arguments {
         let mut baseline = writes(duration / 4).await?;
         let terms = terms(&cluster).await?;
 
-        let callers = [("/cpu", self.cpu_callers), ("/local_program", self.program_callers)];
+        let callers = [
+            ("/cpu", self.cpu_callers),
+            ("/local_program", self.program_callers),
+        ];
         let targets = nodes.clone();
-        let background = std::thread::Builder::new().spawn(move || saturate(&targets, &callers, duration))?;
+        let background =
+            std::thread::Builder::new().spawn(move || saturate(&targets, &callers, duration))?;
         let loaded = writes(duration).await?;
-        let computed = background.join().map_err(|_| anyhow!("the compute load panicked"))??.rate();
+        let computed = background
+            .join()
+            .map_err(|_| anyhow!("the compute load panicked"))??
+            .rate();
         let after = self::terms(&cluster).await?;
         baseline.add(&writes(duration / 4).await?);
 
@@ -237,9 +304,13 @@ impl Arguments {
             )
         };
         println!("yield    writes alone: {}", line(&baseline));
-        println!("yield    writes under {computed:.0} compute responses/s: {}", line(&loaded));
         println!(
-            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {after:?} after (target: unchanged)",
+            "yield    writes under {computed:.0} compute responses/s: {}",
+            line(&loaded)
+        );
+        println!(
+            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {after:?} after \
+             (target: unchanged)",
             loaded.quantile_ms(0.99) / baseline.quantile_ms(0.99)
         );
         Ok(())
@@ -258,8 +329,17 @@ fn percent(part: f64, total: f64) -> f64 {
     part / total * 100.0
 }
 
-async fn get_clients(nodes: &[SocketAddr], per_node: usize, path: &str) -> Result<Vec<PreparedRequester>> {
-    requests::connect_with(nodes, nodes.len() * per_node, &Request::new(get(path), None)).await
+async fn get_clients(
+    nodes: &[SocketAddr],
+    per_node: usize,
+    path: &str,
+) -> Result<Vec<PreparedRequester>> {
+    requests::connect_with(
+        nodes,
+        nodes.len() * per_node,
+        &Request::new(get(path), None),
+    )
+    .await
 }
 
 async fn measure_for(clients: Vec<PreparedRequester>, duration: Duration) -> Result<Window> {
@@ -272,7 +352,11 @@ async fn measure_for(clients: Vec<PreparedRequester>, duration: Duration) -> Res
 /// Sends `total` requests, without a warm-up.
 async fn measure_burst(clients: Vec<PreparedRequester>, total: u64) -> Result<Window> {
     let sent = Arc::default();
-    let clients = clients.into_iter().map(|client| BurstClient { client, sent: Arc::clone(&sent), total });
+    let clients = clients.into_iter().map(|client| BurstClient {
+        client,
+        sent: Arc::clone(&sent),
+        total,
+    });
     let mut load = Load::start_without_timeout(clients.collect());
     load.join().await?;
     load.take().ensure_no_errors()
@@ -295,22 +379,28 @@ impl Requester for BurstClient {
     }
 }
 
-/// Requests each path with the given number of connections per node. These clients stand in for other machines, so on
-/// Linux the calling thread permanently drops to idle priority.
+/// Requests each path with the given number of connections per node. These clients stand in for
+/// other machines, so on Linux the calling thread permanently drops to idle priority.
 fn saturate(nodes: &[SocketAddr], callers: &[(&str, usize)], duration: Duration) -> Result<Window> {
     hearth_testing::sys::set_idle_priority()?;
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut clients = Vec::new();
-        for (path, per_node) in callers {
-            clients.extend(get_clients(nodes, *per_node, path).await?);
-        }
-        let load = Load::start_without_timeout(clients);
-        tokio::time::sleep(WARMUP + duration).await;
-        let mut window = load.finish().await?;
-        // Saturated nodes are expected to shed load.
-        window.results.errors.retain(|reason, _| !reason.starts_with("status 429"));
-        window.ensure_no_errors()
-    })
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(async {
+            let mut clients = Vec::new();
+            for (path, per_node) in callers {
+                clients.extend(get_clients(nodes, *per_node, path).await?);
+            }
+            let load = Load::start_without_timeout(clients);
+            tokio::time::sleep(WARMUP + duration).await;
+            let mut window = load.finish().await?;
+            // Saturated nodes are expected to shed load.
+            window
+                .results
+                .errors
+                .retain(|reason, _| !reason.starts_with("status 429"));
+            window.ensure_no_errors()
+        })
 }
 
 const OS_SYSTEM_SCRIPT: &str = "
@@ -322,7 +412,8 @@ while time.time() - started < float(sys.argv[1]):
 print(runs / (time.time() - started))
 ";
 
-/// Measures the runs per second of the approach used by the service that Hearth replaced: `os.system` on one Python thread.
+/// Measures the runs per second of the approach used by the service that Hearth replaced:
+/// `os.system` on one Python thread.
 async fn os_system_rate(program: &Path, lock: &Path, window: Duration) -> Result<f64> {
     let output = tokio::process::Command::new("python3")
         .args(["-c", OS_SYSTEM_SCRIPT, &window.as_secs_f64().to_string()])
@@ -330,6 +421,13 @@ async fn os_system_rate(program: &Path, lock: &Path, window: Duration) -> Result
         .output()
         .await
         .context("run python3")?;
-    ensure!(output.status.success(), "python3 failed with {}", output.status);
-    String::from_utf8_lossy(&output.stdout).trim().parse().context("parse the output of python3")
+    ensure!(
+        output.status.success(),
+        "python3 failed with {}",
+        output.status
+    );
+    String::from_utf8_lossy(&output.stdout)
+        .trim()
+        .parse()
+        .context("parse the output of python3")
 }

@@ -1,6 +1,10 @@
 //! `bench elections`: counts the elections caused by transient faults on a live leader.
 //!
-//! A connection reset resembles a process exit, after which followers campaign without waiting for the election timeout. Resets alone must not depose a healthy leader. Any other fault that outlasts the election timeout does depose it. Both server versions get the same sequence of faults. Writers on every node record the outcome of each write. The slow-disk fault needs root and `/dev/fuse`.
+//! A connection reset resembles a process exit, after which followers campaign without waiting for
+//! the election timeout. Resets alone must not depose a healthy leader. Any other fault that
+//! outlasts the election timeout does depose it. Both server versions get the same sequence of
+//! faults. Writers on every node record the outcome of each write. The slow-disk fault needs root
+//! and `/dev/fuse`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -18,7 +22,8 @@ use rand::rngs::StdRng;
 
 use crate::output;
 
-/// Maximum number of elections tolerated per `ELECTIONS_SECONDS` of resets. A leader that happens to stall during a reset accepts no new connection and is considered dead.
+/// Maximum number of elections tolerated per `ELECTIONS_SECONDS` of resets. A leader that happens
+/// to stall during a reset accepts no new connection and is considered dead.
 const ELECTIONS_MAX: u64 = 1;
 const ELECTIONS_SECONDS: u64 = 600;
 
@@ -34,7 +39,8 @@ pub struct Arguments {
     /// Maximum random interval between faults, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     pause_ms_max: u64,
-    /// Maximum random duration of a fault, in milliseconds. Followers time out after 900 to 1,200 ms.
+    /// Maximum random duration of a fault, in milliseconds. Followers time out after 900 to
+    /// 1,200 ms.
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(1..))]
     lasting_ms_max: u64,
     /// Number of writers per node.
@@ -81,22 +87,43 @@ struct RunStats {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let kinds = if arguments.by.is_empty() { Fault::value_variants() } else { &arguments.by };
-    let mut table = output::table(2, ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"]);
+    let kinds = if arguments.by.is_empty() {
+        Fault::value_variants()
+    } else {
+        &arguments.by
+    };
+    let mut table = output::table(
+        2,
+        ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"],
+    );
     let mut too_many = Vec::new();
     for fault in kinds {
         let servers = [("before", arguments.before.as_deref()), ("now", None)];
-        for (name, program) in
-            servers.into_iter().filter(|(name, program)| *name == "now" || program.is_some())
+        for (name, program) in servers
+            .into_iter()
+            .filter(|(name, program)| *name == "now" || program.is_some())
         {
-            let stats = run_with_fault(&arguments, *fault, program).await.with_context(|| format!("{fault}, {name}"))?;
-            let RunStats { faults: disturbances, elections, acknowledged, unknown } = stats;
-            let counts =
-                [disturbances, elections, acknowledged as u64, unknown as u64].map(|n| n.to_string());
-            table.add_row([fault.to_string(), name.to_owned()].into_iter().chain(counts));
+            let stats = run_with_fault(&arguments, *fault, program)
+                .await
+                .with_context(|| format!("{fault}, {name}"))?;
+            let RunStats {
+                faults: disturbances,
+                elections,
+                acknowledged,
+                unknown,
+            } = stats;
+            let counts = [disturbances, elections, acknowledged as u64, unknown as u64]
+                .map(|n| n.to_string());
+            table.add_row(
+                [fault.to_string(), name.to_owned()]
+                    .into_iter()
+                    .chain(counts),
+            );
             let allowed = ELECTIONS_MAX * arguments.seconds.div_ceil(ELECTIONS_SECONDS);
             if *fault == Fault::Resets && program.is_none() && elections > allowed {
-                too_many.push(format!("resets caused {elections} elections, more than the limit of {allowed}"));
+                too_many.push(format!(
+                    "resets caused {elections} elections, more than the limit of {allowed}"
+                ));
             }
         }
     }
@@ -105,15 +132,28 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Repeatedly injects a fault into the leader of a cluster that runs `program`, or the default server. Fails if an acknowledged write is lost.
-async fn run_with_fault(arguments: &Arguments, fault: Fault, program: Option<&Path>) -> Result<RunStats> {
+/// Repeatedly injects a fault into the leader of a cluster that runs `program`, or the default
+/// server. Fails if an acknowledged write is lost.
+async fn run_with_fault(
+    arguments: &Arguments,
+    fault: Fault,
+    program: Option<&Path>,
+) -> Result<RunStats> {
     let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
-    let mut cluster = Cluster::prepare(Options { links: Links::Simulated, power_loss, ..Options::default() })?;
+    let mut cluster = Cluster::prepare(Options {
+        links: Links::Simulated,
+        power_loss,
+        ..Options::default()
+    })?;
     for node in 0..cluster.nodes().len() {
         cluster.set_program(node, program);
     }
     cluster.restart_all().await?;
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let term = async || clients[0].metric("hearth_raft_term").await;
     let before = term().await?;
     let writes = Workload::start(&clients, arguments.writers, "elections");
@@ -136,16 +176,28 @@ async fn run_with_fault(arguments: &Arguments, fault: Fault, program: Option<&Pa
     let elections = term().await? - before;
     let [acknowledged, unknown] =
         [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| ledger.count(outcome));
-    Ok(RunStats { faults, elections, acknowledged, unknown })
+    Ok(RunStats {
+        faults,
+        elections,
+        acknowledged,
+        unknown,
+    })
 }
 
 fn random_duration(max_ms: u64, rng: &mut StdRng) -> Duration {
     Duration::from_millis(rng.random_range(0..max_ms))
 }
 
-async fn inject_fault(cluster: &Cluster, fault: Fault, leader: usize, duration: Duration) -> Result<()> {
+async fn inject_fault(
+    cluster: &Cluster,
+    fault: Fault,
+    leader: usize,
+    duration: Duration,
+) -> Result<()> {
     let node = cluster.node(leader);
-    let network = cluster.network().context("the cluster has no simulated network")?;
+    let network = cluster
+        .network()
+        .context("the cluster has no simulated network")?;
     let names = || [node.name.clone()];
     match fault {
         Fault::Resets => {
@@ -153,7 +205,11 @@ async fn inject_fault(cluster: &Cluster, fault: Fault, leader: usize, duration: 
             return Ok(());
         }
         Fault::Pauses => cluster.pause(leader)?,
-        Fault::SlowDisk => node.disk.as_ref().context("the node has no simulated disk")?.set_sync_delay(duration),
+        Fault::SlowDisk => node
+            .disk
+            .as_ref()
+            .context("the node has no simulated disk")?
+            .set_sync_delay(duration),
         Fault::Cuts => network.partition(names()),
         Fault::OneWay => network.block_outbound(names()),
     }
@@ -161,7 +217,11 @@ async fn inject_fault(cluster: &Cluster, fault: Fault, leader: usize, duration: 
     match fault {
         Fault::Resets => {}
         Fault::Pauses => cluster.resume(leader)?,
-        Fault::SlowDisk => node.disk.as_ref().context("the node has no simulated disk")?.set_sync_delay(Duration::ZERO),
+        Fault::SlowDisk => node
+            .disk
+            .as_ref()
+            .context("the node has no simulated disk")?
+            .set_sync_delay(Duration::ZERO),
         Fault::Cuts => network.partition([]),
         Fault::OneWay => network.block_outbound([]),
     }

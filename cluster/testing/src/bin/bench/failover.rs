@@ -1,6 +1,11 @@
-//! `bench failover`: measures how long writes are unavailable after the leader is killed under load, and checks that no acknowledged write is lost.
+//! `bench failover`: measures how long writes are unavailable after the leader is killed under
+//! load, and checks that no acknowledged write is lost.
 //!
-//! Writers on every node record the outcome of each write. Each round kills the leader with SIGKILL at a random time and immediately sends a probe write to both survivors. It reports the time until the first and until both acknowledge. The killed node is then restarted. At the end, every node is checked against all ledgers: each acknowledged write must be present exactly once, and no rejected write may be present.
+//! Writers on every node record the outcome of each write. Each round kills the leader with SIGKILL
+//! at a random time and immediately sends a probe write to both survivors. It reports the time
+//! until the first and until both acknowledge. The killed node is then restarted. At the end, every
+//! node is checked against all ledgers: each acknowledged write must be present exactly once, and
+//! no rejected write may be present.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +41,11 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[]).await?;
     setup::print_machine()?;
-    let clients: Vec<Client> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let all: Vec<usize> = (0..clients.len()).collect();
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
@@ -44,7 +53,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut ledgers: Vec<Ledger> = Vec::new();
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
-        writes.wait_acknowledged(&all, WRITES_BETWEEN, WRITES_TIMEOUT).await?;
+        writes
+            .wait_acknowledged(&all, WRITES_BETWEEN, WRITES_TIMEOUT)
+            .await?;
         let pause = seed::random(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
@@ -52,12 +63,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let survivors: Vec<usize> = all.iter().copied().filter(|node| *node != leader).collect();
         let killed = Instant::now();
         cluster.kill(leader)?;
-        let probes = [0, 1].map(|n| time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed));
+        let probes = [0, 1].map(|n| {
+            time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed)
+        });
         let [probe_a, probe_b] = probes;
         let (probe_a, probe_b) = tokio::join!(probe_a, probe_b);
         let (probe_a, probe_b) = (probe_a?, probe_b?);
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
-        writes.wait_acknowledged(&survivors, WRITES_BETWEEN, WRITES_TIMEOUT).await?;
+        writes
+            .wait_acknowledged(&survivors, WRITES_BETWEEN, WRITES_TIMEOUT)
+            .await?;
         cluster.restart(leader).await?;
         ledgers.push(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
@@ -67,8 +82,15 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     println!("{table}");
     recovery_times.sort_unstable();
-    let (median, worst) = (recovery_times[recovery_times.len() / 2], recovery_times[recovery_times.len() - 1]);
-    println!("median {:.0} ms, worst {:.0} ms; target: median at most 1500 ms", ms(median), ms(worst));
+    let (median, worst) = (
+        recovery_times[recovery_times.len() / 2],
+        recovery_times[recovery_times.len() - 1],
+    );
+    println!(
+        "median {:.0} ms, worst {:.0} ms; target: median at most 1500 ms",
+        ms(median),
+        ms(worst)
+    );
 
     cluster.wait_converged().await?;
     for client in &clients {
@@ -76,22 +98,30 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             ledger.check(client).await?;
         }
     }
-    let [acknowledged, not_applied, unknown] = [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
-        .map(|outcome| ledgers.iter().map(|ledger| ledger.count(outcome)).sum::<usize>());
+    let [acknowledged, not_applied, unknown] =
+        [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown].map(|outcome| {
+            ledgers
+                .iter()
+                .map(|ledger| ledger.count(outcome))
+                .sum::<usize>()
+        });
     println!(
-        "{acknowledged} writes acknowledged, {not_applied} not applied, {unknown} unknown; lost, duplicated or reordered: 0"
+        "{acknowledged} writes acknowledged, {not_applied} not applied, {unknown} unknown; lost, \
+         duplicated or reordered: 0"
     );
     Ok(())
 }
 
 /// Retries a write until it is acknowledged, and returns the time elapsed since `since`.
 async fn time_until_writable(client: &Client, key: String, since: Instant) -> Result<Duration> {
-    wait::until(WRITES_TIMEOUT, "a write succeeds after the leader was killed", async || {
-        match client.put_key(&key, "x").await {
+    wait::until(
+        WRITES_TIMEOUT,
+        "a write succeeds after the leader was killed",
+        async || match client.put_key(&key, "x").await {
             Outcome::Acknowledged => Ok(since.elapsed()),
             outcome => Err(format!("{outcome:?}")),
-        }
-    })
+        },
+    )
     .await
 }
 

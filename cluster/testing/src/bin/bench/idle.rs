@@ -1,6 +1,7 @@
 //! `bench idle`: measures the resource usage of an idle cluster.
 //!
-//! Starts real nodes, lets them settle, and prints each node's resident memory and CPU usage over a measurement window.
+//! Starts real nodes, lets them settle, and prints each node's resident memory and CPU usage over a
+//! measurement window.
 
 use std::time::{Duration, Instant};
 
@@ -30,11 +31,23 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let leader = cluster.leader().await?;
     tokio::time::sleep(Duration::from_secs(arguments.settle_seconds)).await;
 
-    let processes: Vec<_> = cluster.nodes().iter().map(|node| node.process()).collect::<Result<_>>()?;
-    let cpu_times = || processes.iter().map(|process| process.cpu_time()).collect::<Result<Vec<Duration>>>();
+    let processes: Vec<_> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.process())
+        .collect::<Result<_>>()?;
+    let cpu_times = || {
+        processes
+            .iter()
+            .map(|process| process.cpu_time())
+            .collect::<Result<Vec<Duration>>>()
+    };
     let (started, before) = (Instant::now(), cpu_times()?);
     tokio::time::sleep(Duration::from_secs(arguments.window_seconds)).await;
-    let (window, after) = (started.elapsed(), cpu_times().context("a node exited while idle")?);
+    let (window, after) = (
+        started.elapsed(),
+        cpu_times().context("a node exited while idle")?,
+    );
 
     let cpu = format!("CPU % of a core over {:.0} s", window.as_secs_f64());
     let mut table = output::table(2, ["node", "role", "resident MiB", &cpu]);
@@ -42,7 +55,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let role = if i == leader { "leader" } else { "follower" };
         let resident = mib(processes[i].resident_bytes()?);
         let busy = after[i].saturating_sub(before[i]).as_secs_f64() / window.as_secs_f64() * 100.0;
-        table.add_row([node.name.clone(), role.to_owned(), format!("{resident:.1}"), format!("{busy:.2}")]);
+        table.add_row([
+            node.name.clone(),
+            role.to_owned(),
+            format!("{resident:.1}"),
+            format!("{busy:.2}"),
+        ]);
     }
     println!("{table}");
     Ok(())

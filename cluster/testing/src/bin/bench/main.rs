@@ -59,7 +59,9 @@ enum Command {
 fn main() -> ExitCode {
     let Cli { command, global } = Cli::parse();
     if cfg!(debug_assertions) {
-        eprintln!("warning: results of an unoptimised build are not representative. Build with --release");
+        eprintln!(
+            "warning: results of an unoptimised build are not representative. Build with --release"
+        );
     }
     let mut runtime = match command {
         // This benchmark also relays all peer traffic.

@@ -1,14 +1,25 @@
-//! `bench overload`: measures goodput when the offered write load is several times the cluster's capacity.
+//! `bench overload`: measures goodput when the offered write load is several times the cluster's
+//! capacity.
 //!
-//! Starts three real nodes and finds the number of closed-loop connections with the highest throughput. Peak and overload windows then alternate and their medians are compared, so that background activity on the machine affects both equally.
+//! Starts three real nodes and finds the number of closed-loop connections with the highest
+//! throughput. Peak and overload windows then alternate and their medians are compared, so that
+//! background activity on the machine affects both equally.
 //!
-//! Under overload, `--connections` clients together offer `--factor` times the throughput of the preceding peak window. Each client follows a schedule and sends its next write when it is due, or immediately if the previous response was late. By default, a client also keeps to its schedule after a rejection. With `--heed-retry-after` it waits as long as `Retry-After` specifies, as `hearth` and its library do.
+//! Under overload, `--connections` clients together offer `--factor` times the throughput of the
+//! preceding peak window. Each client follows a schedule and sends its next write when it is due,
+//! or immediately if the previous response was late. By default, a client also keeps to its
+//! schedule after a rejection. With `--heed-retry-after` it waits as long as `Retry-After`
+//! specifies, as `hearth` and its library do.
 //!
-//! A third kind of window, `crowd`, has as many connections as overload but only as many requests in flight as the peak. It isolates the cost of the connections themselves.
+//! A third kind of window, `crowd`, has as many connections as overload but only as many requests
+//! in flight as the peak. It isolates the cost of the connections themselves.
 //!
-//! For each window, prints the rate of successful writes, the outcomes of the others, and the CPU time per successful write in the load generator and in the nodes. Fails if the median goodput under overload is below 80 % of the peak, or if there was an election.
+//! For each window, prints the rate of successful writes, the outcomes of the others, and the CPU
+//! time per successful write in the load generator and in the nodes. Fails if the median goodput
+//! under overload is below 80 % of the peak, or if there was an election.
 //!
-//! Known limitations: the load generator shares the CPUs with the nodes and therefore slows them down. Each client has one request in flight, so overdue requests are skipped.
+//! Known limitations: the load generator shares the CPUs with the nodes and therefore slows them
+//! down. Each client has one request in flight, so overdue requests are skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +38,8 @@ use crate::setup::{self, ServerArguments};
 const VALUE_BYTES: usize = 256;
 /// Number of keys that each client writes round-robin.
 const KEYS_PER_CLIENT: usize = 16;
-/// Total number of keys, independent of the number of clients, because the cost of a checkpoint depends on the number of modified keys.
+/// Total number of keys, independent of the number of clients, because the cost of a checkpoint
+/// depends on the number of modified keys.
 const KEYS_TOTAL: usize = 16 * 1024;
 /// Minimum goodput under overload, as a fraction of the peak.
 const GOODPUT_RATIO_MIN: f64 = 0.8;
@@ -90,7 +102,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         peaks.push(stats);
         let shape = LoadShape {
             connections: arguments.connections,
-            interval: Some(Duration::from_secs_f64(arguments.connections as f64 / offered_rate)),
+            interval: Some(Duration::from_secs_f64(
+                arguments.connections as f64 / offered_rate,
+            )),
             honours_retry_after: arguments.heed_retry_after,
             in_flight_max: arguments.connections,
         };
@@ -98,7 +112,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         stats.print("overload", arguments.connections);
         overloads.push(stats);
         if arguments.crowd {
-            let shape = LoadShape { in_flight_max: peak_connections, ..LoadShape::closed(arguments.connections) };
+            let shape = LoadShape {
+                in_flight_max: peak_connections,
+                ..LoadShape::closed(arguments.connections)
+            };
             let stats = measure_window(&cluster, &shape, window).await?;
             stats.print("crowd", arguments.connections);
             crowds.push(stats);
@@ -114,9 +131,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let overload = Summary::from_windows(&overloads);
     overload.print("overload", &peak);
     let ratio = overload.good_per_second / peak.good_per_second;
-    println!("median goodput under overload: {:.0} % of the peak; elections: {election_count}", ratio * 100.0);
+    println!(
+        "median goodput under overload: {:.0} % of the peak; elections: {election_count}",
+        ratio * 100.0
+    );
     ensure!(election_count == 0, "{election_count} elections under load");
-    ensure!(ratio >= GOODPUT_RATIO_MIN, "goodput is below {:.0} % of the peak", GOODPUT_RATIO_MIN * 100.0);
+    ensure!(
+        ratio >= GOODPUT_RATIO_MIN,
+        "goodput is below {:.0} % of the peak",
+        GOODPUT_RATIO_MIN * 100.0
+    );
     Ok(())
 }
 
@@ -137,13 +161,16 @@ impl Summary {
             good_per_second: median(|stats| stats.window.rate()),
             load_micros: median(|stats| stats.window.per_success_us(stats.load_cpu_time)),
             nodes_micros: median(|stats| stats.window.per_success_us(stats.nodes_cpu_time)),
-            nodes_micros_sent: median(|stats| stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64),
+            nodes_micros_sent: median(|stats| {
+                stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64
+            }),
         }
     }
 
     fn print(&self, name: &str, peak: &Self) {
         println!(
-            "{name:<9} median {:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
+            "{name:<9} median {:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
+             write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
             self.good_per_second,
             self.good_per_second / peak.good_per_second * 100.0,
             self.load_micros,
@@ -156,7 +183,8 @@ impl Summary {
 /// The behaviour of the clients during one window.
 struct LoadShape {
     connections: usize,
-    /// Interval between the writes of one client. If `None`, the next write is sent as soon as the previous one completes.
+    /// Interval between the writes of one client. If `None`, the next write is sent as soon as the
+    /// previous one completes.
     interval: Option<Duration>,
     honours_retry_after: bool,
     /// Maximum number of clients with a request in flight. The others wait.
@@ -165,7 +193,12 @@ struct LoadShape {
 
 impl LoadShape {
     fn closed(connections: usize) -> Self {
-        Self { connections, interval: None, honours_retry_after: true, in_flight_max: connections }
+        Self {
+            connections,
+            interval: None,
+            honours_retry_after: true,
+            in_flight_max: connections,
+        }
     }
 }
 
@@ -181,7 +214,8 @@ struct WindowStats {
 }
 
 impl WindowStats {
-    const HEADINGS: &str = "load          clients  offer/s   sent/s   good/s  429/s  503/s  504/s  other/s  p50 ms  p99 ms  load CPU %  nodes CPU %  load us/good  nodes us/good";
+    const HEADINGS: &str = "load          clients  offer/s   sent/s   good/s  429/s  503/s  504/s  other/s  p50 ms  \
+        p99 ms  load CPU %  nodes CPU %  load us/good  nodes us/good";
 
     fn per_second(&self, count: u64) -> f64 {
         count as f64 / self.window.elapsed.as_secs_f64()
@@ -193,14 +227,18 @@ impl WindowStats {
 
     fn print(&self, name: &str, clients: usize) {
         let good = self.window.rate();
-        let failures = |reason| self.per_second(self.window.results.errors.get(reason).copied().unwrap_or(0));
+        let failures =
+            |reason| self.per_second(self.window.results.errors.get(reason).copied().unwrap_or(0));
         let [too_many, unavailable, timeout, other] = ["429", "503", "504", "other"].map(failures);
         let sent = self.per_second(self.sent());
         let offered = self.offered_per_second.unwrap_or(sent);
         let ms = |quantile| self.window.quantile_ms(quantile);
-        let percent = |used: Duration| used.as_secs_f64() / self.window.elapsed.as_secs_f64() * 100.0;
+        let percent =
+            |used: Duration| used.as_secs_f64() / self.window.elapsed.as_secs_f64() * 100.0;
         println!(
-            "{name:<13} {clients:>7}  {offered:>7.0}  {sent:>7.0}  {good:>7.0}  {too_many:>5.0}  {unavailable:>5.0}  {timeout:>5.0}  {other:>7.0}  {:>6.1}  {:>6.1}  {:>10.0}  {:>11.0}  {:>12.1}  {:>13.1}",
+            "{name:<13} {clients:>7}  {offered:>7.0}  {sent:>7.0}  {good:>7.0}  {too_many:>5.0}  \
+             {unavailable:>5.0}  {timeout:>5.0}  {other:>7.0}  {:>6.1}  {:>6.1}  {:>10.0}  \
+             {:>11.0}  {:>12.1}  {:>13.1}",
             ms(0.5),
             ms(0.99),
             percent(self.load_cpu_time),
@@ -211,16 +249,32 @@ impl WindowStats {
     }
 }
 
-async fn measure_window(cluster: &Cluster, shape: &LoadShape, window: Duration) -> Result<WindowStats> {
-    let &LoadShape { connections, interval, honours_retry_after, in_flight_max } = shape;
-    let (in_flight, value) = (Arc::new(Semaphore::new(in_flight_max)), "v".repeat(VALUE_BYTES));
+async fn measure_window(
+    cluster: &Cluster,
+    shape: &LoadShape,
+    window: Duration,
+) -> Result<WindowStats> {
+    let &LoadShape {
+        connections,
+        interval,
+        honours_retry_after,
+        in_flight_max,
+    } = shape;
+    let (in_flight, value) = (
+        Arc::new(Semaphore::new(in_flight_max)),
+        "v".repeat(VALUE_BYTES),
+    );
     let request = |key| http1::put(&format!("/v1/kv/overload/{}", key % KEYS_TOTAL), &value);
     // Stagger the first requests, so that they are not all due at once.
     let stagger = interval.unwrap_or(Duration::from_millis(50));
-    let writers =
-        (0..connections).zip(cluster.nodes().iter().cycle()).map(|(number, node)| ScheduledWriter {
+    let writers = (0..connections)
+        .zip(cluster.nodes().iter().cycle())
+        .map(|(number, node)| ScheduledWriter {
             connection: Connection::new(node.http.into(), None),
-            requests: (number * KEYS_PER_CLIENT..).take(KEYS_PER_CLIENT).map(request).collect(),
+            requests: (number * KEYS_PER_CLIENT..)
+                .take(KEYS_PER_CLIENT)
+                .map(request)
+                .collect(),
             due: Instant::now() + stagger.mul_f64(number as f64 / connections as f64),
             interval: interval.unwrap_or_default(),
             honours_retry_after,

@@ -1,11 +1,14 @@
 //! `bench peer-flood`: write throughput while unauthenticated connections flood the peer ports.
 //!
-//! Three nodes share a peer secret. Windows with and without the flood alternate. Each flooding connection sends nothing,
-//! half a TLS hello, or garbage. In the last window a follower is killed and must rejoin.
+//! Three nodes share a peer secret. Windows with and without the flood alternate. Each flooding
+//! connection sends nothing, half a TLS hello, or garbage. In the last window a follower is killed
+//! and must rejoin.
 //!
-//! Fails if median throughput drops below 90 %, if there is an election, or if the follower does not rejoin.
+//! Fails if median throughput drops below 90 %, if there is an election, or if the follower does
+//! not rejoin.
 //!
-//! Known limitation: the flood shares the CPUs with the nodes, so its own cost counts as lost throughput.
+//! Known limitation: the flood shares the CPUs with the nodes, so its own cost counts as lost
+//! throughput.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -51,20 +54,33 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[&flag]).await?;
     setup::print_machine()?;
     let leader = cluster.leader().await?;
-    let term = cluster.node(leader).client.metric("hearth_raft_term").await?;
+    let term = cluster
+        .node(leader)
+        .client
+        .metric("hearth_raft_term")
+        .await?;
     let nodes = setup::addresses(&cluster);
     let peers: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.peer).collect();
-    let (window, reconnect_delay) =
-        (Duration::from_secs(arguments.seconds), Duration::from_secs(arguments.patience));
+    let (window, reconnect_delay) = (
+        Duration::from_secs(arguments.seconds),
+        Duration::from_secs(arguments.patience),
+    );
 
-    let mut load = Load::start(requests::connect(&nodes, 64, Operation::Put, 256).await?, 100_000);
+    let mut load = Load::start(
+        requests::connect(&nodes, 64, Operation::Put, 256).await?,
+        100_000,
+    );
     load.run_for(WARMUP).await;
     let (mut baseline, mut flooded) = (Vec::new(), Vec::new());
     for round in 1..=arguments.rounds {
         baseline.push(load.run_for(window).await.rate());
         let mut flood = JoinSet::new();
         for (number, peer) in (0..arguments.connections).zip(peers.iter().cycle()) {
-            flood.spawn(hold_connection(*peer, PAYLOADS[number % PAYLOADS.len()], reconnect_delay));
+            flood.spawn(hold_connection(
+                *peer,
+                PAYLOADS[number % PAYLOADS.len()],
+                reconnect_delay,
+            ));
         }
         load.run_for(WARMUP).await;
         flooded.push(load.run_for(window).await.rate());
@@ -74,21 +90,36 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             flooded[flooded.len() - 1]
         );
         if round == arguments.rounds {
-            let now = cluster.node(leader).client.metric("hearth_raft_term").await?;
+            let now = cluster
+                .node(leader)
+                .client
+                .metric("hearth_raft_term")
+                .await?;
             ensure!(now == term, "{} elections during the flood", now - term);
             let (follower, started) = ((leader + 1) % nodes.len(), Instant::now());
             cluster.kill(follower)?;
-            cluster.restart(follower).await.context("restart a follower during the flood")?;
-            println!("the killed follower rejoined after {:.1?}", started.elapsed());
+            cluster
+                .restart(follower)
+                .await
+                .context("restart a follower during the flood")?;
+            println!(
+                "the killed follower rejoined after {:.1?}",
+                started.elapsed()
+            );
         }
     }
     let (baseline, flooded) = (median(baseline), median(flooded));
     println!(
-        "{baseline:.0} writes/s without the flood, {flooded:.0} with {} flooding connections: ratio {:.2}",
+        "{baseline:.0} writes/s without the flood, {flooded:.0} with {} flooding connections: \
+         ratio {:.2}",
         arguments.connections,
         flooded / baseline
     );
-    ensure!(flooded >= THROUGHPUT_RATIO_MIN * baseline, "throughput during the flood is below {:.0} % of the baseline", THROUGHPUT_RATIO_MIN * 100.0);
+    ensure!(
+        flooded >= THROUGHPUT_RATIO_MIN * baseline,
+        "throughput during the flood is below {:.0} % of the baseline",
+        THROUGHPUT_RATIO_MIN * 100.0
+    );
     Ok(())
 }
 

@@ -75,11 +75,17 @@ pub async fn connect(
 }
 
 /// Opens `count` connections, round-robin over `nodes`, that all send `request`.
-pub async fn connect_with(nodes: &[SocketAddr], count: usize, request: &Request) -> Result<Vec<PreparedRequester>> {
+pub async fn connect_with(
+    nodes: &[SocketAddr],
+    count: usize,
+    request: &Request,
+) -> Result<Vec<PreparedRequester>> {
     let mut clients = Vec::new();
     for &address in nodes.iter().cycle().take(count) {
-        clients
-            .push(PreparedRequester { connection: Connection::open(address).await?, requests: vec![request.clone()] });
+        clients.push(PreparedRequester {
+            connection: Connection::open(address).await?,
+            requests: vec![request.clone()],
+        });
     }
     Ok(clients)
 }
@@ -90,8 +96,13 @@ pub fn random_value(stream: u64, bytes: usize) -> Vec<u8> {
 }
 
 /// Sends one successful request for each of `keys`, in roughly ascending order.
-pub async fn send_each(clients: Vec<impl Requester + Send + 'static>, keys: Range<u32>) -> Result<()> {
-    send_per_key(clients, keys, &Arc::default()).await.map_err(Error::msg)
+pub async fn send_each(
+    clients: Vec<impl Requester + Send + 'static>,
+    keys: Range<u32>,
+) -> Result<()> {
+    send_per_key(clients, keys, &Arc::default())
+        .await
+        .map_err(Error::msg)
 }
 
 /// Writes each of `keys` once.
@@ -101,17 +112,30 @@ pub async fn fill(
     keys: Range<u32>,
     value_bytes: usize,
 ) -> Result<()> {
-    send_each(connect(nodes, connections, Operation::Put, value_bytes).await?, keys).await
+    send_each(
+        connect(nodes, connections, Operation::Put, value_bytes).await?,
+        keys,
+    )
+    .await
 }
 
-/// Measures puts to 10,000 keys from 64 connections, after a warm-up of one second. Every measured put must succeed.
-pub async fn measure_puts(nodes: &[SocketAddr], value_bytes: usize, window: Duration) -> Result<Window> {
-    let mut load = Load::start(connect(nodes, 64, Operation::Put, value_bytes).await?, 10_000);
+/// Measures puts to 10,000 keys from 64 connections, after a warm-up of one second. Every measured
+/// put must succeed.
+pub async fn measure_puts(
+    nodes: &[SocketAddr],
+    value_bytes: usize,
+    window: Duration,
+) -> Result<Window> {
+    let mut load = Load::start(
+        connect(nodes, 64, Operation::Put, value_bytes).await?,
+        10_000,
+    );
     load.run_for(Duration::from_secs(1)).await;
     load.run_for(window).await.ensure_no_errors()
 }
 
-/// Prepares `connection`, which is connected to `address`, to send one kind of request. A read succeeds only if it returns as many bytes as `value` has.
+/// Prepares `connection`, which is connected to `address`, to send one kind of request. A read
+/// succeeds only if it returns as many bytes as `value` has.
 ///
 /// # Errors
 /// Fails if the operation needs a session and the node does not open one.
@@ -126,10 +150,17 @@ pub async fn prepare(
         _ => 0,
     };
     let is_read = matches!(operation, Operation::Get | Operation::GetLocal);
-    let request = Request::new(encode_request(address, operation, value, session)?, is_read.then_some(value.len()));
-    // The response reports the result of each put. A failed put has a "code" field, whose name is prefixed with 0x64 (`d`) in CBOR.
+    let request = Request::new(
+        encode_request(address, operation, value, session)?,
+        is_read.then_some(value.len()),
+    );
+    // The response reports the result of each put. A failed put has a "code" field, whose name is
+    // prefixed with 0x64 (`d`) in CBOR.
     let request = request.with_forbidden_text((operation == Operation::Batch).then_some("dcode"));
-    Ok(PreparedRequester { connection, requests: vec![request] })
+    Ok(PreparedRequester {
+        connection,
+        requests: vec![request],
+    })
 }
 
 /// Opens a session and returns its ID.
@@ -137,10 +168,15 @@ pub async fn prepare(
 /// # Errors
 /// Fails if the request fails or the response contains no session ID.
 pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
-    let request = format!("POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n", ttl.as_secs());
+    let request = format!(
+        "POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n",
+        ttl.as_secs()
+    );
     connection.send(request.as_bytes()).await?;
     let response: Value = serde_json::from_slice(connection.body())?;
-    response["session"].as_u64().ok_or_else(|| io::Error::other(format!("the response has no session ID: {response}")))
+    response["session"]
+        .as_u64()
+        .ok_or_else(|| io::Error::other(format!("the response has no session ID: {response}")))
 }
 
 /// Encodes the request that renews `session`.
@@ -149,7 +185,12 @@ pub fn keep_alive(session: u64) -> Vec<u8> {
     format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
 }
 
-fn encode_request(address: SocketAddr, operation: Operation, value: &[u8], session: u64) -> io::Result<Vec<u8>> {
+fn encode_request(
+    address: SocketAddr,
+    operation: Operation,
+    value: &[u8],
+    session: u64,
+) -> io::Result<Vec<u8>> {
     let line = match operation {
         Operation::Put => format!("PUT /v1/kv/{KEY_PLACEHOLDER}"),
         Operation::Get => format!("GET /v1/kv/{KEY_PLACEHOLDER}"),
@@ -169,17 +210,25 @@ fn encode_request(address: SocketAddr, operation: Operation, value: &[u8], sessi
 }
 
 fn encode_batch(value: &[u8]) -> io::Result<Vec<u8>> {
-    let puts: Vec<_> = batch_keys().map(|key| batch::Operation::put(key, value.to_vec())).collect();
+    let puts: Vec<_> = batch_keys()
+        .map(|key| batch::Operation::put(key, value.to_vec()))
+        .collect();
     let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
     Ok(with_body("POST /v1/batch", "application/cbor", &body))
 }
 
-/// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both the body and the response.
+/// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both
+/// the body and the response.
 #[must_use]
 pub fn with_body(line: &str, media_type: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
-        "{line} HTTP/1.1\r\nHost: node\r\nContent-Type: {media_type}\r\nAccept: {media_type}\r\nContent-Length: {length}\r\n\r\n"
+        "{line} HTTP/1.1\r\n\
+         Host: node\r\n\
+         Content-Type: {media_type}\r\n\
+         Accept: {media_type}\r\n\
+         Content-Length: {length}\r\n\
+         \r\n"
     );
     [head.as_bytes(), body].concat()
 }
@@ -193,8 +242,15 @@ mod tests {
         let address = "127.0.0.1:8080".parse().unwrap();
         let expected =
             "PUT /v1/kv/k-------- HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nContent-Length: 3\r\n\r\nabc";
-        assert_eq!(encode_request(address, Operation::Put, b"abc", 0).unwrap(), expected.as_bytes());
-        let expected = "GET /v1/kv/k--------?consistency=local HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n";
-        assert_eq!(encode_request(address, Operation::GetLocal, b"abc", 0).unwrap(), expected.as_bytes());
+        assert_eq!(
+            encode_request(address, Operation::Put, b"abc", 0).unwrap(),
+            expected.as_bytes()
+        );
+        let expected =
+            "GET /v1/kv/k--------?consistency=local HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n";
+        assert_eq!(
+            encode_request(address, Operation::GetLocal, b"abc", 0).unwrap(),
+            expected.as_bytes()
+        );
     }
 }

@@ -1,8 +1,13 @@
-//! `bench scale`: measures startup time, memory usage and the impact of checkpoints on reads in a cluster with a million keys.
+//! `bench scale`: measures startup time, memory usage and the impact of checkpoints on reads in a
+//! cluster with a million keys.
 //!
-//! Three nodes are loaded over HTTP. Each round overwrites a quarter of the keys, reads from all nodes until the resulting checkpoint has been written, and compares the reads during the checkpoint with those before it. Finally, a node is killed and restarted twice: once with a fresh checkpoint, and once with a quarter of the keys to replay from the log.
+//! Three nodes are loaded over HTTP. Each round overwrites a quarter of the keys, reads from all
+//! nodes until the resulting checkpoint has been written, and compares the reads during the
+//! checkpoint with those before it. Finally, a node is killed and restarted twice: once with a
+//! fresh checkpoint, and once with a quarter of the keys to replay from the log.
 //!
-//! Known limitation: the three nodes and the load generator share this machine's CPUs, so three concurrent checkpoints slow reads down more than they would on separate machines.
+//! Known limitation: the three nodes and the load generator share this machine's CPUs, so three
+//! concurrent checkpoints slow reads down more than they would on separate machines.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -23,7 +28,8 @@ use crate::setup::{self, ServerArguments};
 const FILL_CONNECTIONS: usize = 192;
 /// Number of reader connections per kind of read.
 const READ_CONNECTIONS: usize = 8;
-/// Interval between checkpoints. Half of it passes until the previous checkpoint is written, and the rest leaves time for the overwrites and for measuring baseline reads.
+/// Interval between checkpoints. Half of it passes until the previous checkpoint is written, and
+/// the rest leaves time for the overwrites and for measuring baseline reads.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
 /// Maximum time for a checkpoint to start and complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -48,15 +54,28 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
+    let interval = format!(
+        "--storage-checkpoint-interval={}s",
+        CHECKPOINT_INTERVAL.as_secs()
+    );
     let mut cluster = arguments.servers.start(3, &[&interval]).await?;
     setup::print_machine()?;
 
     let nodes = setup::addresses(&cluster);
-    let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client.clone()).collect();
+    let clients: Vec<_> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
     let checkpoints = CheckpointMonitor::start(&clients);
     let started = Instant::now();
-    requests::fill(&nodes, FILL_CONNECTIONS, 0..arguments.keys, arguments.value_bytes).await?;
+    requests::fill(
+        &nodes,
+        FILL_CONNECTIONS,
+        0..arguments.keys,
+        arguments.value_bytes,
+    )
+    .await?;
     let seconds = started.elapsed().as_secs_f64();
     let data_bytes = u64::from(arguments.keys) * (KEY_BYTES + arguments.value_bytes as u64);
     let keys_per_second = f64::from(arguments.keys) / seconds;
@@ -79,62 +98,119 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
     let quarter = arguments.keys / 4;
     requests::fill(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
-    restart(&mut cluster, follower, &format!("at most {quarter} entries to replay")).await?;
+    restart(
+        &mut cluster,
+        follower,
+        &format!("at most {quarter} entries to replay"),
+    )
+    .await?;
     print_memory(&cluster, "after restarting one node", data_bytes)
 }
 
 /// Kills and restarts a node, and prints the time until it is ready.
 async fn restart(cluster: &mut Cluster, node: usize, description: &str) -> Result<()> {
     let metrics = async |name| cluster.node(node).client.metric(name).await;
-    let since_checkpoint = metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
+    let since_checkpoint =
+        metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
     cluster.kill(node)?;
     let started = Instant::now();
     cluster.restart(node).await?;
-    println!("{:.2} s  {description} ({since_checkpoint} applied since its checkpoint)", started.elapsed().as_secs_f64());
+    println!(
+        "{:.2} s  {description} ({since_checkpoint} applied since its checkpoint)",
+        started.elapsed().as_secs_f64()
+    );
     Ok(())
 }
 
 /// Measures reads before and during checkpoints.
-async fn measure_reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints: &CheckpointMonitor) -> Result<()> {
+async fn measure_reads(
+    arguments: &Arguments,
+    nodes: &[SocketAddr],
+    checkpoints: &CheckpointMonitor,
+) -> Result<()> {
     let kinds = [Operation::Get, Operation::GetLocal];
     // For each kind of read, one window without and one with a checkpoint.
     let mut windows = [(); 2].map(|()| [Window::default(), Window::default()]);
     let mut checkpoint_seconds = Vec::new();
     for _ in 0..arguments.rounds {
         checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
-        requests::fill(nodes, FILL_CONNECTIONS, 0..arguments.keys / 4, arguments.value_bytes).await?;
+        requests::fill(
+            nodes,
+            FILL_CONNECTIONS,
+            0..arguments.keys / 4,
+            arguments.value_bytes,
+        )
+        .await?;
         let started = Instant::now();
         let mut loops = Vec::new();
         for operation in kinds {
             let clients =
-                requests::connect(nodes, READ_CONNECTIONS, operation, arguments.value_bytes).await?;
+                requests::connect(nodes, READ_CONNECTIONS, operation, arguments.value_bytes)
+                    .await?;
             let pause = Duration::from_millis(arguments.pause_ms);
-            let readers =
-                clients.into_iter().map(|client| SamplingReader { client, pause, samples: Vec::new() });
+            let readers = clients.into_iter().map(|client| SamplingReader {
+                client,
+                pause,
+                samples: Vec::new(),
+            });
             loops.push(Load::start(readers.collect(), arguments.keys));
         }
         checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
         // Give the watcher time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let ended: Vec<_> = checkpoints.completed().into_iter().filter(|span| span.end > started).collect();
-        let begin = ended.iter().map(|span| span.start).min().context("no checkpoint was observed")?;
-        let end = ended.iter().map(|span| span.end).max().context("no checkpoint was observed")?;
-        checkpoint_seconds.extend(ended.iter().map(|span| (span.end - span.start).as_secs_f64()));
+        let ended: Vec<_> = checkpoints
+            .completed()
+            .into_iter()
+            .filter(|span| span.end > started)
+            .collect();
+        let begin = ended
+            .iter()
+            .map(|span| span.start)
+            .min()
+            .context("no checkpoint was observed")?;
+        let end = ended
+            .iter()
+            .map(|span| span.end)
+            .max()
+            .context("no checkpoint was observed")?;
+        checkpoint_seconds.extend(
+            ended
+                .iter()
+                .map(|span| (span.end - span.start).as_secs_f64()),
+        );
         for (reads, pair) in loops.iter_mut().zip(&mut windows) {
-            let samples: Vec<_> = reads.stop().await?.into_iter().flat_map(|reader| reader.samples).collect();
+            let samples: Vec<_> = reads
+                .stop()
+                .await?
+                .into_iter()
+                .flat_map(|reader| reader.samples)
+                .collect();
             // Skip the first second, which is still affected by the overwrites.
             let baseline_start = started + Duration::from_secs(1);
-            ensure!(begin > baseline_start, "the checkpoint started before baseline reads could be measured");
+            ensure!(
+                begin > baseline_start,
+                "the checkpoint started before baseline reads could be measured"
+            );
             pair[0].add(&window(&samples, baseline_start..begin));
             pair[1].add(&window(&samples, begin..end));
         }
     }
-    let mut table =
-        output::table(2, ["", "", "reads/s", "p50 ms", "p99 ms", "p99.9 ms", "seconds", "errors"]);
+    let mut table = output::table(
+        2,
+        [
+            "", "", "reads/s", "p50 ms", "p99 ms", "p99.9 ms", "seconds", "errors",
+        ],
+    );
     for (operation, [without, with]) in kinds.iter().zip(&windows) {
         for (label, window) in [("no checkpoint", without), ("checkpoint", with)] {
-            let mut row = vec![operation.to_string(), label.to_owned(), format!("{:.0}", window.rate())];
-            row.extend([0.5, 0.99, 0.999].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))));
+            let mut row = vec![
+                operation.to_string(),
+                label.to_owned(),
+                format!("{:.0}", window.rate()),
+            ];
+            row.extend(
+                [0.5, 0.99, 0.999].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))),
+            );
             row.extend([
                 format!("{:.1}", window.elapsed.as_secs_f64()),
                 window.results.failures().to_string(),
@@ -142,14 +218,25 @@ async fn measure_reads(arguments: &Arguments, nodes: &[SocketAddr], checkpoints:
             table.add_row(row);
         }
         let ratio = format!("{:.2}", with.quantile_ms(0.99) / without.quantile_ms(0.99));
-        table.add_row([operation.to_string(), "ratio".to_owned(), String::new(), String::new(), ratio]);
+        table.add_row([
+            operation.to_string(),
+            "ratio".to_owned(),
+            String::new(),
+            String::new(),
+            ratio,
+        ]);
     }
     println!(
-        "\nreads, {READ_CONNECTIONS} connections of each kind; target: p99 ratio at most 2.00\n{table}"
+        "\n\
+         reads, {READ_CONNECTIONS} connections of each kind; target: p99 ratio at most 2.00\n\
+         {table}"
     );
     checkpoint_seconds.sort_by(f64::total_cmp);
     let longest = checkpoint_seconds.last().copied().unwrap_or(f64::NAN);
-    println!("{} checkpoints, the longest {longest:.1} s", checkpoint_seconds.len());
+    println!(
+        "{} checkpoints, the longest {longest:.1} s",
+        checkpoint_seconds.len()
+    );
     Ok(())
 }
 
@@ -160,7 +247,10 @@ fn print_memory(cluster: &Cluster, when: &str, data_bytes: u64) -> Result<()> {
         let (now, peak) = (process.resident_bytes()?, process.resident_peak_bytes()?);
         let mut row = vec![node.name.clone()];
         for bytes in [now, peak] {
-            row.extend([format!("{:.0}", mib(bytes)), format!("{:.2}", bytes as f64 / data_bytes as f64)]);
+            row.extend([
+                format!("{:.0}", mib(bytes)),
+                format!("{:.2}", bytes as f64 / data_bytes as f64),
+            ]);
         }
         table.add_row(row);
     }
@@ -189,20 +279,27 @@ impl Requester for SamplingReader {
     async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
         let start = Instant::now();
         let result = self.client.ask(operation, key).await;
-        self.samples.push((Instant::now(), result.clone().map(|()| start.elapsed())));
+        self.samples
+            .push((Instant::now(), result.clone().map(|()| start.elapsed())));
         result
     }
 }
 
 fn window(samples: &[Sample], interval: Range<Instant>) -> Window {
     let recorder = Recorder::new(1);
-    for (_, result) in samples.iter().filter(|(completed, _)| interval.contains(completed)) {
+    for (_, result) in samples
+        .iter()
+        .filter(|(completed, _)| interval.contains(completed))
+    {
         match result {
             Ok(latency) => recorder.record_success(0, *latency, false),
             Err(reason) => recorder.record_failure(reason),
         }
     }
-    Window { elapsed: interval.end - interval.start, results: recorder.take() }
+    Window {
+        elapsed: interval.end - interval.start,
+        results: recorder.take(),
+    }
 }
 
 #[cfg(test)]
@@ -215,7 +312,17 @@ mod tests {
         let mut samples: Vec<Sample> = (0..10).map(|n| (start + ms(n), Ok(ms(n)))).collect();
         samples.extend([3, 7].map(|n| (start + ms(n), Err("rejected".to_owned()))));
         let window = window(&samples, start + ms(2)..start + ms(5));
-        assert_eq!((window.results.successes(), window.results.failures(), window.elapsed), (3, 1, ms(3)));
-        assert_eq!([0.0, 0.5, 1.0].map(|q| window.quantile_ms(q).round()), [2.0, 3.0, 4.0]);
+        assert_eq!(
+            (
+                window.results.successes(),
+                window.results.failures(),
+                window.elapsed
+            ),
+            (3, 1, ms(3))
+        );
+        assert_eq!(
+            [0.0, 0.5, 1.0].map(|q| window.quantile_ms(q).round()),
+            [2.0, 3.0, 4.0]
+        );
     }
 }

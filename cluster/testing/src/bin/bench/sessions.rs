@@ -1,8 +1,13 @@
-//! `bench sessions`: measures the cost of keeping many sessions alive and its effect on write throughput.
+//! `bench sessions`: measures the cost of keeping many sessions alive and its effect on write
+//! throughput.
 //!
-//! Sessions are renewed through all three nodes, three times per TTL, as real clients do. The benchmark alternates between running with and without the sessions, and reports the leader's CPU usage and the closed-loop write throughput. `versus --only keep-alive` compares a single renewal with that of an etcd lease.
+//! Sessions are renewed through all three nodes, three times per TTL, as real clients do. The
+//! benchmark alternates between running with and without the sessions, and reports the leader's CPU
+//! usage and the closed-loop write throughput. `versus --only keep-alive` compares a single renewal
+//! with that of an etcd lease.
 //!
-//! Known limitations: the nodes and all clients share this machine's CPUs. Each client has many sessions, so connections cost less than they would in practice.
+//! Known limitations: the nodes and all clients share this machine's CPUs. Each client has many
+//! sessions, so connections cost less than they would in practice.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -62,36 +67,60 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         writes.push(requests::measure_puts(&nodes, 256, window).await?.rate());
         let idle = setup::cpu_percent(cluster.node(leader).process()?, window).await?;
         let clients = open_sessions(&nodes, &arguments).await?;
-        let expected: f64 = clients.iter().map(|client| client.interval.as_secs_f64().recip()).sum();
+        let expected: f64 = clients
+            .iter()
+            .map(|client| client.interval.as_secs_f64().recip())
+            .sum();
         let mut renewals = Load::start(clients, 1);
-        cpu_overhead.push(setup::cpu_percent(cluster.node(leader).process()?, window).await? - idle);
+        cpu_overhead
+            .push(setup::cpu_percent(cluster.node(leader).process()?, window).await? - idle);
         with_sessions.push(requests::measure_puts(&nodes, 256, window).await?.rate());
         let rate = renewals.take().ensure_no_errors()?.rate();
         drop(renewals);
         println!("{rate:.0} renewals/s, expected {expected:.0}");
-        ensure!(rate > expected * 0.9, "less than 90 % of the renewals were sent. Reduce --sessions");
+        ensure!(
+            rate > expected * 0.9,
+            "less than 90 % of the renewals were sent. Reduce --sessions"
+        );
         // Session expiries are writes and would distort the next round.
         wait::until(EXPIRY_TIMEOUT, "all sessions have expired", async || {
-            let remaining = cluster.node(leader).client.get_json("v1/sessions?limit=1").await;
+            let remaining = cluster
+                .node(leader)
+                .client
+                .get_json("v1/sessions?limit=1")
+                .await;
             let remaining = remaining.map_err(|error| format!("{error:#}"))?;
-            if remaining["items"] == json!([]) { Ok(()) } else { Err(remaining.to_string()) }
+            if remaining["items"] == json!([]) {
+                Ok(())
+            } else {
+                Err(remaining.to_string())
+            }
         })
         .await?;
-        ensure!(cluster.leader().await? == leader, "the leader changed. Run the benchmark again");
+        ensure!(
+            cluster.leader().await? == leader,
+            "the leader changed. Run the benchmark again"
+        );
     }
-    let (writes, with_sessions, cpu_overhead) = (median(writes), median(with_sessions), median(cpu_overhead));
+    let (writes, with_sessions, cpu_overhead) =
+        (median(writes), median(with_sessions), median(cpu_overhead));
     println!(
-        "{} sessions with a TTL of {} s use {cpu_overhead:.1} % of a core on the leader; target: at most {CORE_PERCENT_MAX}",
+        "{} sessions with a TTL of {} s use {cpu_overhead:.1} % of a core on the leader; target: \
+         at most {CORE_PERCENT_MAX}",
         arguments.sessions, arguments.ttl
     );
     println!(
-        "writes: {writes:.0}/s without sessions, {with_sessions:.0}/s with sessions: ratio {:.2}; target: at least {WRITE_RATIO_MIN}",
+        "writes: {writes:.0}/s without sessions, {with_sessions:.0}/s with sessions: ratio {:.2}; \
+         target: at least {WRITE_RATIO_MIN}",
         with_sessions / writes
     );
     Ok(())
 }
 
-async fn open_sessions(nodes: &[SocketAddr], arguments: &Arguments) -> Result<Vec<KeepaliveClient>> {
+async fn open_sessions(
+    nodes: &[SocketAddr],
+    arguments: &Arguments,
+) -> Result<Vec<KeepaliveClient>> {
     let ttl = Duration::from_secs(arguments.ttl);
     let connections = CONNECTIONS * nodes.len();
     let per_connection = arguments.sessions.div_ceil(connections);
@@ -100,12 +129,22 @@ async fn open_sessions(nodes: &[SocketAddr], arguments: &Arguments) -> Result<Ve
     let mut tasks = JoinSet::new();
     for address in nodes.iter().copied().cycle().take(connections) {
         tasks.spawn(async move {
-            let mut client = PreparedRequester { connection: Connection::open(address).await?, requests: Vec::new() };
+            let mut client = PreparedRequester {
+                connection: Connection::open(address).await?,
+                requests: Vec::new(),
+            };
             for _ in 0..per_connection {
                 let session = requests::open_session(&mut client.connection, ttl).await?;
-                client.requests.push(Request::new(requests::keep_alive(session), None));
+                client
+                    .requests
+                    .push(Request::new(requests::keep_alive(session), None));
             }
-            Ok(KeepaliveClient { client, interval, due: None, sent: 0 })
+            Ok(KeepaliveClient {
+                client,
+                interval,
+                due: None,
+                sent: 0,
+            })
         });
     }
     tasks.join_all().await.into_iter().collect()
@@ -122,7 +161,9 @@ struct KeepaliveClient {
 
 impl Requester for KeepaliveClient {
     async fn ready(&mut self, now: Instant) -> Option<Instant> {
-        let due = *self.due.insert(self.due.map_or(now, |last| last + self.interval));
+        let due = *self
+            .due
+            .insert(self.due.map_or(now, |last| last + self.interval));
         tokio::time::sleep_until(due.into()).await;
         Some(due)
     }

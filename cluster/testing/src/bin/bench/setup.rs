@@ -17,10 +17,19 @@ pub struct ServerArguments {
 }
 
 impl ServerArguments {
-    /// Returns the options for `nodes` nodes with `flags`, followed by the flags from the command line.
+    /// Returns the options for `nodes` nodes with `flags`, followed by the flags from the command
+    /// line.
     pub fn options(&self, nodes: usize, flags: &[&str]) -> Options {
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).chain(self.flags.iter().cloned()).collect();
-        Options { nodes, flags, ..Options::default() }
+        let flags = flags
+            .iter()
+            .map(|flag| (*flag).to_owned())
+            .chain(self.flags.iter().cloned())
+            .collect();
+        Options {
+            nodes,
+            flags,
+            ..Options::default()
+        }
     }
 
     /// Starts a cluster with [`Self::options`] and waits until it is ready.
@@ -42,7 +51,8 @@ pub fn print_machine() -> Result<machine::Machine> {
 /// Writes a peer secret into `directory` and returns the flag that enables peer TLS with it.
 pub fn peer_secret_flag(directory: &Path) -> Result<String> {
     let path = directory.join("secret");
-    std::fs::write(&path, "a secret that is only for a measurement").context("write the peer secret")?;
+    std::fs::write(&path, "a secret that is only for a measurement")
+        .context("write the peer secret")?;
     Ok(format!("--security-peer-secret={}", path.display()))
 }
 
@@ -53,12 +63,20 @@ pub fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 /// Returns the total CPU time of all nodes since they started.
 pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
-    cluster.nodes().iter().map(|node| node.process()?.cpu_time()).sum()
+    cluster
+        .nodes()
+        .iter()
+        .map(|node| node.process()?.cpu_time())
+        .sum()
 }
 
 /// Measures the CPU usage of `process` during the next `window`, in percent of one core.
 pub async fn cpu_percent(process: &Process, window: Duration) -> Result<f64> {
     let (start, before) = (Instant::now(), process.cpu_time()?);
     tokio::time::sleep(window).await;
-    Ok(process.cpu_time()?.saturating_sub(before).div_duration_f64(start.elapsed()) * 100.0)
+    Ok(process
+        .cpu_time()?
+        .saturating_sub(before)
+        .div_duration_f64(start.elapsed())
+        * 100.0)
 }

@@ -1,8 +1,14 @@
-//! `bench snapshot-transfer`: measures the impact on writes of a node that has to catch up by snapshot.
+//! `bench snapshot-transfer`: measures the impact on writes of a node that has to catch up by
+//! snapshot.
 //!
-//! Three nodes are loaded with 1 GiB. One is killed, and the other two keep writing until they have purged the log entries that it is missing. It is then restarted while closed-loop writers run against the other two. The table compares writes before, during and after the transfer, which lasts from the start of the process until it is ready.
+//! Three nodes are loaded with 1 GiB. One is killed, and the other two keep writing until they have
+//! purged the log entries that it is missing. It is then restarted while closed-loop writers run
+//! against the other two. The table compares writes before, during and after the transfer, which
+//! lasts from the start of the process until it is ready.
 //!
-//! Known limitation: all three nodes share the CPUs and one disk, so the restarted node slows the others down more than it would on separate machines. Only two nodes run before the transfer. The results after the transfer include the ordinary overhead of a third node.
+//! Known limitation: all three nodes share the CPUs and one disk, so the restarted node slows the
+//! others down more than it would on separate machines. Only two nodes run before the transfer. The
+//! results after the transfer include the ordinary overhead of a third node.
 
 use std::time::{Duration, Instant};
 
@@ -44,27 +50,47 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
+    let interval = format!(
+        "--storage-checkpoint-interval={}s",
+        CHECKPOINT_INTERVAL.as_secs()
+    );
     let mut cluster = arguments.servers.start(3, &[&interval]).await?;
     setup::print_machine()?;
 
     let nodes = setup::addresses(&cluster);
     let started = Instant::now();
-    requests::fill(&nodes, FILL_CONNECTIONS, 0..arguments.keys, arguments.value_bytes).await?;
+    requests::fill(
+        &nodes,
+        FILL_CONNECTIONS,
+        0..arguments.keys,
+        arguments.value_bytes,
+    )
+    .await?;
     let data_bytes = u64::from(arguments.keys) * (KEY_BYTES + arguments.value_bytes as u64);
     let seconds = started.elapsed().as_secs_f64();
-    println!("\n{} keys, {:.0} MiB, written in {seconds:.1} s", arguments.keys, mib(data_bytes));
+    println!(
+        "\n{} keys, {:.0} MiB, written in {seconds:.1} s",
+        arguments.keys,
+        mib(data_bytes)
+    );
 
     let leader = cluster.leader().await?;
     let (lagging, other) = ((leader + 1) % nodes.len(), (leader + 2) % nodes.len());
     make_node_lag(&mut cluster, &arguments, lagging, [leader, other]).await?;
 
     let healthy = [nodes[leader], nodes[other]];
-    let clients: Vec<_> = [leader, other].map(|node| cluster.node(node).client.clone()).to_vec();
+    let clients: Vec<_> = [leader, other]
+        .map(|node| cluster.node(node).client.clone())
+        .to_vec();
     let checkpoints = CheckpointMonitor::start(&clients);
     checkpoints.wait_written(PURGE_TIMEOUT).await?;
-    let writers =
-        requests::connect(&healthy, arguments.connections, Operation::Put, arguments.value_bytes).await?;
+    let writers = requests::connect(
+        &healthy,
+        arguments.connections,
+        Operation::Put,
+        arguments.value_bytes,
+    )
+    .await?;
     let mut writes = Load::start(writers, arguments.keys);
     writes.run_for(Duration::from_secs(2)).await;
     let measured = Duration::from_secs(arguments.seconds);
@@ -92,8 +118,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     during.add(&catching_up);
     let [installed, ready] = [&installing, &during].map(|window| window.elapsed.as_secs_f64());
     println!("transfer: installed after {installed:.1} s, ready after {ready:.1} s");
-    let mut table =
-        output::table(1, ["puts", "puts/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms", "seconds", "errors"]);
+    let mut table = output::table(
+        1,
+        [
+            "puts", "puts/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms", "seconds", "errors",
+        ],
+    );
     let windows = [
         ("before", &before),
         ("during the transfer", &during),
@@ -103,27 +133,41 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     ];
     for (label, window) in windows {
         let mut row = vec![label.to_owned(), format!("{:.0}", window.rate())];
-        row.extend([0.5, 0.99, 0.999, 1.0].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))));
-        row.extend([format!("{:.1}", window.elapsed.as_secs_f64()), window.results.failures().to_string()]);
+        row.extend(
+            [0.5, 0.99, 0.999, 1.0].map(|quantile| format!("{:.3}", window.quantile_ms(quantile))),
+        );
+        row.extend([
+            format!("{:.1}", window.elapsed.as_secs_f64()),
+            window.results.failures().to_string(),
+        ]);
         table.add_row(row);
     }
     println!("{table}");
     // Checkpoints affect writes independently of the transfer, so report their number.
     let spans = checkpoints.completed();
-    let count = spans.iter().filter(|spans| spans.end > start && spans.end < end).count();
+    let count = spans
+        .iter()
+        .filter(|spans| spans.end > start && spans.end < end)
+        .count();
     println!("checkpoints on the two healthy nodes during the measurement: {count}");
     let ratio = |reference: &Window| during.quantile_ms(0.99) / reference.quantile_ms(0.99);
     println!(
-        "p99 ratio: {:.2} relative to before (target: at most 2.00); {:.2} relative to after (same number of nodes)",
+        "p99 ratio: {:.2} relative to before (target: at most 2.00); {:.2} relative to after \
+         (same number of nodes)",
         ratio(&before),
         ratio(&after)
     );
     println!(
         "term {term} before, {term_after} after: {} (target: no election)",
-        if term == term_after { "no election" } else { "an election" }
+        if term == term_after {
+            "no election"
+        } else {
+            "an election"
+        }
     );
     println!(
-        "peak memory: sender {:.0} MiB ({:.0} before), receiver {:.0} MiB, {:.2} times the data size",
+        "peak memory: sender {:.0} MiB ({:.0} before), receiver {:.0} MiB, {:.2} times the data \
+         size",
         mib(sender_peak),
         mib(resident),
         mib(receiver_peak),
@@ -132,7 +176,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Kills the node `lagging` and writes to the `others` until they have purged the log entries that it is missing.
+/// Kills the node `lagging` and writes to the `others` until they have purged the log entries that
+/// it is missing.
 async fn make_node_lag(
     cluster: &mut Cluster,
     arguments: &Arguments,
@@ -144,30 +189,41 @@ async fn make_node_lag(
     let clients = others.map(|node| cluster.node(node).client.clone());
     let nodes = others.map(|node| cluster.node(node).http);
     let last = clients[0].metric("hearth_raft_last_log_index").await?;
-    wait::until(PURGE_TIMEOUT, "the logs are purged beyond the killed node's last entry", async || {
-        let error = |error: anyhow::Error| format!("{error:#}");
-        let keys = 0..arguments.keys.min(20_000);
-        requests::fill(&nodes, FILL_CONNECTIONS, keys, arguments.value_bytes).await.map_err(error)?;
-        for client in &clients {
-            let purged = client.metric("hearth_raft_purged_index").await.map_err(error)?;
-            if purged <= last {
-                return Err(format!("purged up to {purged}, expected more than {last}"));
+    wait::until(
+        PURGE_TIMEOUT,
+        "the logs are purged beyond the killed node's last entry",
+        async || {
+            let error = |error: anyhow::Error| format!("{error:#}");
+            let keys = 0..arguments.keys.min(20_000);
+            requests::fill(&nodes, FILL_CONNECTIONS, keys, arguments.value_bytes)
+                .await
+                .map_err(error)?;
+            for client in &clients {
+                let purged = client
+                    .metric("hearth_raft_purged_index")
+                    .await
+                    .map_err(error)?;
+                if purged <= last {
+                    return Err(format!("purged up to {purged}, expected more than {last}"));
+                }
             }
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
     .await
 }
 
 /// Waits until the node has installed a snapshot.
 async fn wait_installed(cluster: &Cluster, node: usize) -> Result<()> {
     let client = &cluster.node(node).client;
-    wait::until(TRANSFER_TIMEOUT, "a snapshot is installed", async || {
-        match client.metric("hearth_raft_snapshot_installs_total").await {
+    wait::until(
+        TRANSFER_TIMEOUT,
+        "a snapshot is installed",
+        async || match client.metric("hearth_raft_snapshot_installs_total").await {
             Ok(1..) => Ok(()),
             Ok(_) => Err("none yet".to_owned()),
             Err(error) => Err(format!("{error:#}")),
-        }
-    })
+        },
+    )
     .await
 }

@@ -1,6 +1,10 @@
-//! `bench space`: measures the disk usage of the state while the same keys are overwritten repeatedly.
+//! `bench space`: measures the disk usage of the state while the same keys are overwritten
+//! repeatedly.
 //!
-//! Runs closed-loop overwrites against one node, with far more frequent checkpoints than the default. Prints the disk usage of `state/` relative to the live data, along with the elapsed time and the number of checkpoints. A sled directory takes at least half a megabyte, so the ratio is meaningless below a few MiB of data.
+//! Runs closed-loop overwrites against one node, with far more frequent checkpoints than the
+//! default. Prints the disk usage of `state/` relative to the live data, along with the elapsed
+//! time and the number of checkpoints. A sled directory takes at least half a megabyte, so the
+//! ratio is meaningless below a few MiB of data.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -40,11 +44,16 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let entries = format!("--storage-checkpoint-entries={}", arguments.checkpoint_entries);
+    let entries = format!(
+        "--storage-checkpoint-entries={}",
+        arguments.checkpoint_entries
+    );
     let cluster = arguments.servers.start(1, &[&entries]).await?;
     setup::print_machine()?;
     let node = cluster.node(0);
-    let Arguments { keys, value_bytes, .. } = arguments;
+    let Arguments {
+        keys, value_bytes, ..
+    } = arguments;
     requests::fill(&[node.http], CONNECTIONS, 0..keys, value_bytes).await?;
 
     let writers = requests::connect(&[node.http], CONNECTIONS, Operation::Put, value_bytes).await?;
@@ -64,8 +73,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             peak_bytes = peak_bytes.max(disk_bytes(&state)?);
         }
         let live = node.client.metric("hearth_store_bytes").await?;
-        let checkpoints = node.client.metric("hearth_store_checkpoint_duration_seconds_count").await?;
-        let (seconds, ratio) = (started.elapsed().as_secs_f64(), peak_bytes as f64 / live as f64);
+        let checkpoints = node
+            .client
+            .metric("hearth_store_checkpoint_duration_seconds_count")
+            .await?;
+        let (seconds, ratio) = (
+            started.elapsed().as_secs_f64(),
+            peak_bytes as f64 / live as f64,
+        );
         overwrites += writes.take().results.successes();
         println!(
             "{seconds:>7.0} {overwrites:>11} {checkpoints:>11} {:>9.1} {:>9.1} {ratio:>7.2}",
@@ -76,7 +91,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let now = disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
     println!(
-        "peak disk usage including the journal: {worst:.2} times the live data; final: {now:.2}; target: below 3.00"
+        "peak disk usage including the journal: {worst:.2} times the live data; final: {now:.2}; \
+         target: below 3.00"
     );
     Ok(())
 }

@@ -1,8 +1,14 @@
 //! `bench watchers`: measures the cost of watch streams and the latency of event delivery.
 //!
-//! Uses three nodes, with all streams on the leader because it is the busiest. First opens idle streams, each on its own prefix, and measures the memory per stream, the closed-loop write throughput with and without them, and the idle CPU usage. Then opens `--listeners` more streams on one prefix, writes keys under it sequentially, and measures the time from sending a write until the last stream has received its event. `--plain` only opens connections that have made one small request, to measure the cost of a connection without a stream.
+//! Uses three nodes, with all streams on the leader because it is the busiest. First opens idle
+//! streams, each on its own prefix, and measures the memory per stream, the closed-loop write
+//! throughput with and without them, and the idle CPU usage. Then opens `--listeners` more streams
+//! on one prefix, writes keys under it sequentially, and measures the time from sending a write
+//! until the last stream has received its event. `--plain` only opens connections that have made
+//! one small request, to measure the cost of a connection without a stream.
 //!
-//! Known limitation: the nodes and all clients share this machine's CPUs, so the latencies include the time that the clients need to read.
+//! Known limitation: the nodes and all clients share this machine's CPUs, so the latencies include
+//! the time that the clients need to read.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +26,8 @@ const STREAM_BYTES_MAX: f64 = 20.0 * 1024.0;
 const DELIVERY_TIME_MAX: Duration = Duration::from_millis(50);
 /// Delay before each measurement.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// Longer than the heartbeat interval (15 s), so that the measurement includes the memory that heartbeats touch.
+/// Longer than the heartbeat interval (15 s), so that the measurement includes the memory that
+/// heartbeats touch.
 const IDLE_WINDOW: Duration = Duration::from_secs(18);
 
 /// Measure the cost of watch streams and the latency of event delivery.
@@ -64,7 +71,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     tokio::time::sleep(SETTLE_TIME).await;
     let memory = process.resident_bytes()?;
     let stream_bytes = memory.saturating_sub(before) as f64 / arguments.idle.max(1) as f64;
-    let kind = if arguments.plain { "plain connections" } else { "idle streams" };
+    let kind = if arguments.plain {
+        "plain connections"
+    } else {
+        "idle streams"
+    };
     println!(
         "\n{} {kind}: {:.1} MiB resident before, {:.1} with them, {:.2} KiB each",
         arguments.idle,
@@ -95,13 +106,18 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut listeners = Watchers::open(node, arguments.listeners).await?;
     let mut latencies = Vec::new();
     for round in 0..arguments.rounds {
-        latencies.push(listeners.measure_fanout(node, round, arguments.value_bytes).await?);
+        latencies.push(
+            listeners
+                .measure_fanout(node, round, arguments.value_bytes)
+                .await?,
+        );
     }
     latencies.sort_unstable();
     let worst = latencies.last().copied().unwrap_or_default();
     let ms = |latencies: Duration| latencies.as_secs_f64() * 1e3;
     println!(
-        "delivery of one write to {} streams, with {} more idle: median {:.1} ms, max {:.1} ms over {} writes",
+        "delivery of one write to {} streams, with {} more idle: median {:.1} ms, max {:.1} ms \
+         over {} writes",
         arguments.listeners,
         arguments.idle,
         ms(latencies[latencies.len() / 2]),
@@ -109,15 +125,29 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         arguments.rounds
     );
     drop(idle);
-    ensure!(stream_bytes <= STREAM_BYTES_MAX, "an idle stream uses {stream_bytes:.0} bytes, more than the target of {STREAM_BYTES_MAX}");
-    ensure!(worst <= DELIVERY_TIME_MAX, "delivery to all streams took {worst:?}, more than the target of {DELIVERY_TIME_MAX:?}");
+    ensure!(
+        stream_bytes <= STREAM_BYTES_MAX,
+        "an idle stream uses {stream_bytes:.0} bytes, more than the target of {STREAM_BYTES_MAX}"
+    );
+    ensure!(
+        worst <= DELIVERY_TIME_MAX,
+        "delivery to all streams took {worst:?}, more than the target of {DELIVERY_TIME_MAX:?}"
+    );
     Ok(())
 }
 
 /// Measures write throughput and latency, and returns them as a table row labelled `name`.
-async fn measure_writes(name: &str, nodes: &[SocketAddr], arguments: &Arguments) -> Result<[String; 4]> {
-    let window =
-        requests::measure_puts(nodes, arguments.value_bytes, Duration::from_secs(arguments.seconds)).await?;
+async fn measure_writes(
+    name: &str,
+    nodes: &[SocketAddr],
+    arguments: &Arguments,
+) -> Result<[String; 4]> {
+    let window = requests::measure_puts(
+        nodes,
+        arguments.value_bytes,
+        Duration::from_secs(arguments.seconds),
+    )
+    .await?;
     let [p50, p99] = [0.5, 0.99].map(|quantile| format!("{:.2}", window.quantile_ms(quantile)));
     Ok([name.to_owned(), format!("{:.0}", window.rate()), p50, p99])
 }

@@ -1,4 +1,5 @@
-//! `chaos churn`: membership changes under load while nodes are killed, paused and partitioned. See [`hearth_testing::churn`].
+//! `chaos churn`: membership changes under load while nodes are killed, paused and partitioned. See
+//! [`hearth_testing::churn`].
 
 use std::time::Instant;
 

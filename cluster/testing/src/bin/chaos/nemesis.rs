@@ -1,11 +1,12 @@
-//! `chaos nemesis`: combined faults of every kind on a cluster under client load. See [`hearth_testing::storm`].
+//! `chaos nemesis`: combined faults of every kind on a cluster under client load. See
+//! [`hearth_testing::nemesis`].
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use comfy_table::{Table, presets};
+use hearth_testing::nemesis::{CONTENDERS, FaultKind, Nemesis};
 use hearth_testing::seed;
-use hearth_testing::storm::{CONTENDERS, FaultKind, Nemesis};
 
 /// Number of rounds before a new cluster is started.
 const ROUNDS_PER_CLUSTER: u64 = 20;
@@ -33,19 +34,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (mut clusters, mut operations) = (0, 0);
     let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
     while started.elapsed() < run_time {
-        let mut nemesis =
-            Nemesis::start(arguments.nodes.into(), arguments.contenders, seed::random(clusters)).await?;
+        let mut nemesis = Nemesis::start(
+            arguments.nodes.into(),
+            arguments.contenders,
+            seed::random(clusters),
+        )
+        .await?;
         for round in 0..ROUNDS_PER_CLUSTER {
             if started.elapsed() >= run_time {
                 break;
             }
-            match nemesis.run_round(Duration::from_secs(arguments.seconds)).await {
+            match nemesis
+                .run_round(Duration::from_secs(arguments.seconds))
+                .await
+            {
                 Ok(summary) => println!("cluster {clusters}, round {round}: {summary}"),
                 Err(error) => {
                     let kept = nemesis.keep().display().to_string();
-                    return Err(
-                        error.context(format!("cluster {clusters}, round {round}; data and logs: {kept}"))
-                    );
+                    return Err(error.context(format!(
+                        "cluster {clusters}, round {round}; data and logs: {kept}"
+                    )));
                 }
             }
         }
@@ -60,7 +68,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     table.load_style(presets::NOTHING);
     table.set_header(["FAULT", "INJECTED", "EFFECTIVE"]);
     for (kind, (injected, effective)) in &totals {
-        table.add_row([kind.to_string(), injected.to_string(), effective.to_string()]);
+        table.add_row([
+            kind.to_string(),
+            injected.to_string(),
+            effective.to_string(),
+        ]);
     }
     println!(
         "{table}\n{operations} operations checked in {:.0} s: no violations",

@@ -1,4 +1,5 @@
-//! `chaos peer-fuzz`: sends mutated and generated peer frames to a live cluster. See [`hearth_testing::peer_fuzz`].
+//! `chaos peer-fuzz`: sends mutated and generated peer frames to a live cluster. See
+//! [`hearth_testing::peer_fuzz`].
 
 use anyhow::Result;
 use hearth_testing::{peer_fuzz, seed};
@@ -19,7 +20,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     println!("seed {seed}");
     let report = peer_fuzz::run(arguments.frames, seed).await?;
     println!(
-        "{} frames on {} connections, {:.0} per second; {} responses; peak memory of a node: {} MiB",
+        "{} frames on {} connections, {:.0} per second; {} responses; peak memory of a node: {} \
+         MiB",
         report.frames,
         report.connections,
         report.frames as f64 / report.elapsed.as_secs_f64(),

@@ -1,11 +1,16 @@
 //! `POST /v1/batch`: many independent operations in one request.
 //!
-//! **Design.** Handling an HTTP request costs a node several times as much as the write that it carries, so up to 1,000 operations can share one request. Unconditional writes share log entries. All other writes are sent to the leader together and proposed as one batch. Reads share a single read index. Operations on the same key run sequentially in request order, and all others run concurrently.
+//! **Design.** Handling an HTTP request costs a node several times as much as the write that it
+//! carries, so up to 1,000 operations can share one request. Unconditional writes share log
+//! entries. All other writes are sent to the leader together and proposed as one batch. Reads share
+//! a single read index. Operations on the same key run sequentially in request order, and all
+//! others run concurrently.
 //!
-//! A batch is not a transaction: each operation succeeds or fails on its own. For atomicity, use [`txn`](crate::http::api::txn).
+//! A batch is not a transaction: each operation succeeds or fails on its own. For atomicity, use
+//! [`txn`](crate::http::api::txn).
 
+mod executor;
 mod results;
-mod work;
 
 use std::collections::BTreeSet;
 
@@ -14,25 +19,25 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use hearth_raft::{Precondition, IdempotencyKey, Op, TxnOp};
+use hearth_raft::{IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::answer::data_headers;
+use crate::http::api::batch::executor::{BatchExecutor, Target, Task};
 use crate::http::api::batch::results::BatchResponse;
-use crate::http::api::batch::work::{Target, Task, BatchExecutor};
 use crate::http::api::kv::TimeToLive;
 use crate::http::api::txn::{self, Base64Text};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_cbor, read_json};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{ReceivedBody, JsonInteger, strip_bom, receive};
+use crate::http::request::body::{JsonInteger, ReceivedBody, receive, strip_bom};
 use crate::http::request::caller::Caller;
 use crate::http::request::operation::{Binary, BoundedList, OperationFields};
 use crate::http::request::parameters::reject_query;
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
+use crate::http::response::data_headers;
 
 /// Maximum number of operations in one request.
 const OPERATIONS_MAX: usize = 1000;
@@ -46,12 +51,14 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, B
 #[schema(as = Batch)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchRequest {
-    /// The operations, each of which succeeds or fails independently. Operations on the same key run in this order.
+    /// The operations, each of which succeeds or fails independently. Operations on the same key
+    /// run in this order.
     #[schema(value_type = Vec<OperationJson>, min_items = 1, max_items = 1000)]
     operations: BoundedList<OperationJson, OPERATIONS_MAX>,
 }
 
-/// One operation. `exists` and `revision` are preconditions on the key, and at most one of them may be set.
+/// One operation. `exists` and `revision` are preconditions on the key, and at most one of them may
+/// be set.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = BatchOperation)]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
@@ -70,7 +77,8 @@ pub(crate) enum OperationJson {
         /// Time after which the key expires, such as `30s`.
         #[schema(inline, value_type = Option<TimeToLive>)]
         ttl: Option<String>,
-        /// The session to attach the key to. The key is deleted when the session closes or expires. Cannot be combined with `ttl`.
+        /// The session to attach the key to. The key is deleted when the session closes or expires.
+        /// Cannot be combined with `ttl`.
         #[schema(value_type = Option<u64>, minimum = 1)]
         session: Option<JsonInteger<u64>>,
         /// Precondition: whether the key must exist.
@@ -164,9 +172,13 @@ impl TryFrom<OperationFields> for OperationJson {
 
 /// Run a batch of operations
 ///
-/// Runs up to 1,000 operations, each with its own preconditions, idempotency key and result. The response status is 200 even if some operations fail. With an `Idempotency-Key` header, each write gets its own key, derived from the header and the operation's index, so the whole request can be retried safely.
+/// Runs up to 1,000 operations, each with its own preconditions, idempotency key and result. The
+/// response status is 200 even if some operations fail. With an `Idempotency-Key` header, each
+/// write gets its own key, derived from the header and the operation's index, so the whole request
+/// can be retried safely.
 ///
-/// The request and the response may each be CBOR (RFC 8949). The fields are the same, with byte strings in place of base64.
+/// The request and the response may each be CBOR (RFC 8949). The fields are the same, with byte
+/// strings in place of base64.
 #[utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
     params(WriteHeaders),
@@ -184,36 +196,70 @@ pub(crate) async fn apply(
     reject_query(&uri)?;
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
     let store = caller.store().await?;
-    let ReceivedBody { bytes, mut reservation } =
-        receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
-    let tasks = parse(Format::from_header(&headers, &CONTENT_TYPE), &bytes, options.key.as_ref())?;
-    let accessed_keys = tasks.iter().enumerate().map(|(index, task)| (format!("operations[{index}]"), task.target.name()));
+    let ReceivedBody {
+        bytes,
+        mut reservation,
+    } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
+    let tasks = parse(
+        Format::from_header(&headers, &CONTENT_TYPE),
+        &bytes,
+        options.key.as_ref(),
+    )?;
+    let accessed_keys = tasks
+        .iter()
+        .enumerate()
+        .map(|(index, task)| (format!("operations[{index}]"), task.target.name()));
     caller.check(accessed_keys)?;
 
-    if options.key.is_none() && !tasks.iter().any(|task| matches!(task.write, Some((_, Some(_))))) {
+    if options.key.is_none()
+        && !tasks
+            .iter()
+            .any(|task| matches!(task.write, Some((_, Some(_)))))
+    {
         options.reject_age()?;
     }
 
-    store.buffers.grow(caller.name(), &mut reservation, tasks.len() * txn::OPERATION_BYTES).await?;
+    store
+        .buffers
+        .grow(
+            caller.name(),
+            &mut reservation,
+            tasks.len() * txn::OPERATION_BYTES,
+        )
+        .await?;
 
-    let reads: Vec<&str> =
-        tasks.iter().filter(|task| task.write.is_none()).map(|task| task.target.name()).collect();
+    let reads: Vec<&str> = tasks
+        .iter()
+        .filter(|task| task.write.is_none())
+        .map(|task| task.target.name())
+        .collect();
     let read_bytes = txn::expected_read_bytes(store, &reads);
     if read_bytes > 0 {
         reservation.merge(
-            store.buffers.reserve_read(caller.name(), txn::read_memory_bytes(read_bytes as u64)).await?,
+            store
+                .buffers
+                .reserve_read(caller.name(), txn::read_memory_bytes(read_bytes as u64))
+                .await?,
         );
     }
-    let attached =
-        tasks.iter().filter(|task| matches!(task.write, Some((Op::PutInSession { .. }, _)))).count();
+    let attached = tasks
+        .iter()
+        .filter(|task| matches!(task.write, Some((Op::PutInSession { .. }, _))))
+        .count();
     caller
-        .pace(Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(attached * txn::SESSION_PUT_COST))))
+        .pace(
+            Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(attached * txn::SESSION_PUT_COST))),
+        )
         .await?;
     options.context.bulk = caller.is_bulk();
     let _permit = store.enter_batch(caller.name(), tasks.len()).await?;
     let work = BatchExecutor::new(&caller, options, reservation, read_bytes);
-    let results = BatchResponse { results: work.run(&tasks).await };
-    let response = work.into_reservation().into_response(&results, Format::from_header(&headers, &ACCEPT))?;
+    let results = BatchResponse {
+        results: work.run(&tasks).await,
+    };
+    let response = work
+        .into_reservation()
+        .into_response(&results, Format::from_header(&headers, &ACCEPT))?;
     Ok((data_headers(store, store.revision()), response).into_response())
 }
 
@@ -228,7 +274,10 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
         0 => return Err(invalid("operations: must not be empty".to_owned())),
         1..=OPERATIONS_MAX => {}
         count => {
-            let detail = format!("operations: {count} operations exceed the maximum of {OPERATIONS_MAX}. Split the batch");
+            let detail = format!(
+                "operations: {count} operations exceed the maximum of {OPERATIONS_MAX}. Split the \
+                 batch"
+            );
             return Err(Problem::new(Code::BodyTooLarge, detail));
         }
     }
@@ -237,18 +286,30 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
     let tasks = operations.map(|(index, operation)| {
         let field = format!("operations[{index}]");
         let (target, write) = operation.validate(&field)?;
-        let Some((op, own_key)) = write else { return Ok(Task { target, write: None }) };
+        let Some((op, own_key)) = write else {
+            return Ok(Task {
+                target,
+                write: None,
+            });
+        };
         let key = match (own_key, key) {
             (Some(own_key), _) => Some(own_key),
             (None, Some(key)) => Some(derive_idempotency_key(key, index)),
             (None, None) => None,
         };
         if let Some(key) = key.as_ref().filter(|key| !keys.insert((*key).clone())) {
-            return Err(invalid(format!("{field}: idempotency_key: {key:?} is used by more than one operation")));
+            return Err(invalid(format!(
+                "{field}: idempotency_key: {key:?} is used by more than one operation"
+            )));
         }
-        let key =
-            key.map(|key| key.parse().map_err(|error| invalid(format!("{field}: idempotency_key: {error}"))));
-        Ok(Task { target, write: Some((op, key.transpose()?)) })
+        let key = key.map(|key| {
+            key.parse()
+                .map_err(|error| invalid(format!("{field}: idempotency_key: {error}")))
+        });
+        Ok(Task {
+            target,
+            write: Some((op, key.transpose()?)),
+        })
     });
     tasks.collect()
 }
@@ -271,37 +332,105 @@ impl OperationJson {
     fn validate(self, field: &str) -> Result<(Target, Option<Write>), Problem> {
         let as_txn = |op: txn::OpJson| op.validate(field);
         Ok(match self {
-            Self::Put { key, value, text, content_type, ttl, session, exists, revision, idempotency_key } => {
+            Self::Put {
+                key,
+                value,
+                text,
+                content_type,
+                ttl,
+                session,
+                exists,
+                revision,
+                idempotency_key,
+            } => {
                 let expect = precondition(field, exists, revision)?;
-                let put = as_txn(txn::OpJson::Put { key, value, text, content_type, ttl, session })?;
-                let TxnOp::Put { key, value, content_type, ttl_ms, session } = put else {
+                let put = as_txn(txn::OpJson::Put {
+                    key,
+                    value,
+                    text,
+                    content_type,
+                    ttl,
+                    session,
+                })?;
+                let TxnOp::Put {
+                    key,
+                    value,
+                    content_type,
+                    ttl_ms,
+                    session,
+                } = put
+                else {
                     return Err(Problem::unexpected_response());
                 };
                 let (target, key) = (Target::Key(key.clone()), key.into());
                 let only_if: Vec<Precondition> = expect.into_iter().collect();
                 let op = match session {
-                    Some(session) => Op::PutInSession { key, value, content_type, session, only_if },
-                    None if ttl_ms.is_none() && only_if.is_empty() => Op::Put { key, value, content_type },
-                    None => Op::PutWith { key, value, content_type, ttl_ms, only_if },
+                    Some(session) => Op::PutInSession {
+                        key,
+                        value,
+                        content_type,
+                        session,
+                        only_if,
+                    },
+                    None if ttl_ms.is_none() && only_if.is_empty() => Op::Put {
+                        key,
+                        value,
+                        content_type,
+                    },
+                    None => Op::PutWith {
+                        key,
+                        value,
+                        content_type,
+                        ttl_ms,
+                        only_if,
+                    },
                 };
                 (target, Some((op, idempotency_key)))
             }
-            Self::Delete { key, exists, revision, idempotency_key } => {
+            Self::Delete {
+                key,
+                exists,
+                revision,
+                idempotency_key,
+            } => {
                 let key = txn::validate_key(field, key)?;
                 let target = Target::Key(key.clone());
                 let op = match precondition(field, exists, revision)? {
                     None => Op::Delete { key: key.into() },
-                    Some(expect) => Op::DeleteIf { key: key.into(), only_if: vec![expect] },
+                    Some(expect) => Op::DeleteIf {
+                        key: key.into(),
+                        only_if: vec![expect],
+                    },
                 };
                 (target, Some((op, idempotency_key)))
             }
-            Self::Add { key, by, exists, revision, idempotency_key } => {
+            Self::Add {
+                key,
+                by,
+                exists,
+                revision,
+                idempotency_key,
+            } => {
                 let key = txn::validate_key(field, key)?;
                 let target = Target::Key(key.clone());
                 let only_if = precondition(field, exists, revision)?.into_iter().collect();
-                (target, Some((Op::Add { key, by: by.0, only_if }, idempotency_key)))
+                (
+                    target,
+                    Some((
+                        Op::Add {
+                            key,
+                            by: by.0,
+                            only_if,
+                        },
+                        idempotency_key,
+                    )),
+                )
             }
-            Self::Age { name, age: JsonInteger(age), idempotency_key } => {
+            Self::Age {
+                name,
+                age: JsonInteger(age),
+                idempotency_key,
+            } => {
                 let name = path::validate_name(&format!("{field}: name"), name)?;
                 if u64::from(age) > u64::from(hearth_raft::AGE_YEARS_MAX) {
                     return Err(Problem::new(
@@ -309,7 +438,10 @@ impl OperationJson {
                         format!("{field}: age: {age} exceeds the maximum of 150"),
                     ));
                 }
-                (Target::Ages(name.clone()), Some((Op::AgeAppend { name, age }, idempotency_key)))
+                (
+                    Target::Ages(name.clone()),
+                    Some((Op::AgeAppend { name, age }, idempotency_key)),
+                )
             }
             Self::Get { key } => (Target::Key(txn::validate_key(field, key)?), None),
         })
@@ -326,7 +458,11 @@ fn precondition(
         (Some(true), None) => Some(Precondition::Exists),
         (Some(false), None) | (None, Some(JsonInteger(0))) => Some(Precondition::Absent),
         (None, Some(JsonInteger(revision))) => Some(Precondition::Revisions(vec![revision])),
-        (Some(_), Some(_)) => return Err(invalid(format!("{field}: exists and revision cannot both be set"))),
+        (Some(_), Some(_)) => {
+            return Err(invalid(format!(
+                "{field}: exists and revision cannot both be set"
+            )));
+        }
     })
 }
 
@@ -352,13 +488,34 @@ mod tests {
         let tasks = parse(Format::Json, body.as_bytes(), Some(&key)).unwrap();
         let keys: Vec<_> = tasks
             .iter()
-            .map(|task| task.write.as_ref().map(|(_, key)| key.as_ref().unwrap().as_str()))
+            .map(|task| {
+                task.write
+                    .as_ref()
+                    .map(|(_, key)| key.as_ref().unwrap().as_str())
+            })
             .collect();
-        assert_eq!(keys, [Some("all#0"), Some("mine"), Some("all#2"), Some("all#3"), Some("all#4"), None]);
-        let ops: Vec<_> = tasks.iter().filter_map(|task| Some(&task.write.as_ref()?.0)).collect();
+        assert_eq!(
+            keys,
+            [
+                Some("all#0"),
+                Some("mine"),
+                Some("all#2"),
+                Some("all#3"),
+                Some("all#4"),
+                None
+            ]
+        );
+        let ops: Vec<_> = tasks
+            .iter()
+            .filter_map(|task| Some(&task.write.as_ref()?.0))
+            .collect();
         assert!(matches!(ops[0], Op::Put { .. }));
-        assert!(matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == [Precondition::Revisions(vec![7])]));
-        assert!(matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Precondition::Exists]));
+        assert!(
+            matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == [Precondition::Revisions(vec![7])])
+        );
+        assert!(
+            matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Precondition::Exists])
+        );
         assert!(matches!(ops[3], Op::Add { only_if, .. } if *only_if == [Precondition::Absent]));
         assert!(matches!(ops[4], Op::AgeAppend { age: 36, .. }));
         assert_eq!(tasks[0].target, tasks[5].target);
@@ -375,46 +532,91 @@ mod tests {
             ("value", Bytes(vec![0, 255])),
             ("revision", Integer(7)),
         ];
-        let put = Map(put.into_iter().map(|(name, value)| (text(name), value)).collect());
+        let put = Map(put
+            .into_iter()
+            .map(|(name, value)| (text(name), value))
+            .collect());
         let cbor = Map(vec![(text("operations"), Array(vec![put]))]);
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &cbor).unwrap();
         let json = br#"{"operations":[{"op":"put","key":"b","value":"AP8=","revision":7}]}"#;
-        let (cbor, json) = (parse(Format::Cbor, &cbor, None), parse(Format::Json, json, None));
-        assert_eq!(format!("{:?}", cbor.unwrap()), format!("{:?}", json.unwrap()));
+        let (cbor, json) = (
+            parse(Format::Cbor, &cbor, None),
+            parse(Format::Json, json, None),
+        );
+        assert_eq!(
+            format!("{:?}", cbor.unwrap()),
+            format!("{:?}", json.unwrap())
+        );
     }
 
     #[test]
     fn derives_valid_keys_from_longest_idempotency_key() {
         let key: IdempotencyKey = "k".repeat(128).parse().unwrap();
-        let (first, last) = (derive_idempotency_key(&key, 0), derive_idempotency_key(&key, OPERATIONS_MAX));
-        assert!(first != last && last.parse::<IdempotencyKey>().is_ok(), "{last}");
+        let (first, last) = (
+            derive_idempotency_key(&key, 0),
+            derive_idempotency_key(&key, OPERATIONS_MAX),
+        );
+        assert!(
+            first != last && last.parse::<IdempotencyKey>().is_ok(),
+            "{last}"
+        );
     }
 
     #[test]
     fn errors_name_the_invalid_field() {
-        let many = format!(r#"{{"operations":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 1001].join(","));
+        let many = format!(
+            r#"{{"operations":[{}]}}"#,
+            vec![r#"{"op":"get","key":"k"}"#; 1001].join(",")
+        );
         let twice = r#"{"op":"put","key":"k","text":"","idempotency_key":"x"}"#;
         let twice = format!(r#"{{"operations":[{twice},{twice}]}}"#);
         for (body, expected) in [
             ("", "body: invalid batch"),
             (r#"{"operations":[]}"#, "operations: must not be empty"),
-            (&many, "operations: 1001 operations exceed the maximum of 1000"),
-            (&twice, "operations[1]: idempotency_key: \\\"x\\\" is used by more than one operation"),
-            (r#"{"operations":[{"op":"cas","key":"a"}]}"#, "operations[0]: unknown variant `cas`"),
-            (r#"{"operations":[{"op":"get","key":"a","key":"b"}]}"#, "duplicate field `key`"),
-            (r#"{"operations":[{"op":"get","key":"a","text":"b"}]}"#, "unknown field `text` of `get`"),
+            (
+                &many,
+                "operations: 1001 operations exceed the maximum of 1000",
+            ),
+            (
+                &twice,
+                "operations[1]: idempotency_key: \\\"x\\\" is used by more than one operation",
+            ),
+            (
+                r#"{"operations":[{"op":"cas","key":"a"}]}"#,
+                "operations[0]: unknown variant `cas`",
+            ),
+            (
+                r#"{"operations":[{"op":"get","key":"a","key":"b"}]}"#,
+                "duplicate field `key`",
+            ),
+            (
+                r#"{"operations":[{"op":"get","key":"a","text":"b"}]}"#,
+                "unknown field `text` of `get`",
+            ),
             (
                 r#"{"operations":[{"op":"add","key":"a","by":null}]}"#,
                 "invalid batch: operations[0].by: invalid type: null",
             ),
-            (r#"{"operations":[{"op":"put","key":"a","value":[0]}]}"#, "invalid type: sequence"),
-            (r#"{"operations":[{"op":"get","key":"a"},{"op":"get","key":""}]}"#, "operations[1]: key: must not be empty"),
-            (r#"{"operations":[{"op":"put","key":"a"}]}"#, "operations[0]: either value or text is required"),
+            (
+                r#"{"operations":[{"op":"put","key":"a","value":[0]}]}"#,
+                "invalid type: sequence",
+            ),
+            (
+                r#"{"operations":[{"op":"get","key":"a"},{"op":"get","key":""}]}"#,
+                "operations[1]: key: must not be empty",
+            ),
+            (
+                r#"{"operations":[{"op":"put","key":"a"}]}"#,
+                "operations[0]: either value or text is required",
+            ),
             (
                 r#"{"operations":[{"op":"age","name":"a","age":151}]}"#,
                 "operations[0]: age: 151 exceeds the maximum of 150",
             ),
-            (r#"{"operations":[{"op":"age","name":"","age":1}]}"#, "operations[0]: name"),
+            (
+                r#"{"operations":[{"op":"age","name":"","age":1}]}"#,
+                "operations[0]: name",
+            ),
             (
                 r#"{"operations":[{"op":"delete","key":"a","exists":true,"revision":1}]}"#,
                 "operations[0]: exists and revision cannot both be set",
@@ -424,7 +626,10 @@ mod tests {
                 "operations[0]: idempotency_key: ",
             ),
         ] {
-            let problem = format!("{:?}", parse(Format::Json, body.as_bytes(), None).unwrap_err());
+            let problem = format!(
+                "{:?}",
+                parse(Format::Json, body.as_bytes(), None).unwrap_err()
+            );
             assert!(problem.contains(expected), "{body:.100}: {problem}");
         }
     }

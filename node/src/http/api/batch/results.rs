@@ -5,8 +5,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::http::answer::Base64;
 use crate::http::problem::{Code, Outcome, Problem};
+use crate::http::response::Base64;
 
 /// The results of a batch.
 #[derive(Debug, Serialize, ToSchema)]
@@ -16,7 +16,8 @@ pub(crate) struct BatchResponse {
     pub(super) results: Vec<OpResult>,
 }
 
-/// The result of one operation. `status` is the HTTP status that it would have had as a separate request.
+/// The result of one operation. `status` is the HTTP status that it would have had as a separate
+/// request.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchResult)]
 #[serde(untagged)]
@@ -75,12 +76,23 @@ pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
 pub(super) fn failed(problem: Problem) -> OpResult {
     let (code, detail) = problem.into_parts();
     let (status, retryable, outcome) = (code.status().as_u16(), code.retryable(), code.outcome());
-    OpResult::Failed { status, code, detail, retryable, outcome }
+    OpResult::Failed {
+        status,
+        code,
+        detail,
+        retryable,
+        outcome,
+    }
 }
 
 impl OpResult {
     /// Builds the result of a write that was applied for the first time.
     pub(super) fn written(status: StatusCode, revision: u64) -> Self {
-        Self::Written { status: status.as_u16(), revision, result: None, replayed: false }
+        Self::Written {
+            status: status.as_u16(),
+            revision,
+            result: None,
+            replayed: false,
+        }
     }
 }

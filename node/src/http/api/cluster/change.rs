@@ -1,9 +1,12 @@
-//! Shared handling for membership changes: dry runs, accepting a named risk, and a response that lists the members before and after.
+//! Shared handling for membership changes: dry runs, accepting a named risk, and a response that
+//! lists the members before and after.
 
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_raft::{ChangeRequest, ChangeOutcome, MemberChange, MemberSummary, Risk, ChangeMode, quorum};
+use hearth_raft::{
+    ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, MemberSummary, Risk, quorum,
+};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -15,7 +18,10 @@ use crate::http::request::parameters::{Parameters, invalid};
 /// Query parameters of a membership change.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; a custom parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; a custom parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct ChangeQuery {
     /// Report what the change would do, or why it would be rejected, without applying it.
     dry_run: Option<bool>,
@@ -46,7 +52,8 @@ struct MembershipSummary {
     leader: Option<String>,
     /// Number of voters required to commit a write.
     quorum: usize,
-    /// Number of additional voter failures that the cluster can tolerate before writes become unavailable.
+    /// Number of additional voter failures that the cluster can tolerate before writes become
+    /// unavailable.
     failures_left: usize,
     members: Vec<Member>,
 }
@@ -64,17 +71,33 @@ struct Member {
 }
 
 /// Applies or plans `change`, depending on the query parameters in `uri`.
-pub(super) async fn execute_change(caller: &Caller, uri: &Uri, change: MemberChange) -> Result<ChangeResponse, Problem> {
+pub(super) async fn execute_change(
+    caller: &Caller,
+    uri: &Uri,
+    change: MemberChange,
+) -> Result<ChangeResponse, Problem> {
     let (step, accepted) = parse_change_query(uri)?;
     let description = change.to_string();
     caller.revalidate_with_leader().await?;
-    let outcome = caller.store().await?.change_membership(&ChangeRequest { change, accepted, step }).await?;
+    let outcome = caller
+        .store()
+        .await?
+        .change_membership(&ChangeRequest {
+            change,
+            accepted,
+            step,
+        })
+        .await?;
     Ok(ChangeResponse::new(description, step, outcome))
 }
 
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
     let query = Parameters::parse(uri, &["dry_run", "accept"])?;
-    let step = if query.flag("dry_run")? { ChangeMode::Plan } else { ChangeMode::Apply };
+    let step = if query.flag("dry_run")? {
+        ChangeMode::Plan
+    } else {
+        ChangeMode::Apply
+    };
     let accepted = match query.get("accept") {
         None => None,
         Some(name) => Some(parse_risk(name)?),
@@ -83,15 +106,22 @@ fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> 
 }
 
 fn parse_risk(name: &str) -> Result<Risk, Problem> {
-    Risk::ALL.into_iter().find(|risk| risk.name() == name).ok_or_else(|| {
-        let names = Risk::ALL.map(Risk::name).join(", ");
-        invalid(format!("accept: {name:?} must be one of {names}"))
-    })
+    Risk::ALL
+        .into_iter()
+        .find(|risk| risk.name() == name)
+        .ok_or_else(|| {
+            let names = Risk::ALL.map(Risk::name).join(", ");
+            invalid(format!("accept: {name:?} must be one of {names}"))
+        })
 }
 
 impl IntoResponse for ChangeResponse {
     fn into_response(self) -> Response {
-        let object = format!("{}{}", self.change, if self.dry_run { " (dry run)" } else { "" });
+        let object = format!(
+            "{}{}",
+            self.change,
+            if self.dry_run { " (dry run)" } else { "" }
+        );
         (Extension(AuditObject(object)), Json(self)).into_response()
     }
 }
@@ -125,7 +155,12 @@ impl MembershipSummary {
 impl From<MemberSummary> for Member {
     fn from(member: MemberSummary) -> Self {
         let role = if member.is_voter { "voter" } else { "learner" };
-        Self { id: member.id, name: member.name, role, reachable: member.is_reachable }
+        Self {
+            id: member.id,
+            name: member.name,
+            role,
+            reachable: member.is_reachable,
+        }
     }
 }
 
@@ -138,16 +173,28 @@ mod tests {
         for (uri, expected) in [
             ("/", Ok((ChangeMode::Apply, None))),
             ("/?dry_run=true", Ok((ChangeMode::Plan, None))),
-            ("/?dry_run=false&accept=quorum", Ok((ChangeMode::Apply, Some(Risk::Quorum)))),
-            ("/?accept=even-voters", Ok((ChangeMode::Apply, Some(Risk::EvenVoters)))),
-            ("/?accept=all", Err("accept: \\\"all\\\" must be one of quorum, even-voters, no-downgrade")),
+            (
+                "/?dry_run=false&accept=quorum",
+                Ok((ChangeMode::Apply, Some(Risk::Quorum))),
+            ),
+            (
+                "/?accept=even-voters",
+                Ok((ChangeMode::Apply, Some(Risk::EvenVoters))),
+            ),
+            (
+                "/?accept=all",
+                Err("accept: \\\"all\\\" must be one of quorum, even-voters, no-downgrade"),
+            ),
             ("/?force=quorum", Err("force: unknown parameter")),
             ("/?dry_run=yes", Err("expected true or false")),
         ] {
             match (parse_change_query(&uri.parse().unwrap()), expected) {
                 (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
                 (Err(problem), Err(expected)) => {
-                    assert!(format!("{problem:?}").contains(expected), "{uri}: {problem:?}");
+                    assert!(
+                        format!("{problem:?}").contains(expected),
+                        "{uri}: {problem:?}"
+                    );
                 }
                 (actual, _) => panic!("{uri}: {actual:?}"),
             }
@@ -164,13 +211,49 @@ mod tests {
         };
         for (members, quorum, left) in [
             (vec![member(1, true, true)], 1, 0),
-            (vec![member(1, true, true), member(2, true, true), member(3, true, true)], 2, 1),
-            (vec![member(1, true, true), member(2, true, true), member(3, true, false)], 2, 0),
-            (vec![member(1, true, true), member(2, true, false), member(3, true, false)], 2, 0),
-            (vec![member(1, true, true), member(2, false, true), member(3, false, true)], 1, 0),
+            (
+                vec![
+                    member(1, true, true),
+                    member(2, true, true),
+                    member(3, true, true),
+                ],
+                2,
+                1,
+            ),
+            (
+                vec![
+                    member(1, true, true),
+                    member(2, true, true),
+                    member(3, true, false),
+                ],
+                2,
+                0,
+            ),
+            (
+                vec![
+                    member(1, true, true),
+                    member(2, true, false),
+                    member(3, true, false),
+                ],
+                2,
+                0,
+            ),
+            (
+                vec![
+                    member(1, true, true),
+                    member(2, false, true),
+                    member(3, false, true),
+                ],
+                1,
+                0,
+            ),
         ] {
             let summary = MembershipSummary::new("n1".to_owned(), members);
-            assert_eq!((summary.quorum, summary.failures_left), (quorum, left), "{summary:?}");
+            assert_eq!(
+                (summary.quorum, summary.failures_left),
+                (quorum, left),
+                "{summary:?}"
+            );
         }
     }
 }

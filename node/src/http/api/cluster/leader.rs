@@ -5,7 +5,7 @@ use hearth_raft::MemberChange;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
@@ -26,14 +26,19 @@ pub(crate) struct NewLeader {
 
 /// Transfer leadership
 ///
-/// Writes are paused during the transfer. If the target does not take over in time, another voter does.
+/// Writes are paused during the transfer. If the target does not take over in time, another voter
+/// does.
 #[utoipa::path(
     post, path = "/v1/cluster/leader", tag = "cluster", operation_id = "cluster_transfer",
     params(ChangeQuery),
     request_body(content = NewLeader),
     responses((status = 200, description = "Leadership was transferred", body = ChangeResponse), TransferErrors),
 )]
-pub(crate) async fn transfer(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn transfer(
+    caller: Caller,
+    head: RequestHead,
+    body: Body,
+) -> Result<ChangeResponse, Problem> {
     let NewLeader { to } = read(&caller, &head, body).await?;
     execute_change(&caller, &head.uri, MemberChange::Transfer { to }).await
 }

@@ -1,4 +1,5 @@
-//! `/v1/cluster/members`: adding, promoting, demoting and removing members, and updating their addresses.
+//! `/v1/cluster/members`: adding, promoting, demoting and removing members, and updating their
+//! addresses.
 
 use axum::body::Body;
 use axum::http::Uri;
@@ -7,7 +8,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::addresses::parse_address;
-use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
@@ -34,11 +35,13 @@ pub(crate) struct NewMember {
     /// A unique member name of 1 to 64 letters, digits, dots, dashes and underscores.
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     name: String,
-    /// The `host:port` of the peer listener. Optional, because the node advertises it when it joins.
+    /// The `host:port` of the peer listener. Optional, because the node advertises it when it
+    /// joins.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     peer: Option<String>,
-    /// The `host:port` of the HTTP listener. It is not stored, only checked against the other members' addresses.
+    /// The `host:port` of the HTTP listener. It is not stored, only checked against the other
+    /// members' addresses.
     #[serde(default)]
     #[schema(inline, value_type = Option<Address>)]
     http: Option<String>,
@@ -81,7 +84,10 @@ pub(crate) struct NewAddress {
     max_length = 261,
     pattern = r"^([^:\s]+|\[\S*\]):0*([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])$"
 )]
-#[allow(dead_code, reason = "only documents the schema; `parse_address_field` does the validation")]
+#[allow(
+    dead_code,
+    reason = "only documents the schema; `parse_address_field` does the validation"
+)]
 struct Address(String);
 
 /// Add a member
@@ -93,9 +99,21 @@ struct Address(String);
     request_body(content = NewMember),
     responses((status = 200, description = "The member ID was reserved", body = ChangeResponse), AddErrors),
 )]
-pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
-    let NewMember { name, peer, http, role, replaces } = read(&caller, &head, body).await?;
-    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
+pub(crate) async fn add(
+    caller: Caller,
+    head: RequestHead,
+    body: Body,
+) -> Result<ChangeResponse, Problem> {
+    let NewMember {
+        name,
+        peer,
+        http,
+        role,
+        replaces,
+    } = read(&caller, &head, body).await?;
+    let peer = peer
+        .map(|peer| parse_address_field("peer", &peer))
+        .transpose()?;
     if let Some(http) = http {
         let members = caller.store().await?.members().await;
         let members = members.iter().map(|status| (status.id, &status.member));
@@ -105,7 +123,12 @@ pub(crate) async fn add(caller: Caller, head: RequestHead, body: Body) -> Result
         NewRole::Voter => Role::Voter,
         NewRole::Learner => Role::Learner,
     };
-    let request = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
+    let request = MemberChange::Add {
+        name,
+        peer: peer.unwrap_or_default(),
+        role,
+        replaces,
+    };
     execute_change(&caller, &head.uri, request).await
 }
 
@@ -116,10 +139,15 @@ fn check_http<'a>(
     replaces: Option<&str>,
 ) -> Result<(), Problem> {
     let http = parse_address_field("http", http)?;
-    let is_replaced =
-        |id: u64, member: &Member| replaces.is_some_and(|old| old == member.name || old == id.to_string());
+    let is_replaced = |id: u64, member: &Member| {
+        replaces.is_some_and(|old| old == member.name || old == id.to_string())
+    };
     match members.find(|(id, member)| member.http == http && !is_replaced(*id, member)) {
-        Some((_, owner)) => Err(ChangeError::AddressTaken { address: http, by: owner.name.clone() }.into()),
+        Some((_, owner)) => Err(ChangeError::AddressTaken {
+            address: http,
+            by: owner.name.clone(),
+        }
+        .into()),
         None => Ok(()),
     }
 }
@@ -130,7 +158,9 @@ fn check_http<'a>(
 /// Returns a 400 problem that names the field.
 fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
     let parsed = match parse_address(text) {
-        Ok(_) if text.trim_end_matches('0').ends_with(':') => Err("the port must not be 0".to_owned()),
+        Ok(_) if text.trim_end_matches('0').ends_with(':') => {
+            Err("the port must not be 0".to_owned())
+        }
         parsed => parsed,
     };
     parsed.map_err(|reason| Problem::new(Code::InvalidBody, format!("{field}: {reason}")))
@@ -151,7 +181,8 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<ChangeResponse, 
 
 /// Demote a voter to learner
 ///
-/// The member stays in the cluster as a learner. If it is the leader, it transfers leadership first.
+/// The member stays in the cluster as a learner. If it is the leader, it transfers leadership
+/// first.
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/demote", tag = "cluster", operation_id = "cluster_member_demote",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
@@ -164,7 +195,8 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<ChangeResponse, P
 
 /// Remove a member
 ///
-/// Removal is permanent: the member's data directory can never be used in this cluster again. If the member is the leader, it transfers leadership first.
+/// Removal is permanent: the member's data directory can never be used in this cluster again. If
+/// the member is the leader, it transfers leadership first.
 #[utoipa::path(
     delete, path = "/v1/cluster/members/{member}", tag = "cluster", operation_id = "cluster_member_remove",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
@@ -184,17 +216,33 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<ChangeResponse, P
     request_body(content = NewAddress),
     responses((status = 200, description = "The addresses were updated", body = ChangeResponse), AddressErrors),
 )]
-pub(crate) async fn update_address(caller: Caller, head: RequestHead, body: Body) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn update_address(
+    caller: Caller,
+    head: RequestHead,
+    body: Body,
+) -> Result<ChangeResponse, Problem> {
     let member = member_from_path(&head.uri, "/address")?;
     let NewAddress { peer, http } = read(&caller, &head, body).await?;
-    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
-    let http = http.map(|http| parse_address_field("http", &http)).transpose()?;
-    execute_change(&caller, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
+    let peer = peer
+        .map(|peer| parse_address_field("peer", &peer))
+        .transpose()?;
+    let http = http
+        .map(|http| parse_address_field("http", &http))
+        .transpose()?;
+    execute_change(
+        &caller,
+        &head.uri,
+        MemberChange::UpdateAddress { member, peer, http },
+    )
+    .await
 }
 
 /// Returns the percent-decoded member name between [`MEMBER_PATH_PREFIX`] and `suffix` in the path.
 fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
-    let rest = uri.path().strip_prefix(MEMBER_PATH_PREFIX).unwrap_or_default();
+    let rest = uri
+        .path()
+        .strip_prefix(MEMBER_PATH_PREFIX)
+        .unwrap_or_default();
     let raw = rest.strip_suffix(suffix).unwrap_or_default();
     Ok(percent_decode("member", Code::InvalidName, raw)?.into_owned())
 }
@@ -212,7 +260,11 @@ mod tests {
             ("/v1/cluster/members/%6e1/address", "/address", "n1"),
             ("/v1/cluster/members/promote/promote", "/promote", "promote"),
         ] {
-            assert_eq!(member_from_path(&path.parse().unwrap(), tail).unwrap(), expected, "{path}");
+            assert_eq!(
+                member_from_path(&path.parse().unwrap(), tail).unwrap(),
+                expected,
+                "{path}"
+            );
         }
         assert!(member_from_path(&"/v1/cluster/members/%zz".parse().unwrap(), "").is_err());
     }
@@ -222,22 +274,43 @@ mod tests {
         let members: Vec<(u64, Member)> = (1..=2)
             .map(|id| {
                 let member = Member::new(format!("n{id}"), format!("h{id}:7080"));
-                (id, Member { http: format!("h{id}:8080"), ..member })
+                (
+                    id,
+                    Member {
+                        http: format!("h{id}:8080"),
+                        ..member
+                    },
+                )
             })
             .collect();
         for (http, replaces, expected) in [
             ("h3:8080", None, None),
-            ("h1:8080", None, Some("h1:8080 is already used by member n1")),
-            ("h1:8080", Some("n2"), Some("h1:8080 is already used by member n1")),
+            (
+                "h1:8080",
+                None,
+                Some("h1:8080 is already used by member n1"),
+            ),
+            (
+                "h1:8080",
+                Some("n2"),
+                Some("h1:8080 is already used by member n1"),
+            ),
             ("h1:8080", Some("n1"), None),
             ("h1:8080", Some("1"), None),
             ("h1", None, Some("http: ")),
             ("h3:00", None, Some("http: the port must not be 0")),
         ] {
             let members = members.iter().map(|(id, member)| (*id, member));
-            let error = check_http(members, http, replaces).err().map(|problem| format!("{problem:?}"));
+            let error = check_http(members, http, replaces)
+                .err()
+                .map(|problem| format!("{problem:?}"));
             assert_eq!(error.is_some(), expected.is_some(), "{http}: {error:?}");
-            assert!(error.unwrap_or_default().contains(expected.unwrap_or_default()), "{http}");
+            assert!(
+                error
+                    .unwrap_or_default()
+                    .contains(expected.unwrap_or_default()),
+                "{http}"
+            );
         }
     }
 
@@ -256,7 +329,10 @@ mod tests {
             ("", "missing field `name`"),
             (r#"{"name":"n4","name":"n5"}"#, "duplicate field `name`"),
             (r#"{"name":"n4","rolle":"voter"}"#, "unknown field `rolle`"),
-            (r#"{"name":"n4","role":"leader"}"#, "unknown variant `leader`"),
+            (
+                r#"{"name":"n4","role":"leader"}"#,
+                "unknown variant `leader`",
+            ),
             ("[]", "body: "),
             ("{", "EOF"),
         ] {

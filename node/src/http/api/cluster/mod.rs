@@ -1,4 +1,5 @@
-//! `/v1/cluster`: the status of every member as seen from this node. The submodules implement the membership changes, one resource per file.
+//! `/v1/cluster`: the status of every member as seen from this node. The submodules implement the
+//! membership changes, one resource per file.
 
 mod change;
 pub(crate) mod leader;
@@ -33,20 +34,24 @@ pub(crate) struct Cluster {
     term: u64,
     /// Log index of the last entry that this node applied.
     revision: u64,
-    /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises it.
+    /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises
+    /// it.
     level: u16,
     /// Number of voters required to commit a write.
     quorum: usize,
-    /// Number of additional voter failures that the cluster can tolerate before writes become unavailable. Voters that this node cannot reach count as failed.
+    /// Number of additional voter failures that the cluster can tolerate before writes become
+    /// unavailable. Voters that this node cannot reach count as failed.
     failures_left: usize,
     /// Whether a change to the set of voters is in progress.
     changing: bool,
-    /// The reason why the responding node is no longer a member, or null if it still is. If set, the information about other members is stale.
+    /// The reason why the responding node is no longer a member, or null if it still is. If set,
+    /// the information about other members is stale.
     removed: Option<String>,
     members: Vec<Member>,
 }
 
-/// The status of one member. Fields that only the member itself can report are null if it did not respond in time.
+/// The status of one member. Fields that only the member itself can report are null if it did not
+/// respond in time.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub(crate) struct Member {
     id: u64,
@@ -76,7 +81,8 @@ pub(crate) struct Member {
     disk_free_bytes: Option<u64>,
     data_bytes: Option<u64>,
     keys: Option<u64>,
-    /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same `applied_index`.
+    /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same
+    /// `applied_index`.
     state_hash: Option<String>,
     error: Option<String>,
 }
@@ -85,20 +91,34 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 
 /// Get the cluster status
 ///
-/// Returns the members as seen from this node. Queries all members concurrently and takes at most half a second.
+/// Returns the members as seen from this node. Queries all members concurrently and takes at most
+/// half a second.
 #[utoipa::path(
     get, path = "/v1/cluster", tag = "cluster", operation_id = "cluster_status",
     responses((status = 200, description = "The cluster status", body = Cluster), StatusErrors),
 )]
-pub(crate) async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluster>, Problem> {
+pub(crate) async fn status(
+    State(app): State<Arc<App>>,
+    uri: Uri,
+) -> Result<Json<Cluster>, Problem> {
     reject_query(&uri)?;
     let store = app.store().await?;
-    let ClusterStatus { node, level, is_changing, members: reports } = store.cluster().await;
+    let ClusterStatus {
+        node,
+        level,
+        is_changing,
+        members: reports,
+    } = store.cluster().await;
     let voters = reports.iter().filter(|member| member.voter);
-    let reachable = voters.clone().filter(|member| member.report.is_ok()).count();
+    let reachable = voters
+        .clone()
+        .filter(|member| member.report.is_ok())
+        .count();
     let quorum = quorum(voters.count());
-    let names: BTreeMap<u64, String> =
-        reports.iter().map(|member| (member.id, member.member.name.clone())).collect();
+    let names: BTreeMap<u64, String> = reports
+        .iter()
+        .map(|member| (member.id, member.member.name.clone()))
+        .collect();
     let highest_applied = reports
         .iter()
         .filter_map(|member| member.report.as_ref().ok())
@@ -115,11 +135,18 @@ pub(crate) async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json
         failures_left: reachable.saturating_sub(quorum),
         changing: is_changing,
         removed: node.removed,
-        members: reports.into_iter().map(|report| to_member_json(report, highest_applied, &names)).collect(),
+        members: reports
+            .into_iter()
+            .map(|report| to_member_json(report, highest_applied, &names))
+            .collect(),
     }))
 }
 
-fn to_member_json(status: MemberStatus, highest_applied: Option<u64>, names: &BTreeMap<u64, String>) -> Member {
+fn to_member_json(
+    status: MemberStatus,
+    highest_applied: Option<u64>,
+    names: &BTreeMap<u64, String>,
+) -> Member {
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
     let base = Member {
         id: status.id,
@@ -139,9 +166,14 @@ fn to_member_json(status: MemberStatus, highest_applied: Option<u64>, names: &BT
         ..Member::default()
     };
     match status.report {
-        Err(error) => Member { state: "unreachable".to_owned(), error: Some(error), ..base },
+        Err(error) => Member {
+            state: "unreachable".to_owned(),
+            error: Some(error),
+            ..base
+        },
         Ok(report) => Member {
-            lag: highest_applied.map(|highest_applied| highest_applied.saturating_sub(report.applied_index)),
+            lag: highest_applied
+                .map(|highest_applied| highest_applied.saturating_sub(report.applied_index)),
             state: report.state,
             http: Some(report.http),
             version: Some(report.version),

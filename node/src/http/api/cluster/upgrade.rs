@@ -3,7 +3,7 @@
 use axum::http::Uri;
 use hearth_raft::MemberChange;
 
-use crate::http::api::cluster::change::{ChangeResponse, ChangeQuery, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
@@ -13,7 +13,8 @@ errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnr
 
 /// Raise the cluster's feature level
 ///
-/// Raises it to the highest level that every member supports. Afterwards, members can no longer be downgraded to the previous release.
+/// Raises it to the highest level that every member supports. Afterwards, members can no longer be
+/// downgraded to the previous release.
 #[utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),

@@ -12,7 +12,8 @@ use crate::http::request::caller::Caller;
 use crate::http::request::parameters::reject_query;
 
 /// The result of a hash check.
-#[derive(Debug, Serialize, ToSchema)] #[schema(as = Verified)]
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Verified)]
 pub(crate) struct VerifyResponse {
     /// Whether all members that could be compared have the same data.
     equal: bool,
@@ -30,7 +31,8 @@ struct MemberResult {
     id: u64,
     name: String,
     finding: FindingKind,
-    /// The hash of the member's state, as 16 hexadecimal digits. Null if the member could not be compared.
+    /// The hash of the member's state, as 16 hexadecimal digits. Null if the member could not be
+    /// compared.
     hash: Option<String>,
     /// A description of the mismatch, or the reason why the member could not be compared.
     detail: Option<String>,
@@ -57,7 +59,9 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 
 /// Verify that all members have the same data
 ///
-/// Every member hashes its entire state at the same log index, in the background. This takes about one second per GiB, and at most five minutes. A member that differs from the majority quarantines itself.
+/// Every member hashes its entire state at the same log index, in the background. This takes about
+/// one second per GiB, and at most five minutes. A member that differs from the majority
+/// quarantines itself.
 #[utoipa::path(
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
     responses((status = 200, description = "The result of the hash check", body = VerifyResponse), VerifyErrors),
@@ -70,7 +74,8 @@ pub(crate) async fn verify(caller: Caller, uri: Uri) -> Result<Json<VerifyRespon
 
 impl From<Verification> for VerifyResponse {
     fn from(verification: Verification) -> Self {
-        let is_compared = |member: &&VerifiedMember| !matches!(member.finding, Finding::NotCompared(_));
+        let is_compared =
+            |member: &&VerifiedMember| !matches!(member.finding, Finding::NotCompared(_));
         let mut compared = verification.members.iter().filter(is_compared);
         Self {
             complete: compared.clone().count() == verification.members.len(),
@@ -85,18 +90,36 @@ impl From<VerifiedMember> for MemberResult {
     fn from(member: VerifiedMember) -> Self {
         let (finding, detail) = match member.finding {
             Finding::Equal => (FindingKind::Equal, None),
-            Finding::Differs => (FindingKind::Differs, Some("the member is quarantined: replace it".to_owned())),
-            Finding::Disputed if !member.is_consistent => {
-                (FindingKind::Disputed, Some("the member's in-memory state does not match what it wrote: replace it".to_owned()))
-            }
-            Finding::Disputed => (FindingKind::Disputed, Some("no majority agrees on a hash".to_owned())),
+            Finding::Differs => (
+                FindingKind::Differs,
+                Some("the member is quarantined: replace it".to_owned()),
+            ),
+            Finding::Disputed if !member.is_consistent => (
+                FindingKind::Disputed,
+                Some(
+                    "the member's in-memory state does not match what it wrote: replace it"
+                        .to_owned(),
+                ),
+            ),
+            Finding::Disputed => (
+                FindingKind::Disputed,
+                Some("no majority agrees on a hash".to_owned()),
+            ),
             Finding::Quarantined(index) => {
-                let detail = format!("quarantined after a hash mismatch at log index {index}: replace the member");
+                let detail = format!(
+                    "quarantined after a hash mismatch at log index {index}: replace the member"
+                );
                 (FindingKind::Quarantined, Some(detail))
             }
             Finding::NotCompared(reason) => (FindingKind::NotCompared, Some(reason)),
         };
         let hash = member.hash.map(|hash| format!("{hash:016x}"));
-        Self { id: member.id, name: member.name, finding, hash, detail }
+        Self {
+            id: member.id,
+            name: member.name,
+            finding,
+            hash,
+            detail,
+        }
     }
 }

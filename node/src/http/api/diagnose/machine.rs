@@ -12,7 +12,8 @@ const FILE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of data directory entries to list.
 const FILES_MAX: usize = 1000;
 
-/// Returns kernel, memory, load and limit information, with the contents of each file under its name.
+/// Returns kernel, memory, load and limit information, with the contents of each file under its
+/// name.
 pub(super) fn system_report() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let mut out = format!("cores: {cores}\n");
@@ -26,11 +27,14 @@ pub(super) fn system_report() -> String {
 
 fn read(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    File::open(path)?
+        .take(FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the capacity, free space and file system of `data_dir`, and lists its files with their sizes.
+/// Returns the capacity, free space and file system of `data_dir`, and lists its files with their
+/// sizes.
 pub(super) fn disk_report(data_dir: &Path) -> String {
     let mut out = format!("data_dir: {}\n", data_dir.display());
     let _ = match rustix::fs::statvfs(data_dir) {
@@ -44,7 +48,9 @@ pub(super) fn disk_report(data_dir: &Path) -> String {
         ),
         Err(error) => writeln!(out, "disk: {error}"),
     };
-    let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
+    let path = data_dir
+        .canonicalize()
+        .unwrap_or_else(|_| data_dir.to_owned());
     let mount = sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
     let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
@@ -90,14 +96,26 @@ mod tests {
     #[test]
     fn reports_system_information_and_files() {
         let facts = system_report();
-        let expected =
-            if cfg!(target_os = "linux") { "== /proc/meminfo\nMemTotal:" } else { "ProductVersion" };
+        let expected = if cfg!(target_os = "linux") {
+            "== /proc/meminfo\nMemTotal:"
+        } else {
+            "ProductVersion"
+        };
         assert!(facts.contains(expected), "{facts}");
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("log")).unwrap();
         fs::write(directory.path().join("log/1"), "12345").unwrap();
         let disk = disk_report(directory.path());
-        assert!(disk.contains(" free\ninodes: ") && disk.contains("\nmounted: /"), "{disk}");
-        assert!(disk.ends_with(&format!("           5 {}/log/1\n", directory.path().display())), "{disk}");
+        assert!(
+            disk.contains(" free\ninodes: ") && disk.contains("\nmounted: /"),
+            "{disk}"
+        );
+        assert!(
+            disk.ends_with(&format!(
+                "           5 {}/log/1\n",
+                directory.path().display()
+            )),
+            "{disk}"
+        );
     }
 }

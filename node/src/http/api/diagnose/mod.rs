@@ -28,7 +28,8 @@ use crate::http::request::parameters::Parameters;
 pub(crate) const TOPIC: &str = "diagnosis";
 /// Maximum time for a member to collect its diagnostics.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the log lines. The whole diagnosis stays well below the size limit of a peer response.
+/// Maximum size of the log lines. The whole diagnosis stays well below the size limit of a peer
+/// response.
 const LOGS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 errors!(DiagnoseErrors: InvalidParameter, Overloaded);
@@ -38,7 +39,9 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 pub(crate) struct Diagnosis {
     /// The name of the member.
     node: String,
-    /// File contents by name: `node.json`, `cluster.json` (this member's view of the cluster), `ready.txt`, `config.toml` (without secrets), `metrics.txt`, `logs.ndjson`, `machine.txt` and `disk.txt`. Future versions may add files.
+    /// File contents by name: `node.json`, `cluster.json` (this member's view of the cluster),
+    /// `ready.txt`, `config.toml` (without secrets), `metrics.txt`, `logs.ndjson`, `machine.txt`
+    /// and `disk.txt`. Future versions may add files.
     files: BTreeMap<String, String>,
     /// The reason why the diagnostics could not be collected. Null on success.
     error: Option<String>,
@@ -46,7 +49,9 @@ pub(crate) struct Diagnosis {
 
 /// Diagnose a member
 ///
-/// Returns the member's status, configuration without secrets, metrics, recent log lines, and machine and disk information. Any node can serve this for any member. If the member is unreachable, `error` is set and `files` is empty.
+/// Returns the member's status, configuration without secrets, metrics, recent log lines, and
+/// machine and disk information. Any node can serve this for any member. If the member is
+/// unreachable, `error` is set and `files` is empty.
 #[utoipa::path(
     get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
     params(("node" = Option<String>, Query, description = "The name of the member. Defaults to the node that receives the request")),
@@ -55,24 +60,42 @@ pub(crate) struct Diagnosis {
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let app = &caller.app;
     let params = Parameters::parse(&uri, &["node"])?;
-    let node = app.selected_member(&params)?.unwrap_or_else(|| app.name.clone());
+    let node = app
+        .selected_member(&params)?
+        .unwrap_or_else(|| app.name.clone());
     let _permit = app.diagnostics.enter()?;
-    let reservation = app.diagnostic_buffers.reserve(caller.name(), 2 * LOGS_BYTES_MAX).await?;
+    let reservation = app
+        .diagnostic_buffers
+        .reserve(caller.name(), 2 * LOGS_BYTES_MAX)
+        .await?;
     let response = match node == app.name {
         true => collect_local(app).await,
-        false => app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
+        false => {
+            app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT)
+                .await
+        }
     };
     let files = response.and_then(|response| {
-        serde_json::from_slice(&response).map_err(|error| format!("the member sent an invalid response: {error}"))
+        serde_json::from_slice(&response)
+            .map_err(|error| format!("the member sent an invalid response: {error}"))
     });
     let diagnosis = match files {
-        Ok(files) => Diagnosis { node, files, error: None },
-        Err(error) => Diagnosis { node, files: BTreeMap::new(), error: Some(error) },
+        Ok(files) => Diagnosis {
+            node,
+            files,
+            error: None,
+        },
+        Err(error) => Diagnosis {
+            node,
+            files: BTreeMap::new(),
+            error: Some(error),
+        },
     };
     reservation.into_response(&diagnosis, Format::Json)
 }
 
-/// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps file names to contents.
+/// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps
+/// file names to contents.
 pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
     let uri = Uri::from_static("/v1/cluster");
     let cluster = match cluster::status(State(Arc::clone(app)), uri).await {
@@ -80,7 +103,9 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         Err(problem) => problem.to_json(""),
     };
     let data_dir = app.diagnostics.data_dir.clone();
-    let reports = tokio::task::spawn_blocking(move || (machine::system_report(), machine::disk_report(&data_dir)));
+    let reports = tokio::task::spawn_blocking(move || {
+        (machine::system_report(), machine::disk_report(&data_dir))
+    });
     let (machine, disk) = reports.await.map_err(|error| error.to_string())?;
     let newest = LogQuery {
         after: None,
@@ -95,12 +120,20 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         ("cluster.json", cluster),
         ("ready.txt", health::readiness(app).await),
         ("config.toml", app.diagnostics.config.clone()),
-        ("metrics.txt", metrics::encode_all(app).unwrap_or_else(|error| error.to_string())),
-        ("logs.ndjson", app.diagnostics.recent_logs.select(&newest).lines),
+        (
+            "metrics.txt",
+            metrics::encode_all(app).unwrap_or_else(|error| error.to_string()),
+        ),
+        (
+            "logs.ndjson",
+            app.diagnostics.recent_logs.select(&newest).lines,
+        ),
         ("machine.txt", machine),
         ("disk.txt", disk),
     ]);
-    serde_json::to_vec(&files).map(Into::into).map_err(|error| error.to_string())
+    serde_json::to_vec(&files)
+        .map(Into::into)
+        .map_err(|error| error.to_string())
 }
 
 /// The identity and status of this node.
@@ -128,7 +161,9 @@ fn node_json(app: &App) -> String {
         cluster_id: store.map(|store| format!("{:032x}", store.identity().cluster_id)),
         node_id: store.map(|store| store.identity().node_id),
         term: status.as_ref().map(|status| status.term),
-        leader: status.and_then(|status| status.leader).map(|(_, name)| name),
+        leader: status
+            .and_then(|status| status.leader)
+            .map(|(_, name)| name),
         revision: store.map(|store| store.revision()),
     })
 }

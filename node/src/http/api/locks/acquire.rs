@@ -1,13 +1,13 @@
 //! Acquiring a lock, waiting for it, and cancelling the wait.
 //!
-//! The state machine grants locks and cancels waits; this module only reports its decisions. The node watches
-//! the queue entry in its own state, and confirms a change with a linearizable read. It reports a wait as
-//! cancelled only after the cancellation was applied.
+//! The state machine grants locks and cancels waits; this module only reports its decisions. The
+//! node watches the queue entry in its own state, and confirms a change with a linearizable read.
+//! It reports a wait as cancelled only after the cancellation was applied.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_raft::{Op, Reply, Store, WatchOutcome, WriteError, CommittedWrite, lock_entry_key};
+use hearth_raft::{CommittedWrite, Op, Reply, Store, WatchOutcome, WriteError, lock_entry_key};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -46,8 +46,16 @@ pub(super) struct Ticket {
 type AcquireResult = Result<Ticket, Problem>;
 
 /// Acquires a lock, waiting for up to `request.wait`.
-pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: AcquireRequest) -> AcquireResult {
-    let waiter = Waiter { deadline: Instant::now() + request.wait, caller, request };
+pub(super) async fn acquire(
+    caller: Caller,
+    options: WriteOptions,
+    request: AcquireRequest,
+) -> AcquireResult {
+    let waiter = Waiter {
+        deadline: Instant::now() + request.wait,
+        caller,
+        request,
+    };
     if waiter.request.wait.is_zero() {
         return match waiter.enqueue(options).await? {
             (ticket, true) => Ok(ticket),
@@ -57,7 +65,8 @@ pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: Acqu
             )),
         };
     }
-    // The client may have retried the request on another node, and been told that its wait was cancelled.
+    // The client may have retried the request on another node, and been told that its wait was
+    // cancelled.
     if options.sent.elapsed() > waiter.request.wait + ABANDONED_AFTER {
         return Err(Problem::new(
             Code::NoLeader,
@@ -66,12 +75,15 @@ pub(super) async fn acquire(caller: Caller, options: WriteOptions, request: Acqu
     }
     let permit = waiter.caller.app.streams.acquire(waiter.caller.name())?;
     let (respond, response) = oneshot::channel();
-    // A disconnect drops the handler, even while its write is in flight. The task survives to cancel the wait.
+    // A disconnect drops the handler, even while its write is in flight. The task survives to
+    // cancel the wait.
     tokio::spawn(async move {
         waiter.run(options, respond).await;
         drop(permit);
     });
-    response.await.unwrap_or_else(|_| Err(interrupted("this node is stopping")))
+    response
+        .await
+        .unwrap_or_else(|_| Err(interrupted("this node is stopping")))
 }
 
 struct Waiter {
@@ -83,7 +95,8 @@ struct Waiter {
 impl Waiter {
     /// Waits and responds. Sending fails only if the client has disconnected.
     async fn run(&self, options: WriteOptions, mut respond: oneshot::Sender<AcquireResult>) {
-        // Retries under an idempotency key share this wait, so a broken connection must not cancel it.
+        // Retries under an idempotency key share this wait, so a broken connection must not cancel
+        // it.
         let may_be_retried = options.key.is_some();
         let enqueued = async { Ok((self.caller.store().await?, self.enqueue(options).await?)) };
         let (store, ticket) = match enqueued.await {
@@ -102,12 +115,24 @@ impl Waiter {
 
         let mut cancelled = self.cancel(store, ticket).await;
         drop(respond.send(match &cancelled {
-            Ok(CommittedWrite { reply: Reply::Lock { token, granted: true }, revision, .. }) => {
-                Ok(Ticket { token: *token, revision: *revision })
-            }
-            Ok(CommittedWrite { reply: Reply::Lock { .. }, .. }) => {
-                Err(interrupted("a later request of the session has taken over the wait"))
-            }
+            Ok(CommittedWrite {
+                reply:
+                    Reply::Lock {
+                        token,
+                        granted: true,
+                    },
+                revision,
+                ..
+            }) => Ok(Ticket {
+                token: *token,
+                revision: *revision,
+            }),
+            Ok(CommittedWrite {
+                reply: Reply::Lock { .. },
+                ..
+            }) => Err(interrupted(
+                "a later request of the session has taken over the wait",
+            )),
             Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timed_out("the wait was cancelled"))),
             Err(error) => Err(interrupted(&format!("failed to cancel the wait: {error}"))),
         }));
@@ -123,7 +148,14 @@ impl Waiter {
 
     /// Joins the queue, and returns the entry and whether it is granted.
     async fn enqueue(&self, mut options: WriteOptions) -> Result<(Ticket, bool), Problem> {
-        let AcquireRequest { ref lock, session, permits, ref value, wait, .. } = self.request;
+        let AcquireRequest {
+            ref lock,
+            session,
+            permits,
+            ref value,
+            wait,
+            ..
+        } = self.request;
         let op = Op::AcquireLock {
             lock: lock.clone(),
             session,
@@ -131,14 +163,23 @@ impl Waiter {
             value: value.clone(),
             wait: !wait.is_zero(),
         };
-        let (CommittedWrite { reply, revision, replayed }, _) = options.write(&self.caller, &op).await?;
+        let (
+            CommittedWrite {
+                reply,
+                revision,
+                replayed,
+            },
+            _,
+        ) = options.write(&self.caller, &op).await?;
         match reply {
             // The lock may have been released since the cached reply.
             Reply::Lock { token, .. } if replayed => {
                 let view = self.caller.linearizable_view().await?;
-                let detail = "Idempotency-Key: this request's wait was cancelled, or its lock released. Use a new key to request the lock again";
-                let granted =
-                    view.holds_lock(lock, token).ok_or_else(|| Problem::new(Code::LockLost, detail))?;
+                let detail = "Idempotency-Key: this request's wait was cancelled, or its lock released. \
+                    Use a new key to request the lock again";
+                let granted = view
+                    .holds_lock(lock, token)
+                    .ok_or_else(|| Problem::new(Code::LockLost, detail))?;
                 Ok((Ticket { token, revision }, granted))
             }
             Reply::Lock { token, granted } => Ok((Ticket { token, revision }, granted)),
@@ -148,17 +189,31 @@ impl Waiter {
     }
 
     /// Waits until the entry is granted or removed, or until this node can no longer observe it.
-    async fn wait_for_decision(&self, store: &Store, Ticket { token, .. }: Ticket) -> AcquireResult {
-        let AcquireRequest { ref lock, session, .. } = self.request;
+    async fn wait_for_decision(
+        &self,
+        store: &Store,
+        Ticket { token, .. }: Ticket,
+    ) -> AcquireResult {
+        let AcquireRequest {
+            ref lock, session, ..
+        } = self.request;
         loop {
             let watcher = store.watch(&lock_entry_key(lock, token), None).await;
             let mut watcher = watcher.map_err(|error| interrupted(&error.to_string()))?;
             if store.unchecked_view().holds_lock(lock, token) != Some(false) {
-                // The local state may be stale. Waiters are bounded as streams, not by the read budget.
-                let view =
-                    store.linearizable_view().await.map_err(|error| interrupted(&error.to_string()))?;
+                // The local state may be stale. Waiters are bounded as streams, not by the read
+                // budget.
+                let view = store
+                    .linearizable_view()
+                    .await
+                    .map_err(|error| interrupted(&error.to_string()))?;
                 match view.holds_lock(lock, token) {
-                    Some(true) => return Ok(Ticket { token, revision: view.revision() }),
+                    Some(true) => {
+                        return Ok(Ticket {
+                            token,
+                            revision: view.revision(),
+                        });
+                    }
                     Some(false) => {}
                     None => {
                         self.caller.revalidate()?;
@@ -170,8 +225,14 @@ impl Waiter {
             }
             match watcher.changed().await {
                 WatchOutcome::Events | WatchOutcome::Overflow => {}
-                WatchOutcome::Stopped => return Err(interrupted("this node is stopping or quarantined")),
-                WatchOutcome::Stale => return Err(interrupted("this node cannot confirm that it is up to date")),
+                WatchOutcome::Stopped => {
+                    return Err(interrupted("this node is stopping or quarantined"));
+                }
+                WatchOutcome::Stale => {
+                    return Err(interrupted(
+                        "this node cannot confirm that it is up to date",
+                    ));
+                }
             }
         }
     }
@@ -186,28 +247,42 @@ impl Waiter {
         }
     }
 
-    /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation and under load.
+    /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation
+    /// and under load.
     async fn cancel(&self, store: &Store, ticket: Ticket) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);
-        store.write(&Op::CancelWait { lock, session, revision: ticket.revision }).await
+        store
+            .write(&Op::CancelWait {
+                lock,
+                session,
+                revision: ticket.revision,
+            })
+            .await
     }
 
     fn timed_out(&self, consequence: &str) -> Problem {
         Problem::new(
             Code::LockTaken,
-            format!("lock: still held by another session after {:?}; {consequence}", self.request.wait),
+            format!(
+                "lock: still held by another session after {:?}; {consequence}",
+                self.request.wait
+            ),
         )
     }
 }
 
 fn interrupted(reason: &str) -> Problem {
     let detail = format!(
-        "{reason}. The session may still acquire the lock: retry the request on any node, or release the lock"
+        "{reason}. The session may still acquire the lock: retry the request on any node, or \
+         release the lock"
     );
     Problem::new(Code::WaitInterrupted, detail)
 }
 
 /// Returns the error for a session without a queue entry.
 pub(super) fn lock_lost(session: u64) -> Problem {
-    Problem::new(Code::LockLost, format!("session: {session} is neither holding nor waiting for the lock"))
+    Problem::new(
+        Code::LockLost,
+        format!("session: {session} is neither holding nor waiting for the lock"),
+    )
 }

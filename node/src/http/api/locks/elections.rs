@@ -1,4 +1,5 @@
-//! `/v1/elections/{name}`: leader election, implemented as a lock whose holder publishes a value such as its address.
+//! `/v1/elections/{name}`: leader election, implemented as a lock whose holder publishes a value
+//! such as its address.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_p
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{X_ACCEL_BUFFERING, data_headers, json_string_bytes};
 use crate::http::api::kv::TimeToLive;
 use crate::http::api::locks::{AcquiredLock, LeaveErrors, ReleaseQuery, TakeErrors, request_lock};
 use crate::http::app::App;
@@ -27,6 +27,7 @@ use crate::http::request::caller::Caller;
 use crate::http::request::parameters::Parameters;
 use crate::http::request::write::WriteHeaders;
 use crate::http::request::{RequestHead, path};
+use crate::http::response::{X_ACCEL_BUFFERING, data_headers, json_string_bytes};
 
 /// Delay before a browser reconnects a broken event stream.
 const RETRY_MS: u32 = 1000;
@@ -36,12 +37,16 @@ errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLead
 /// The query parameters of a campaign request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct CampaignQuery {
     /// The session that campaigns. Its leadership ends when the session ends.
     #[param(minimum = 1)]
     session: u64,
-    /// Maximum time to wait for leadership, up to 1 hour, such as `30s`. Candidates are served in order of arrival. If omitted, the request returns immediately.
+    /// Maximum time to wait for leadership, up to 1 hour, such as `30s`. Candidates are served in
+    /// order of arrival. If omitted, the request returns immediately.
     #[param(inline, value_type = Option<TimeToLive>)]
     wait: Option<String>,
     /// Whether to keep the queue entry when the wait times out, so that a retry keeps its position.
@@ -52,9 +57,13 @@ pub(crate) struct CampaignQuery {
 /// The query parameters of a request for the current leader.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct WatchQuery {
-    /// Whether to stream changes as server-sent events. A `leader` event with the same fields is sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
+    /// Whether to stream changes as server-sent events. A `leader` event with the same fields is
+    /// sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
     #[param(default = false)]
     watch: Option<bool>,
 }
@@ -73,7 +82,9 @@ pub(crate) struct Leader {
 
 /// Campaign for leadership
 ///
-/// The body is the value that the session publishes once it is leader: up to 4,096 bytes of text, such as its address. The leader can update the value by sending the request again. In all other respects an election is a lock: the leader of the election `jobs` holds the lock `jobs`.
+/// The body is the value that the session publishes once it is leader: up to 4,096 bytes of text,
+/// such as its address. The leader can update the value by sending the request again. In all other
+/// respects an election is a lock: the leader of the election `jobs` holds the lock `jobs`.
 #[utoipa::path(
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
     params(
@@ -83,11 +94,16 @@ pub(crate) struct Leader {
     request_body(content = String, content_type = "text/plain", description = "The value to publish. May be empty"),
     responses((status = 200, description = "The session is the leader", body = AcquiredLock), TakeErrors),
 )]
-pub(crate) async fn put(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
+pub(crate) async fn put(
+    caller: Caller,
+    head: RequestHead,
+    body: Body,
+) -> Result<Response, Problem> {
     let params = Parameters::parse(&head.uri, &["session", "wait", "keep"])?;
     let ReceivedBody { bytes, reservation } =
         receive(&caller, "value", &head.headers, body, LOCK_VALUE_BYTES_MAX).await?;
-    // The value is small, and the number of waits is limited separately, so release the buffer reservation now.
+    // The value is small, and the number of waits is limited separately, so release the buffer
+    // reservation now.
     drop(reservation);
     if std::str::from_utf8(&bytes).is_err() {
         return Err(Problem::new(Code::InvalidBody, "value: not valid UTF-8"));
@@ -126,7 +142,10 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let params = Parameters::parse(&uri, &["watch"])?;
     let name = path::lock(&uri)?;
-    let permit = params.flag("watch")?.then(|| caller.app.streams.acquire(caller.name())).transpose()?;
+    let permit = params
+        .flag("watch")?
+        .then(|| caller.app.streams.acquire(caller.name()))
+        .transpose()?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let mut headers = data_headers(store, view.revision());
@@ -135,12 +154,16 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let Some(permit) = permit else {
         return match current {
             Some(leader) => {
-                let bytes = 128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
+                let bytes =
+                    128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
                 let reservation = store.buffers.reserve_read(caller.name(), bytes).await?;
                 Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
             }
             None => {
-                let problem = Problem::new(Code::NotElected, format!("name: election {name:?} has no leader"));
+                let problem = Problem::new(
+                    Code::NotElected,
+                    format!("name: election {name:?} has no leader"),
+                );
                 Err(problem.with_headers(headers))
             }
         };
@@ -164,7 +187,12 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 fn leader(view: &hearth_raft::State, name: &str) -> Option<Leader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
-    Some(Leader { name: name.to_owned(), session: request.session, token, value })
+    Some(Leader {
+        name: name.to_owned(),
+        session: request.session,
+        token,
+        value,
+    })
 }
 
 /// Server-sent events about the leader of one election.
@@ -193,11 +221,15 @@ impl LeaderStream {
                 Err(_) => break ": heartbeat\n\n".to_owned(),
                 Ok(WatchOutcome::Events) => {}
                 // Only the current leader matters, so missed events do not.
-                Ok(WatchOutcome::Overflow) => match store.watch(&lock_prefix(&self.name), None).await {
-                    Ok(new) => watcher = new,
-                    Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
-                },
-                Ok(WatchOutcome::Stopped | WatchOutcome::Stale) => return Some(INTERRUPTED_EVENT.to_owned()),
+                Ok(WatchOutcome::Overflow) => {
+                    match store.watch(&lock_prefix(&self.name), None).await {
+                        Ok(new) => watcher = new,
+                        Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
+                    }
+                }
+                Ok(WatchOutcome::Stopped | WatchOutcome::Stale) => {
+                    return Some(INTERRUPTED_EVENT.to_owned());
+                }
             }
         };
         self.watcher = Some(watcher);
@@ -217,6 +249,9 @@ impl LeaderStream {
             Some(leader) => ("leader", serde_json::to_string(leader).unwrap_or_default()),
             None => ("vacant", "{}".to_owned()),
         };
-        Some(format!("{opening}event: {event}\nid: {}\ndata: {data}\n\n", view.revision()))
+        Some(format!(
+            "{opening}event: {event}\nid: {}\ndata: {data}\n\n",
+            view.revision()
+        ))
     }
 }

@@ -1,8 +1,13 @@
-//! `/v1/locks/{name}` and `/v1/elections/{name}`: distributed locks, semaphores and leader election.
+//! `/v1/locks/{name}` and `/v1/elections/{name}`: distributed locks, semaphores and leader
+//! election.
 //!
-//! An election is a lock whose holder publishes a value. Locks and elections share one namespace and one queue per name: the holder of the lock `jobs` is the leader of the election `jobs`.
+//! An election is a lock whose holder publishes a value. Locks and elections share one namespace
+//! and one queue per name: the holder of the lock `jobs` is the leader of the election `jobs`.
 //!
-//! **Guarantees.** A client holds a lock for as long as its session is alive, which its renewals confirm. A paused process may lose both without noticing. Each holder therefore gets a fencing token, which increases from one holder to the next. A write that carries the token in `If-Fence` is rejected if the lock is no longer held at the moment the write is applied.
+//! **Guarantees.** A client holds a lock for as long as its session is alive, which its renewals
+//! confirm. A paused process may lose both without noticing. Each holder therefore gets a fencing
+//! token, which increases from one holder to the next. A write that carries the token in `If-Fence`
+//! is rejected if the lock is no longer held at the moment the write is applied.
 
 mod acquire;
 pub(crate) mod elections;
@@ -19,7 +24,6 @@ use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::http::answer::{RequestedWait, data_headers, json_string_bytes, take_page};
 use crate::http::api::kv::TimeToLive;
 use crate::http::api::locks::acquire::{AcquireRequest, Ticket, acquire, lock_lost};
 use crate::http::format::Format;
@@ -30,6 +34,7 @@ use crate::http::request::parameters::{Parameters, invalid, reject_query};
 use crate::http::request::session::parse_id;
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
+use crate::http::response::{RequestedWait, data_headers, json_string_bytes, take_page};
 
 /// Maximum time that one request may wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
@@ -46,15 +51,20 @@ errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, Ide
 /// Query parameters for acquiring a lock.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct AcquireQuery {
     /// The session that will hold the lock. The lock is released when the session ends.
     #[param(minimum = 1)]
     session: u64,
-    /// Maximum time to wait in the queue, such as `30s`, up to 1 hour. Without it, the request returns immediately.
+    /// Maximum time to wait in the queue, such as `30s`, up to 1 hour. Without it, the request
+    /// returns immediately.
     #[param(inline, value_type = Option<TimeToLive>)]
     wait: Option<String>,
-    /// Whether to keep the queue position when `wait` elapses, so that the client can repeat the request.
+    /// Whether to keep the queue position when `wait` elapses, so that the client can repeat the
+    /// request.
     #[param(default = false)]
     keep: Option<bool>,
     /// Maximum number of concurrent holders. All contenders must specify the same value.
@@ -65,7 +75,10 @@ pub(crate) struct AcquireQuery {
 /// Query parameters for releasing a lock.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct ReleaseQuery {
     /// The session that holds or waits for the lock.
     #[param(minimum = 1)]
@@ -75,7 +88,10 @@ pub(crate) struct ReleaseQuery {
 /// Query parameters for listing locks.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct ListQuery {
     /// Name prefix, up to 256 bytes. By default, all locks are listed.
     #[param(max_length = 256)]
@@ -132,29 +148,58 @@ pub(crate) struct LockPage<'a> {
 
 impl<'a> Lock<'a> {
     fn new(view: &'a State, name: &'a str) -> Self {
-        let mut lock = Self { name, permits: None, holders: Vec::new(), waiting: Vec::new() };
-        for LockEntry { token, granted, request, .. } in view.lock_entries(name) {
+        let mut lock = Self {
+            name,
+            permits: None,
+            holders: Vec::new(),
+            waiting: Vec::new(),
+        };
+        for LockEntry {
+            token,
+            granted,
+            request,
+            ..
+        } in view.lock_entries(name)
+        {
             lock.permits = Some(request.permits);
             let value = (!request.value.is_empty()).then(|| String::from_utf8_lossy(request.value));
-            let contenders = if granted { &mut lock.holders } else { &mut lock.waiting };
-            contenders.push(Contender { session: request.session, token, value });
+            let contenders = if granted {
+                &mut lock.holders
+            } else {
+                &mut lock.waiting
+            };
+            contenders.push(Contender {
+                session: request.session,
+                token,
+                value,
+            });
         }
         lock
     }
 
     /// Returns an upper bound on the JSON size, including the name repeated as a page's `next`.
     fn size_bytes(&self) -> usize {
-        let contender = |contender: &Contender<'_>| 128 + contender.value.as_deref().map_or(0, json_string_bytes);
+        let contender = |contender: &Contender<'_>| {
+            128 + contender.value.as_deref().map_or(0, json_string_bytes)
+        };
         128 + 2 * json_string_bytes(self.name)
-            + self.holders.iter().chain(&self.waiting).map(contender).sum::<usize>()
+            + self
+                .holders
+                .iter()
+                .chain(&self.waiting)
+                .map(contender)
+                .sum::<usize>()
     }
 }
 
 /// Acquire a lock
 ///
-/// The lock belongs to a session, which must be renewed for as long as the lock is held. The request is idempotent: repeating it for the same session returns the same fencing token.
+/// The lock belongs to a session, which must be renewed for as long as the lock is held. The
+/// request is idempotent: repeating it for the same session returns the same fencing token.
 ///
-/// Waiters are served in order of arrival. A wait that times out is cancelled, unless `keep=true`. After `wait_interrupted` the session may still get the lock: repeat the request, or release the lock.
+/// Waiters are served in order of arrival. A wait that times out is cancelled, unless `keep=true`.
+/// After `wait_interrupted` the session may still get the lock: repeat the request, or release the
+/// lock.
 #[utoipa::path(
     put, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_take",
     params(
@@ -165,7 +210,9 @@ impl<'a> Lock<'a> {
 )]
 pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["session", "wait", "keep", "permits"])?;
-    let permits = query.number("permits", 1, LOCK_PERMITS_MAX.into())?.unwrap_or(1);
+    let permits = query
+        .number("permits", 1, LOCK_PERMITS_MAX.into())?
+        .unwrap_or(1);
     let permits = u32::try_from(permits).unwrap_or(1);
     request_lock(caller, &head, &query, permits, Bytes::new()).await
 }
@@ -184,23 +231,42 @@ async fn request_lock(
     }
     let (name, session, keep) = (path::lock(&head.uri)?, session(query)?, query.flag("keep")?);
     if keep && wait.is_none() {
-        return Err(invalid("keep: requires wait. Add wait=30s, or remove keep".to_owned()));
+        return Err(invalid(
+            "keep: requires wait. Add wait=30s, or remove keep".to_owned(),
+        ));
     }
     let options = WriteOptions::new(&caller, &head.headers, head.sent)?;
-    let request =
-        AcquireRequest { lock: name.clone(), session, permits, value, wait: wait.unwrap_or_default(), keep };
+    let request = AcquireRequest {
+        lock: name.clone(),
+        session,
+        permits,
+        value,
+        wait: wait.unwrap_or_default(),
+        keep,
+    };
     let (app, start) = (Arc::clone(&caller.app), Instant::now());
     let acquired = acquire(caller, options, request).await;
     let waited = RequestedWait(start.elapsed().min(wait.unwrap_or_default()));
     let Ticket { token, revision } = acquired.map_err(|problem| problem.with_wait_time(waited))?;
     let headers = data_headers(app.store().await?, revision);
-    Ok((headers, Extension(waited), Json(AcquiredLock { name, token, session })).into_response())
+    Ok((
+        headers,
+        Extension(waited),
+        Json(AcquiredLock {
+            name,
+            token,
+            session,
+        }),
+    )
+        .into_response())
 }
 
 fn session(query: &Parameters) -> Result<u64, Problem> {
     match query.get("session") {
         Some(id) => parse_id("session", id),
-        None => Err(invalid("session: this parameter is required. Open a session with POST /v1/sessions".to_owned())),
+        None => Err(invalid(
+            "session: this parameter is required. Open a session with POST /v1/sessions".to_owned(),
+        )),
     }
 }
 
@@ -215,8 +281,9 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let name = path::lock(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
-    let (view, reservation) =
-        caller.reserve_response(view, |view| Lock::new(view, &name).size_bytes()).await?;
+    let (view, reservation) = caller
+        .reserve_response(view, |view| Lock::new(view, &name).size_bytes())
+        .await?;
     let response = reservation.into_response(&Lock::new(&view, &name), Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
@@ -237,7 +304,9 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     let query = Parameters::parse(&uri, &["session"])?;
     let (lock, session) = (path::lock(&uri)?, session(&query)?);
     let op = Op::ReleaseLock { lock, session };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+        .write(&caller, &op)
+        .await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(lock_lost(session).with_headers(headers)),
@@ -257,22 +326,50 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();
     if prefix.len() > hearth_raft::NAME_BYTES_MAX {
-        return Err(invalid(format!("prefix: {} bytes; the limit is 256", prefix.len())));
+        return Err(invalid(format!(
+            "prefix: {} bytes; the limit is 256",
+            prefix.len()
+        )));
     }
-    let limit = usize::try_from(query.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
+    let limit = usize::try_from(
+        query
+            .number("limit", 1, LIMIT_MAX)?
+            .unwrap_or(LIMIT_DEFAULT),
+    )
+    .unwrap_or(1);
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let after = query.get("after");
-    let (view, reservation) =
-        caller.reserve_response(view, |view| page(view, prefix, after, limit).1).await?;
+    let (view, reservation) = caller
+        .reserve_response(view, |view| page(view, prefix, after, limit).1)
+        .await?;
     let response = reservation.into_response(&page(&view, prefix, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
 /// Returns a page of locks, and its size in bytes.
-fn page<'a>(view: &'a State, prefix: &'a str, after: Option<&str>, limit: usize) -> (LockPage<'a>, usize) {
+fn page<'a>(
+    view: &'a State,
+    prefix: &'a str,
+    after: Option<&str>,
+    limit: usize,
+) -> (LockPage<'a>, usize) {
     let mut names = view.locks(prefix, after);
-    let (items, bytes) = take_page(names.by_ref().map(|name| Lock::new(view, name)), limit, Lock::size_bytes);
-    let next = names.next().and_then(|_| items.last()).map(|last| last.name);
-    (LockPage { revision: view.revision(), items, next }, bytes)
+    let (items, bytes) = take_page(
+        names.by_ref().map(|name| Lock::new(view, name)),
+        limit,
+        Lock::size_bytes,
+    );
+    let next = names
+        .next()
+        .and_then(|_| items.last())
+        .map(|last| last.name);
+    (
+        LockPage {
+            revision: view.revision(),
+            items,
+            next,
+        },
+        bytes,
+    )
 }

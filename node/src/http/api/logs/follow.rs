@@ -1,8 +1,13 @@
 //! Merges the logs of several members into one stream.
 //!
-//! There is no queue. hyper polls for the next chunk once the client has consumed the previous one, and only then are the members queried. A client that reads more slowly than the logs grow loses lines, and is told how many.
+//! There is no queue. hyper polls for the next chunk once the client has consumed the previous one,
+//! and only then are the members queried. A client that reads more slowly than the logs grow loses
+//! lines, and is told how many.
 //!
-//! **Ordering.** Members are queried concurrently but respond at different times, so one member may return a line that is newer than a line which another returns only in the next poll. Lines logged after a poll started are therefore deferred to the next chunk. This keeps the stream in time order, as far as the members' clocks agree.
+//! **Ordering.** Members are queried concurrently but respond at different times, so one member may
+//! return a line that is newer than a line which another returns only in the next poll. Lines
+//! logged after a poll started are therefore deferred to the next chunk. This keeps the stream in
+//! time order, as far as the members' clocks agree.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,7 +18,8 @@ use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use crate::http::api::logs::question::{self, Filter};
+use crate::http::api::logs::rpc;
+use crate::http::api::logs::rpc::Filter;
 use crate::http::app::App;
 
 /// Interval at which members are polled for new lines.
@@ -131,15 +137,24 @@ impl LogReader {
         None
     }
 
-    /// Returns the new lines in time order: at most `each_max` per member, and the newest `all_max` overall.
+    /// Returns the new lines in time order: at most `each_max` per member, and the newest `all_max`
+    /// overall.
     async fn read(&mut self, each_max: usize, all_max: usize) -> String {
         self.refresh_members();
         let polled_at = now();
         let (app, filter) = (&self.app, &self.filter);
-        let reads = self.sources.iter_mut().map(|source| source.read(app, filter, each_max));
+        let reads = self
+            .sources
+            .iter_mut()
+            .map(|source| source.read(app, filter, each_max));
         let results = join_all(reads).await;
-        let lines = results.iter().flat_map(|results| results.lines.split_inclusive('\n')).map(str::to_owned);
-        let is_due = |line: &String| self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str();
+        let lines = results
+            .iter()
+            .flat_map(|results| results.lines.split_inclusive('\n'))
+            .map(str::to_owned);
+        let is_due = |line: &String| {
+            self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str()
+        };
         let (mut due, later): (Vec<String>, Vec<String>) = lines.partition(is_due);
         due.extend(std::mem::replace(&mut self.deferred, later));
         // Stable: lines of one member stay in their order.
@@ -159,7 +174,11 @@ impl LogReader {
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {
             if !self.sources.iter().any(|source| source.name == name) {
-                self.sources.push(MemberLog { name, position: None, failed_at: None });
+                self.sources.push(MemberLog {
+                    name,
+                    position: None,
+                    failed_at: None,
+                });
             }
         }
     }
@@ -167,39 +186,65 @@ impl LogReader {
 
 impl MemberLog {
     async fn read(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> PollResult {
-        if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
+        if self
+            .failed_at
+            .is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)
+        {
             return PollResult::default();
         }
         let response = async {
-            let request = question::encode_request(filter, self.position, lines_max)?;
+            let request = rpc::encode_request(filter, self.position, lines_max)?;
             let response = match self.name == app.name {
-                true => question::handle_request(&app.diagnostics.recent_logs, &request)?,
-                false => app.call_member(&self.name, question::TOPIC, request, RESPONSE_TIMEOUT).await?,
+                true => rpc::handle_request(&app.diagnostics.recent_logs, &request)?,
+                false => {
+                    app.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT)
+                        .await?
+                }
             };
-            question::decode_response(&response)
+            rpc::decode_response(&response)
         };
         let (node, mut notices) = (self.name.as_str(), Vec::new());
         let lines = match response.await {
-            Ok(LogSelection { lines, position, missed }) => {
+            Ok(LogSelection {
+                lines,
+                position,
+                missed,
+            }) => {
                 self.position = Some(position);
                 if self.failed_at.take().is_some() {
-                    notices.push(Notice::new("INFO", node, "logs are available again".to_owned()));
+                    notices.push(Notice::new(
+                        "INFO",
+                        node,
+                        "logs are available again".to_owned(),
+                    ));
                 }
                 if missed > 0 {
-                    let message = format!("{missed} lines were dropped because they were logged faster than they were read");
-                    notices.push(Notice { missed: Some(missed), ..Notice::new("WARN", node, message) });
+                    let message = format!(
+                        "{missed} lines were dropped because they were logged faster than they \
+                         were read"
+                    );
+                    notices.push(Notice {
+                        missed: Some(missed),
+                        ..Notice::new("WARN", node, message)
+                    });
                 }
                 lines
             }
             Err(reason) => {
                 if self.failed_at.replace(Instant::now()).is_none() {
                     let message = format!("logs are unavailable: {reason}");
-                    notices.push(Notice { unreachable: Some(reason), ..Notice::new("WARN", node, message) });
+                    notices.push(Notice {
+                        unreachable: Some(reason),
+                        ..Notice::new("WARN", node, message)
+                    });
                 }
                 String::new()
             }
         };
-        PollResult { lines, notices: notices.iter().map(Notice::line).collect() }
+        PollResult {
+            lines,
+            notices: notices.iter().map(Notice::line).collect(),
+        }
     }
 }
 
@@ -208,7 +253,7 @@ impl<'a> Notice<'a> {
         Self {
             timestamp: now(),
             level,
-            target: "hearth_node::logs",
+            target: "crate::logs",
             node,
             message,
             unreachable: None,

@@ -1,9 +1,10 @@
 //! `/v1/logs`: the recent log lines of all members, merged by time and served by any node.
 //!
-//! Each member keeps its recent lines in memory and is queried for them. Unreachable members are reported in the stream.
+//! Each member keeps its recent lines in memory and is queried for them. Unreachable members are
+//! reported in the stream.
 
 mod follow;
-pub(crate) mod question;
+pub(crate) mod rpc;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use utoipa::IntoParams;
 
-use crate::http::answer::X_ACCEL_BUFFERING;
-use crate::http::api::logs::follow::{StreamMode, LogReader};
-use crate::http::api::logs::question::{Filter, Level};
+use crate::http::api::logs::follow::{LogReader, StreamMode};
+use crate::http::api::logs::rpc::{Filter, Level};
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::response::X_ACCEL_BUFFERING;
 
 /// Maximum and default number of lines per request.
 const LIMIT_MAX: u64 = 10_000;
@@ -34,7 +35,10 @@ errors!(LogsErrors: InvalidParameter, Overloaded);
 /// Query parameters for reading logs.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters; the parser rejects unknown and repeated ones")]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+)]
 pub(crate) struct LogsQuery {
     /// `cluster` for the lines of all members, or `node` for those of the responding node only.
     #[param(pattern = "^(cluster|node)$", default = "cluster")]
@@ -44,10 +48,12 @@ pub(crate) struct LogsQuery {
     /// Whether to keep streaming new lines as they are logged.
     #[param(default = false)]
     follow: Option<bool>,
-    /// Minimum level: `error`, `warn`, `info`, `debug` or `trace`. Lines below `log.level` are not recorded.
+    /// Minimum level: `error`, `warn`, `info`, `debug` or `trace`. Lines below `log.level` are not
+    /// recorded.
     #[param(pattern = "^(error|warn|info|debug|trace)$", default = "trace")]
     level: Option<String>,
-    /// Returns only lines logged at or after this time, either absolute (`2026-01-31T12:00:00Z`) or relative (`10m`).
+    /// Returns only lines logged at or after this time, either absolute (`2026-01-31T12:00:00Z`) or
+    /// relative (`10m`).
     since: Option<String>,
     /// Returns only the lines of the request with this ID.
     request_id: Option<String>,
@@ -58,9 +64,13 @@ pub(crate) struct LogsQuery {
 
 /// Read logs
 ///
-/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`, `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`, `target`, `node`, `message` and any other logged fields. A line with `unreachable` explains why the lines of `node` are missing. A line with `missed` gives the number of lines lost.
+/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`,
+/// `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`,
+/// `target`, `node`, `message` and any other logged fields. A line with `unreachable` explains why
+/// the lines of `node` are missing. A line with `missed` gives the number of lines lost.
 ///
-/// With `follow`, the stream continues until the client or the node closes it. An idle stream sends an empty line every 15 seconds.
+/// With `follow`, the stream continues until the client or the node closes it. An idle stream sends
+/// an empty line every 15 seconds.
 #[utoipa::path(
     get, path = "/v1/logs", tag = "cluster", operation_id = "logs",
     params(LogsQuery),
@@ -71,17 +81,35 @@ pub(crate) struct LogsQuery {
     ),
 )]
 pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    let known = ["scope", "node", "follow", "level", "since", "request_id", "limit"];
+    let known = [
+        "scope",
+        "node",
+        "follow",
+        "level",
+        "since",
+        "request_id",
+        "limit",
+    ];
     let query = Parameters::parse(&uri, &known)?;
     let only = match (query.get("scope"), app.selected_member(&query)?) {
         (None | Some("cluster"), chosen) => chosen,
         (Some("node"), None) => Some(app.name.clone()),
-        (Some("node"), Some(_)) => return Err(invalid("scope and node cannot be combined. Remove one".to_owned())),
-        (Some(other), _) => return Err(invalid(format!("scope: expected cluster or node, got {other:?}"))),
+        (Some("node"), Some(_)) => {
+            return Err(invalid(
+                "scope and node cannot be combined. Remove one".to_owned(),
+            ));
+        }
+        (Some(other), _) => {
+            return Err(invalid(format!(
+                "scope: expected cluster or node, got {other:?}"
+            )));
+        }
     };
     let level = match query.get("level") {
         Some(name) => Level::parse(name).ok_or_else(|| {
-            invalid(format!("level: expected error, warn, info, debug or trace, got {name:?}"))
+            invalid(format!(
+                "level: expected error, warn, info, debug or trace, got {name:?}"
+            ))
         })?,
         None => Level::Trace,
     };
@@ -90,15 +118,37 @@ pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
         since: query.get("since").map(parse_since).transpose()?,
         request_id: query.get("request_id").map(str::to_owned),
     };
-    let limit = usize::try_from(query.number("limit", 1, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
-    let mode = if query.flag("follow")? { StreamMode::Follow } else { StreamMode::UntilNow };
+    let limit = usize::try_from(
+        query
+            .number("limit", 1, LIMIT_MAX)?
+            .unwrap_or(LIMIT_DEFAULT),
+    )
+    .unwrap_or(1);
+    let mode = if query.flag("follow")? {
+        StreamMode::Follow
+    } else {
+        StreamMode::UntilNow
+    };
 
-    let reader = LogReader::new(Arc::clone(&app), app.diagnostics.enter()?, only, filter, limit, mode);
+    let reader = LogReader::new(
+        Arc::clone(&app),
+        app.diagnostics.enter()?,
+        only,
+        filter,
+        limit,
+        mode,
+    );
     let chunks = stream::unfold(reader, |mut reader| async move {
-        reader.next().await.map(|chunk| (Ok::<_, Infallible>(chunk), reader))
+        reader
+            .next()
+            .await
+            .map(|chunk| (Ok::<_, Infallible>(chunk), reader))
     });
     let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")),
+        (
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/x-ndjson"),
+        ),
         (X_ACCEL_BUFFERING, HeaderValue::from_static("no")),
     ];
     Ok((headers, Body::from_stream(chunks)).into_response())
@@ -106,12 +156,18 @@ pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
 
 /// Parses an absolute or relative time and formats it like a log timestamp.
 fn parse_since(text: &str) -> Result<String, Problem> {
-    let ago = humantime::parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
+    let ago = humantime::parse_duration(text)
+        .ok()
+        .and_then(|ago| SystemTime::now().checked_sub(ago));
     let time = ago
         .or_else(|| humantime::parse_rfc3339_weak(text).ok())
         .filter(|time| *time >= SystemTime::UNIX_EPOCH);
-    let invalid_time =
-        || invalid(format!("since: expected a time such as 2026-01-31T12:00:00Z or a duration such as 10m, got {text:?}"));
+    let invalid_time = || {
+        invalid(format!(
+            "since: expected a time such as 2026-01-31T12:00:00Z or a duration such as 10m, got \
+             {text:?}"
+        ))
+    };
     Ok(humantime::format_rfc3339_micros(time.ok_or_else(invalid_time)?).to_string())
 }
 
@@ -121,8 +177,16 @@ mod tests {
 
     #[test]
     fn since_is_formatted_like_log_timestamps() {
-        for text in ["2026-01-31T12:00:00Z", "2026-01-31 12:00:00", "2026-01-31T12:00:00.000000000Z"] {
-            assert_eq!(parse_since(text).unwrap(), "2026-01-31T12:00:00.000000Z", "{text}");
+        for text in [
+            "2026-01-31T12:00:00Z",
+            "2026-01-31 12:00:00",
+            "2026-01-31T12:00:00.000000000Z",
+        ] {
+            assert_eq!(
+                parse_since(text).unwrap(),
+                "2026-01-31T12:00:00.000000Z",
+                "{text}"
+            );
         }
         let (before, now) = (parse_since("10m").unwrap(), parse_since("0s").unwrap());
         assert!(before < now && before.len() == now.len(), "{before} {now}");

@@ -1,6 +1,10 @@
 //! `/v1/watch?prefix=`: streams key changes as server-sent events.
 //!
-//! A stream has no queue. It reads the store's history at the client's pace, and ends with an `overflow` event if unread events are evicted. The cost of a client is therefore bounded, and the events that it receives have no gaps. Streams are mostly idle, so they do not count as in-flight requests ([`admission`](crate::http::app::admission)) and have their own limit, `watch.streams_max`.
+//! A stream has no queue. It reads the store's history at the client's pace, and ends with an
+//! `overflow` event if unread events are evicted. The cost of a client is therefore bounded, and
+//! the events that it receives have no gaps. Streams are mostly idle, so they do not count as
+//! in-flight requests ([`admission`](crate::http::app::admission)) and have their own limit,
+//! `watch.streams_max`.
 
 mod stream;
 
@@ -14,7 +18,6 @@ use axum::response::{IntoResponse, Response};
 use hearth_raft::EventId;
 use utoipa::IntoParams;
 
-use crate::http::answer::{X_ACCEL_BUFFERING, data_headers};
 use crate::http::api::watch::stream::EventStream;
 use crate::http::app::streams::IsStream;
 use crate::http::openapi::errors;
@@ -22,6 +25,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::{RequestHead, path};
+use crate::http::response::{X_ACCEL_BUFFERING, data_headers};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -30,12 +34,16 @@ errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Ove
 /// The query parameters of a watch.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "documents the parameters; the parser rejects unknown and duplicate ones")]
+#[allow(
+    dead_code,
+    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+)]
 pub(crate) struct WatchQuery {
     /// Key prefix to watch, up to 1,024 bytes. If omitted, all keys are watched.
     #[param(max_length = 1024)]
     prefix: Option<String>,
-    /// Revision or event ID after which the stream starts. If omitted, the stream starts with the next write.
+    /// Revision or event ID after which the stream starts. If omitted, the stream starts with the
+    /// next write.
     #[param(pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
     after: Option<String>,
     /// Whether to include values in the events.
@@ -49,20 +57,29 @@ pub(crate) struct WatchQuery {
 #[allow(dead_code, reason = "documents the header; hearth_raft parses it")]
 pub(crate) struct LastEventId {
     /// ID of the last event received. Takes precedence over `after` and is valid on any node.
-    #[param(rename = "Last-Event-ID", pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
+    #[param(
+        rename = "Last-Event-ID",
+        pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$"
+    )]
     last_event_id: Option<String>,
 }
 
 /// Watch keys
 ///
-/// Streams one server-sent event (`text/event-stream`) for each change to a key that starts with `prefix`. Events arrive in log order, without gaps or duplicates.
+/// Streams one server-sent event (`text/event-stream`) for each change to a key that starts with
+/// `prefix`. Events arrive in log order, without gaps or duplicates.
 ///
-/// - `put`: `{"key","revision","created_revision","created","content_type","size","expires_in_ms","value"}`. The value is base64-encoded. `expires_in_ms` is omitted if the key has no TTL, and `session` is added if the key is attached to a session.
+/// - `put`:
+///   `{"key","revision","created_revision","created","content_type","size","expires_in_ms","value"}`. The value is base64-encoded. `expires_in_ms` is omitted if the key has no TTL, and `session`
+///   is added if the key is attached to a session.
 /// - `delete` and `expire`: `{"key","revision"}`.
-/// - `overflow`: `{"code","detail","resume_after"}`. The client was too slow, and events were evicted before it read them. The stream ends.
-/// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is up to date. The stream ends. Resume on another node.
+/// - `overflow`: `{"code","detail","resume_after"}`. The client was too slow, and events were
+///   evicted before it read them. The stream ends.
+/// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is up
+///   to date. The stream ends. Resume on another node.
 ///
-/// Each event has an `id`. To resume an interrupted stream on any node, pass the last `id` in `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
+/// Each event has an `id`. To resume an interrupted stream on any node, pass the last `id` in
+/// `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
 #[utoipa::path(
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
     params(WatchQuery, LastEventId),
@@ -78,7 +95,10 @@ pub(crate) async fn watch(
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let parameters = Parameters::parse(&uri, &["prefix", "after", "values"])?;
-    let prefix = path::validate_key("prefix", parameters.get("prefix").unwrap_or_default().to_owned())?;
+    let prefix = path::validate_key(
+        "prefix",
+        parameters.get("prefix").unwrap_or_default().to_owned(),
+    )?;
     let after = resume_after(&parameters, &headers)?;
     let values = parameters.get("values").is_none() || parameters.flag("values")?;
     let permit = caller.app.streams.acquire(caller.name())?;
@@ -102,8 +122,13 @@ fn resume_after(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<E
     let after = after.map_err(|reason: String| invalid(format!("after: {reason}")))?;
     match headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => {
-            let id = id.to_str().map_err(|_| "not visible ASCII".to_owned()).and_then(str::parse);
-            let invalid_header = |reason: String| Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {reason}"));
+            let id = id
+                .to_str()
+                .map_err(|_| "not visible ASCII".to_owned())
+                .and_then(str::parse);
+            let invalid_header = |reason: String| {
+                Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {reason}"))
+            };
             id.map(Some).map_err(invalid_header)
         }
         None => Ok(after),

@@ -1,6 +1,9 @@
 //! The response body of a watch, which writes events as fast as the client reads them.
 //!
-//! hyper polls for the next chunk when it has buffer space, that is, once the client has read the earlier data. A chunk is at most about 40 KiB, and a long value is encoded chunk by chunk. A stream therefore holds only one chunk plus hyper's own bounded buffer. A large value stays in the history, which has a memory limit, and is fetched again for each chunk.
+//! hyper polls for the next chunk when it has buffer space, that is, once the client has read the
+//! earlier data. A chunk is at most about 40 KiB, and a long value is encoded chunk by chunk. A
+//! stream therefore holds only one chunk plus hyper's own bounded buffer. A large value stays in
+//! the history, which has a memory limit, and is fetched again for each chunk.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,7 +29,8 @@ const EVENT_BATCH_MAX: usize = 64;
 const RETRY_MS: u32 = 1000;
 /// A chunk ends after the event or value part that makes it reach this size.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// Number of value bytes encoded at once. A multiple of three, so that the base64 parts can be concatenated.
+/// Number of value bytes encoded at once. A multiple of three, so that the base64 parts can be
+/// concatenated.
 const VALUE_PART_BYTES: usize = 12 * 1024;
 const _: () = assert!(VALUE_PART_BYTES.is_multiple_of(3));
 
@@ -98,18 +102,40 @@ pub(super) struct EventStream {
 }
 
 impl EventStream {
-    pub(super) fn new(app: Arc<App>, watcher: Watcher, after: EventId, values: bool, permit: StreamPermit) -> Self {
+    pub(super) fn new(
+        app: Arc<App>,
+        watcher: Watcher,
+        after: EventId,
+        values: bool,
+        permit: StreamPermit,
+    ) -> Self {
         let heartbeat = Box::pin(tokio::time::sleep(app.streams.heartbeat_interval()));
         let (phase, events) = (Phase::Opening(after), VecDeque::new());
-        Self { app, watcher, values, phase, events, heartbeat, _permit: permit }
+        Self {
+            app,
+            watcher,
+            values,
+            phase,
+            events,
+            heartbeat,
+            _permit: permit,
+        }
     }
 
     fn prepare(&self, Event { id, key, change }: Event) -> PendingEvent {
         let (mut preamble, mut value) = (String::new(), None);
-        let deletion = DeleteEvent { key: &key, revision: id.revision() };
+        let deletion = DeleteEvent {
+            key: &key,
+            revision: id.revision(),
+        };
         match &change {
             Change::Put { record, created } => {
-                write_event_fields(&mut preamble, "put", id, &self.put_event(&key, record, *created));
+                write_event_fields(
+                    &mut preamble,
+                    "put",
+                    id,
+                    &self.put_event(&key, record, *created),
+                );
                 value = self.values.then(|| match change.is_large() {
                     true => ValueSource::History(id, key.to_string()),
                     false => ValueSource::Retained(record.clone()),
@@ -125,7 +151,11 @@ impl EventStream {
         } else {
             preamble.push_str("\n\n");
         }
-        PendingEvent { preamble, value, written: 0 }
+        PendingEvent {
+            preamble,
+            value,
+            written: 0,
+        }
     }
 
     /// Writes `event` with the next part of its value, and requeues it if more remains.
@@ -137,7 +167,8 @@ impl EventStream {
             Some(ValueSource::History(id, key)) => self.watcher.record(*id, key),
         };
         let Some(record) = record else {
-            // No event can follow a partial one. The client discards the partial event, resumes, and gets `compacted`.
+            // No event can follow a partial one. The client discards the partial event, resumes,
+            // and gets `compacted`.
             self.app.streams.record_overflow();
             self.events.clear();
             self.phase = Phase::Closed;
@@ -160,17 +191,22 @@ impl EventStream {
             revision: record.revision,
             created_revision: record.created_revision,
             created,
-            content_type: Some(&*record.content_type).filter(|content_type| !content_type.is_empty()),
+            content_type: Some(&*record.content_type)
+                .filter(|content_type| !content_type.is_empty()),
             size: record.value().len(),
-            expires_in_ms: record.expires_at_ms().map(|at_ms| at_ms.saturating_sub(now_ms())),
+            expires_in_ms: record
+                .expires_at_ms()
+                .map(|at_ms| at_ms.saturating_sub(now_ms())),
             session: record.session(),
         }
     }
 
-    /// Writes the next chunk: the opening comment, pending events and the final event, as applicable.
+    /// Writes the next chunk: the opening comment, pending events and the final event, as
+    /// applicable.
     fn write_chunk(&mut self, out: &mut String) {
         if let Phase::Opening(after) = self.phase {
-            // Send an ID immediately, so that a client that disconnects before the first event can still resume.
+            // Send an ID immediately, so that a client that disconnects before the first event can
+            // still resume.
             let _ = writeln!(out, "retry: {RETRY_MS}");
             write_comment(out, "watching", after);
             self.phase = Phase::Open;
@@ -194,7 +230,8 @@ impl EventStream {
                 self.app.streams.record_overflow();
                 let data = OverflowEvent {
                     code: "overflow",
-                    detail: "events were evicted before the client read them. Read faster, or raise watch.history_bytes or watch.backlog_bytes",
+                    detail: "events were evicted before the client read them. Read faster, or \
+                        raise watch.history_bytes or watch.backlog_bytes",
                     resume_after: self.watcher.position().to_string(),
                 };
                 let _ = write!(out, "event: overflow\ndata: {}\n\n", json(&data));
@@ -218,7 +255,10 @@ impl EventStream {
             }
             let mut events = VecDeque::new();
             let outcome = self.watcher.poll_events(cx, EVENT_BATCH_MAX, &mut events);
-            self.events = events.into_iter().map(|event| self.prepare(event)).collect();
+            self.events = events
+                .into_iter()
+                .map(|event| self.prepare(event))
+                .collect();
             match outcome {
                 Poll::Ready(WatchOutcome::Events) => {}
                 Poll::Ready(ended) => self.phase = Phase::Closing(ended),
@@ -241,7 +281,9 @@ impl Body for EventStream {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
         let chunk = ready!(this.poll_chunk(cx));
-        this.heartbeat.as_mut().reset(Instant::now() + this.app.streams.heartbeat_interval());
+        this.heartbeat
+            .as_mut()
+            .reset(Instant::now() + this.app.streams.heartbeat_interval());
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 

@@ -60,12 +60,28 @@ pub struct PopulatedCluster {
 impl PopulatedCluster {
     /// Starts a cluster and writes its keys.
     pub async fn start(servers: &ServerArguments, size: Size, window: Duration) -> Result<Self> {
-        let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
+        let interval = format!(
+            "--storage-checkpoint-interval={}s",
+            CHECKPOINT_INTERVAL.as_secs()
+        );
         let cluster = servers.start(size.nodes, &[&interval]).await?;
         let is_batched = size.value_bytes <= BATCH_VALUE_BYTES_MAX;
-        let key_numbers = if is_batched { size.keys.div_ceil(u32::try_from(BATCH_PUTS)?) } else { size.keys };
-        let populated = Self { cluster, size, key_numbers, window };
-        let writers = if is_batched { populated.batches().await? } else { populated.open(&populated.put()).await? };
+        let key_numbers = if is_batched {
+            size.keys.div_ceil(u32::try_from(BATCH_PUTS)?)
+        } else {
+            size.keys
+        };
+        let populated = Self {
+            cluster,
+            size,
+            key_numbers,
+            window,
+        };
+        let writers = if is_batched {
+            populated.batches().await?
+        } else {
+            populated.open(&populated.put()).await?
+        };
         requests::send_each(writers, 0..key_numbers).await?;
         populated.settle().await?;
         Ok(populated)
@@ -81,19 +97,34 @@ impl PopulatedCluster {
         let get = http1::get(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"));
         let page = http1::get(&format!("/v1/kv?after={KEY_PLACEHOLDER}&limit={PAGE_KEYS}"));
         Ok(vec![
-            ("put µs".to_owned(), self.cpu_per_request(&self.put()).await?),
-            ("get µs".to_owned(), self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes))).await?),
-            ("page of 100 µs".to_owned(), self.cpu_per_request(&Request::new(page, None)).await?),
+            (
+                "put µs".to_owned(),
+                self.cpu_per_request(&self.put()).await?,
+            ),
+            (
+                "get µs".to_owned(),
+                self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes)))
+                    .await?,
+            ),
+            (
+                "page of 100 µs".to_owned(),
+                self.cpu_per_request(&Request::new(page, None)).await?,
+            ),
         ])
     }
 
-    /// Measures the wall-clock time of background operations, in microseconds, and the memory usage.
+    /// Measures the wall-clock time of background operations, in microseconds, and the memory
+    /// usage.
     pub async fn maintenance_costs(&mut self) -> Result<Costs> {
         let keys = f64::from(self.size.keys);
         let mut listener = Watchers::open(self.node(), 1).await?;
         let mut events = Vec::new();
         for event in 0..EVENTS {
-            events.push(listener.measure_fanout(self.node(), event, self.size.value_bytes).await?);
+            events.push(
+                listener
+                    .measure_fanout(self.node(), event, self.size.value_bytes)
+                    .await?,
+            );
         }
         drop(listener);
         events.sort_unstable();
@@ -118,7 +149,12 @@ impl PopulatedCluster {
 
     /// Measures the checkpoint time per changed key.
     async fn checkpoint(&self) -> Result<f64> {
-        let clients: Vec<_> = self.cluster.nodes().iter().map(|node| node.client.clone()).collect();
+        let clients: Vec<_> = self
+            .cluster
+            .nodes()
+            .iter()
+            .map(|node| node.client.clone())
+            .collect();
         let checkpoints = CheckpointMonitor::start(&clients);
         checkpoints.wait_written(SETTLE_TIMEOUT).await?;
         let before = checkpoints.completed().len();
@@ -128,11 +164,15 @@ impl PopulatedCluster {
         // Give the watcher time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let seen = checkpoints.completed();
-        let total: Duration = seen[before.min(seen.len())..].iter().map(|seen| seen.end - seen.start).sum();
+        let total: Duration = seen[before.min(seen.len())..]
+            .iter()
+            .map(|seen| seen.end - seen.start)
+            .sum();
         Ok(micros(total) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
     }
 
-    /// Measures the time to download a backup. A follower that is far behind receives the same stream.
+    /// Measures the time to download a backup. A follower that is far behind receives the same
+    /// stream.
     async fn backup(&self) -> Result<f64> {
         let client = Client::new(vec![self.node().into()], Options::default())?;
         let started = Instant::now();
@@ -141,12 +181,21 @@ impl PopulatedCluster {
             bytes += chunk.len();
         }
         let bytes_min = self.size.keys as usize * self.size.value_bytes;
-        ensure!(bytes > bytes_min, "the backup has {bytes} bytes, expected more than {bytes_min}");
+        ensure!(
+            bytes > bytes_min,
+            "the backup has {bytes} bytes, expected more than {bytes_min}"
+        );
         Ok(micros(started.elapsed()))
     }
 
     fn put(&self) -> Request {
-        Request::new(http1::put(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"), &"v".repeat(self.size.value_bytes)), None)
+        Request::new(
+            http1::put(
+                &format!("/v1/kv/{KEY_PLACEHOLDER}/0"),
+                &"v".repeat(self.size.value_bytes),
+            ),
+            None,
+        )
     }
 
     async fn batches(&self) -> Result<Vec<PreparedRequester>> {
@@ -172,7 +221,11 @@ impl PopulatedCluster {
         tokio::time::sleep(self.window).await;
         load.stop().await?;
         let window = load.take().ensure_no_errors()?;
-        ensure!(window.results.successes() > 0, "no request completed in {:?}", self.window);
+        ensure!(
+            window.results.successes() > 0,
+            "no request completed in {:?}",
+            self.window
+        );
         Ok(window.per_success_us(setup::cpu_time(&self.cluster)? - before))
     }
 
@@ -193,18 +246,30 @@ impl PopulatedCluster {
     }
 }
 
-/// Measures the cost of appending to an age list that already has `ages` entries. If `ages` is 0, each append goes to a different name.
+/// Measures the cost of appending to an age list that already has `ages` entries. If `ages` is 0,
+/// each append goes to a different name.
 pub async fn age_appends(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
     let name = if ages == 0 { KEY_PLACEHOLDER } else { "long" };
     if ages > 0 {
         let appends: Vec<_> = (0..AGES).map(|_| batch::Operation::age(name, 40)).collect();
-        let request = requests::with_body("POST /v1/batch", "application/cbor", &batch::to_cbor(&appends)?);
-        let writers = populated.open(&Request::new(request, None).with_forbidden_text(Some("dcode"))).await?;
+        let request = requests::with_body(
+            "POST /v1/batch",
+            "application/cbor",
+            &batch::to_cbor(&appends)?,
+        );
+        let writers = populated
+            .open(&Request::new(request, None).with_forbidden_text(Some("dcode")))
+            .await?;
         requests::send_each(writers, 0..ages / AGES).await?;
     }
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
     let append = requests::with_body("PUT /age", "application/json", body.as_bytes());
-    Ok(vec![("append µs".to_owned(), populated.cpu_per_request(&Request::new(append, None)).await?)])
+    Ok(vec![(
+        "append µs".to_owned(),
+        populated
+            .cpu_per_request(&Request::new(append, None))
+            .await?,
+    )])
 }
 
 fn micros(time: Duration) -> f64 {

@@ -1,8 +1,13 @@
 //! `bench growth`: measures how costs change as the workload grows tenfold.
 //!
-//! Each dimension is scaled separately, on new clusters: the number of keys on one node and on three, the value size, the number of nodes, the number of watch streams and the length of an age list. All results are costs per request, change or key, so a constant column means that the total cost grows at most linearly.
+//! Each dimension is scaled separately, on new clusters: the number of keys on one node and on
+//! three, the value size, the number of nodes, the number of watch streams and the length of an age
+//! list. All results are costs per request, change or key, so a constant column means that the
+//! total cost grows at most linearly.
 //!
-//! Known limitation: the nodes and the load generator share this machine's CPUs. Requests are measured by the CPU time of all nodes, which is unaffected by that. Everything else is measured by wall-clock time.
+//! Known limitation: the nodes and the load generator share this machine's CPUs. Requests are
+//! measured by the CPU time of all nodes, which is unaffected by that. Everything else is measured
+//! by wall-clock time.
 
 mod costs;
 mod plot;
@@ -95,15 +100,26 @@ struct Series {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     if let Some(path) = &arguments.from {
-        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let results = from_json(&text).with_context(|| format!("{} was not written by `bench growth --json`", path.display()))?;
-        results.iter().for_each(|series| println!("\n{}", table(series)));
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let results = from_json(&text).with_context(|| {
+            format!(
+                "{} was not written by `bench growth --json`",
+                path.display()
+            )
+        })?;
+        results
+            .iter()
+            .for_each(|series| println!("\n{}", table(series)));
         return draw(&arguments, &results);
     }
     let machine = setup::print_machine()?;
     let mut results = Vec::new();
     for dimension in &arguments.only {
-        let series = Series { dimension: *dimension, steps: measure_dimension(*dimension, &arguments).await? };
+        let series = Series {
+            dimension: *dimension,
+            steps: measure_dimension(*dimension, &arguments).await?,
+        };
         println!("\n{}", table(&series));
         if let Some(summary) = scaling_summary(&series) {
             println!("{summary}");
@@ -129,13 +145,20 @@ fn write(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-async fn measure_dimension(dimension: Dimension, arguments: &Arguments) -> Result<Vec<(u32, Costs)>> {
+async fn measure_dimension(
+    dimension: Dimension,
+    arguments: &Arguments,
+) -> Result<Vec<(u32, Costs)>> {
     let window = Duration::from_secs(arguments.seconds);
     let servers = &arguments.servers;
     let powers_of_ten = |from: u32, to: u32| {
         std::iter::successors(Some(from), |n| n.checked_mul(10)).take_while(move |n| *n <= to)
     };
-    let default_size = Size { nodes: 1, keys: KEYS, value_bytes: VALUE_BYTES };
+    let default_size = Size {
+        nodes: 1,
+        keys: KEYS,
+        value_bytes: VALUE_BYTES,
+    };
     let mut steps = Vec::new();
     match dimension {
         Dimension::Keys | Dimension::Replicated => {
@@ -144,7 +167,16 @@ async fn measure_dimension(dimension: Dimension, arguments: &Arguments) -> Resul
                 _ => (3, arguments.keys_max / 10),
             };
             for keys in powers_of_ten(1000, keys_max) {
-                let mut populated = PopulatedCluster::start(servers, Size { nodes, keys, ..default_size }, window).await?;
+                let mut populated = PopulatedCluster::start(
+                    servers,
+                    Size {
+                        nodes,
+                        keys,
+                        ..default_size
+                    },
+                    window,
+                )
+                .await?;
                 let mut costs = populated.request_costs().await?;
                 costs.extend(populated.maintenance_costs().await?);
                 steps.push((keys, costs));
@@ -153,13 +185,33 @@ async fn measure_dimension(dimension: Dimension, arguments: &Arguments) -> Resul
         Dimension::Values => {
             for value_bytes in [16, 256, 4 << 10, 64 << 10, 1 << 20] {
                 let keys = KEYS.min(u32::try_from(VALUES_BYTES_MAX / value_bytes)?);
-                let populated = PopulatedCluster::start(servers, Size { keys, value_bytes, ..default_size }, window).await?;
-                steps.push((u32::try_from(value_bytes)?, populated.request_costs().await?));
+                let populated = PopulatedCluster::start(
+                    servers,
+                    Size {
+                        keys,
+                        value_bytes,
+                        ..default_size
+                    },
+                    window,
+                )
+                .await?;
+                steps.push((
+                    u32::try_from(value_bytes)?,
+                    populated.request_costs().await?,
+                ));
             }
         }
         Dimension::Nodes => {
             for nodes in [1, 3, 5, 7] {
-                let populated = PopulatedCluster::start(servers, Size { nodes, ..default_size }, window).await?;
+                let populated = PopulatedCluster::start(
+                    servers,
+                    Size {
+                        nodes,
+                        ..default_size
+                    },
+                    window,
+                )
+                .await?;
                 steps.push((u32::try_from(nodes)?, populated.request_costs().await?));
             }
         }
@@ -182,16 +234,24 @@ async fn measure_dimension(dimension: Dimension, arguments: &Arguments) -> Resul
 }
 
 fn table(series: &Series) -> Table {
-    let names = series.steps.first().into_iter().flat_map(|(_, costs)| costs).map(|(name, _)| name.as_str());
+    let names = series
+        .steps
+        .first()
+        .into_iter()
+        .flat_map(|(_, costs)| costs)
+        .map(|(name, _)| name.as_str());
     let mut table = output::table(0, std::iter::once(series.dimension.unit()).chain(names));
     for (step, costs) in &series.steps {
-        let costs = costs.iter().map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
+        let costs = costs
+            .iter()
+            .map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
         table.add_row(std::iter::once(step.to_string()).chain(costs));
     }
     table
 }
 
-/// Describes the cost of a put and a get at the largest key count relative to their cost at [`KEYS`].
+/// Describes the cost of a put and a get at the largest key count relative to their cost at
+/// [`KEYS`].
 fn scaling_summary(series: &Series) -> Option<String> {
     if !matches!(series.dimension, Dimension::Keys | Dimension::Replicated) {
         return None;
@@ -201,7 +261,8 @@ fn scaling_summary(series: &Series) -> Option<String> {
     let ratio = |index: usize| Some(costs.get(index)?.1 / baseline.get(index)?.1);
     let (put, get) = (ratio(0)?, ratio(1)?);
     Some(format!(
-        "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as with {KEYS}; target: at most {RATIO_MAX:.2}"
+        "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as \
+         with {KEYS}; target: at most {RATIO_MAX:.2}"
     ))
 }
 
@@ -213,11 +274,19 @@ impl Series {
 
 fn from_json(text: &str) -> Result<Vec<Series>> {
     let all: Value = serde_json::from_str(text)?;
-    let series = all["series"].as_array().context("the field `series` is missing")?;
+    let series = all["series"]
+        .as_array()
+        .context("the field `series` is missing")?;
     let read = series.iter().map(|series| {
         let is_match = |dimension: &&Dimension| series["growing"] == dimension.unit();
-        let dimension = *Dimension::value_variants().iter().find(is_match).context("the field `growing` names an unknown dimension")?;
-        Ok(Series { dimension, steps: serde_json::from_value(series["steps"].clone())? })
+        let dimension = *Dimension::value_variants()
+            .iter()
+            .find(is_match)
+            .context("the field `growing` names an unknown dimension")?;
+        Ok(Series {
+            dimension,
+            steps: serde_json::from_value(series["steps"].clone())?,
+        })
     });
     read.collect()
 }

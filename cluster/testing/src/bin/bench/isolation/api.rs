@@ -29,19 +29,33 @@ pub struct Request {
 
 impl Request {
     pub fn get(path: impl Into<String>) -> Self {
-        Self { method: Method::GET, path: path.into(), body: Bytes::new() }
+        Self {
+            method: Method::GET,
+            path: path.into(),
+            body: Bytes::new(),
+        }
     }
 
     pub fn delete(path: impl Into<String>) -> Self {
-        Self { method: Method::DELETE, ..Self::get(path) }
+        Self {
+            method: Method::DELETE,
+            ..Self::get(path)
+        }
     }
 
     pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self { method: Method::PUT, path: path.into(), body: body.into() }
+        Self {
+            method: Method::PUT,
+            path: path.into(),
+            body: body.into(),
+        }
     }
 
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self { method: Method::POST, ..Self::put(path, body) }
+        Self {
+            method: Method::POST,
+            ..Self::put(path, body)
+        }
     }
 
     /// A transaction of comma-separated JSON `operations`.
@@ -76,33 +90,63 @@ pub struct Api {
 
 impl Api {
     pub fn new(client: Client, token: &str) -> Self {
-        Self { client, authorization: format!("Bearer {token}") }
+        Self {
+            client,
+            authorization: format!("Bearer {token}"),
+        }
     }
 
     /// Creates a token and returns a client that uses it.
     pub async fn with_new_token(&self, name: &str, role: &str) -> Result<Self> {
-        let request = Request::post("v1/tokens", json!({ "name": name, "role": role }).to_string());
+        let request = Request::post(
+            "v1/tokens",
+            json!({ "name": name, "role": role }).to_string(),
+        );
         let created = self.json(&request).await?;
-        Ok(Self::new(self.client.clone(), created["token"].as_str().context("the response has no token")?))
+        Ok(Self::new(
+            self.client.clone(),
+            created["token"]
+                .as_str()
+                .context("the response has no token")?,
+        ))
     }
 
     /// Sends `request` once and waits for the response headers.
-    pub async fn open(&self, Request { method, path, body }: &Request) -> Result<Response<Incoming>> {
-        self.client.open(method.clone(), path, &[("authorization", &self.authorization)], body.clone()).await
+    pub async fn open(
+        &self,
+        Request { method, path, body }: &Request,
+    ) -> Result<Response<Incoming>> {
+        self.client
+            .open(
+                method.clone(),
+                path,
+                &[("authorization", &self.authorization)],
+                body.clone(),
+            )
+            .await
     }
 
-    /// Sends `request`, retrying while the node is overloaded or unavailable. Fails on a status not in `statuses`.
+    /// Sends `request`, retrying while the node is overloaded or unavailable. Fails on a status not
+    /// in `statuses`.
     pub async fn send(&self, request: &Request, statuses: &[u16]) -> Result<Reply> {
         let (Request { method, path, body }, start) = (request, Instant::now());
         let headers = [("authorization", self.authorization.as_str())];
         loop {
-            let reply = self.client.request(method.clone(), path, &headers, body.clone()).await?;
+            let reply = self
+                .client
+                .request(method.clone(), path, &headers, body.clone())
+                .await?;
             let (status, text) = (reply.status, reply.text());
-            if statuses.contains(&status) && !(request.is_batch() && text.contains(FAILED_OPERATION)) {
+            if statuses.contains(&status)
+                && !(request.is_batch() && text.contains(FAILED_OPERATION))
+            {
                 return Ok(reply);
             }
             let retryable = status == 504 || text.contains(r#""retryable":true"#);
-            ensure!(retryable && start.elapsed() < TIMEOUT, "{method} {path} failed: {status} {text:.300}");
+            ensure!(
+                retryable && start.elapsed() < TIMEOUT,
+                "{method} {path} failed: {status} {text:.300}"
+            );
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -114,8 +158,12 @@ impl Api {
 
     /// Creates a session and returns its ID.
     pub async fn create_session(&self, query: &str) -> Result<u64> {
-        let created = self.json(&Request::post(format!("v1/sessions?{query}"), "")).await?;
-        created["session"].as_u64().context("the response has no session ID")
+        let created = self
+            .json(&Request::post(format!("v1/sessions?{query}"), ""))
+            .await?;
+        created["session"]
+            .as_u64()
+            .context("the response has no session ID")
     }
 
     /// Sends `requests` over `connections`. Each is taken from the iterator just before it is sent.
@@ -141,8 +189,14 @@ impl Api {
         Ok(replies)
     }
 
-    /// Writes `count` keys in batches over one connection. `fields` is called for each batch; see [`puts`].
-    pub async fn fill(&self, count: usize, value_bytes: usize, fields: impl Fn() -> String) -> Result<()> {
+    /// Writes `count` keys in batches over one connection. `fields` is called for each batch; see
+    /// [`puts`].
+    pub async fn fill(
+        &self,
+        count: usize,
+        value_bytes: usize,
+        fields: impl Fn() -> String,
+    ) -> Result<()> {
         let step = BATCH_OPERATIONS.min((2 << 20) / value_bytes);
         for first in (0..count).step_by(step) {
             let batch = Request::batch(&puts((first..count).take(step), value_bytes, &fields()));

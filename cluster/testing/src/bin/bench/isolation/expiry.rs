@@ -1,7 +1,8 @@
 //! Measures how much a mass expiry delays an unrelated session and key.
 //!
-//! Each TTL is the time left until a common deadline when its request is sent. The real deadlines are later by up
-//! to one request latency, and expiry is detected by polling, so the results are upper bounds.
+//! Each TTL is the time left until a common deadline when its request is sent. The real deadlines
+//! are later by up to one request latency, and expiry is detected by polling, so the results are
+//! upper bounds.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Header of the table whose rows [`measure`] prints.
-pub const HEADER: &str = "| kind | count | probe session late, ms | probe key late, ms | all expired after, ms |\n|---|--:|--:|--:|--:|";
+pub const HEADER: &str = "| kind | count | probe session late, ms | probe key late, ms | all expired after, ms |\n\
+    |---|--:|--:|--:|--:|";
 
 /// The kind of item that expires in bulk.
 #[derive(Clone, Copy, Debug)]
@@ -38,13 +40,22 @@ pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) ->
             "v1/sessions?limit=1"
         }
         ItemKind::Keys => {
-            api.fill(count, SMALL_BYTES, || format!(r#","ttl":"{}""#, ttl_until(due))).await?;
+            api.fill(count, SMALL_BYTES, || {
+                format!(r#","ttl":"{}""#, ttl_until(due))
+            })
+            .await?;
             "v1/kv?prefix=data/&limit=1"
         }
     };
     let probe_due = due + PROBE_DELAY;
-    let session = api.create_session(&format!("ttl={}", ttl_until(probe_due))).await?;
-    api.json(&Request::put(format!("v1/kv/probe?ttl={}", ttl_until(probe_due)), "")).await?;
+    let session = api
+        .create_session(&format!("ttl={}", ttl_until(probe_due)))
+        .await?;
+    api.json(&Request::put(
+        format!("v1/kv/probe?ttl={}", ttl_until(probe_due)),
+        "",
+    ))
+    .await?;
     let needed = (due - lead).elapsed() + TTL_MIN;
     ensure!(
         needed < lead,
@@ -52,11 +63,20 @@ pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) ->
     );
 
     let is_missing = |reply: &Reply| Ok(reply.status == 404);
-    // The probe session has the highest ID, so it is listed first only after all other sessions have expired.
-    let is_drained =
-        |reply: &Reply| Ok(reply.json()?["items"].get(0).is_none_or(|item| item["session"] == session));
+    // The probe session has the highest ID, so it is listed first only after all other sessions
+    // have expired.
+    let is_drained = |reply: &Reply| {
+        Ok(reply.json()?["items"]
+            .get(0)
+            .is_none_or(|item| item["session"] == session))
+    };
     let (session_ms, key_ms, bulk_ms) = tokio::try_join!(
-        lateness_ms(api, Request::get(format!("v1/sessions/{session}")), probe_due, is_missing),
+        lateness_ms(
+            api,
+            Request::get(format!("v1/sessions/{session}")),
+            probe_due,
+            is_missing
+        ),
         lateness_ms(api, Request::get("v1/kv/probe"), probe_due, is_missing),
         lateness_ms(api, Request::get(list), due, is_drained),
     )?;
@@ -65,7 +85,12 @@ pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) ->
 }
 
 fn ttl_until(due: Instant) -> String {
-    format!("{}ms", due.saturating_duration_since(Instant::now()).max(TTL_MIN).as_millis())
+    format!(
+        "{}ms",
+        due.saturating_duration_since(Instant::now())
+            .max(TTL_MIN)
+            .as_millis()
+    )
 }
 
 /// Polls from `due` until the response shows the expiry.
@@ -77,7 +102,10 @@ async fn lateness_ms(
 ) -> Result<u128> {
     tokio::time::sleep_until(due.into()).await;
     while !has_expired(&api.send(&request, &[200, 404]).await?)? {
-        ensure!(due.elapsed() < EXPIRY_TIMEOUT, "an expiry is more than {EXPIRY_TIMEOUT:?} late");
+        ensure!(
+            due.elapsed() < EXPIRY_TIMEOUT,
+            "an expiry is more than {EXPIRY_TIMEOUT:?} late"
+        );
         tokio::time::sleep(PAUSE).await;
     }
     Ok(due.elapsed().as_millis())

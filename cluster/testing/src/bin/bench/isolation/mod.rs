@@ -1,13 +1,16 @@
-//! `bench isolation`: how much one client's most expensive requests slow down another client's puts.
+//! `bench isolation`: how much one client's most expensive requests slow down another client's
+//! puts.
 //!
-//! A victim sends small puts on one connection from its own thread, while another client with another token loops
-//! a scenario. Both use the leader. Each scenario gets a new three-node cluster, so that it inherits neither a
-//! backlog nor allocated memory. The baseline runs at the start, in the middle and at the end. Rows go to stderr
-//! as they are measured, relative to the baselines so far. The final table on stdout uses the median of all three.
+//! A victim sends small puts on one connection from its own thread, while another client with
+//! another token loops a scenario. Both use the leader. Each scenario gets a new three-node
+//! cluster, so that it inherits neither a backlog nor allocated memory. The baseline runs at the
+//! start, in the middle and at the end. Rows go to stderr as they are measured, relative to the
+//! baselines so far. The final table on stdout uses the median of all three.
 //!
-//! Known limitations: clients and nodes share this machine's CPUs. Without `--rate`, a stall delays only
-//! one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have no latency. Memory
-//! is sampled, so short peaks are missed. Concurrent prefix deletes share one set of keys.
+//! Known limitations: clients and nodes share this machine's CPUs. Without `--rate`, a stall delays
+//! only one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have
+//! no latency. Memory is sampled, so short peaks are missed. Concurrent prefix deletes share one
+//! set of keys.
 
 mod api;
 mod expiry;
@@ -22,7 +25,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hearth_cli::load::http1::Connection;
 use hearth_cli::load::request::{self, KEY_PLACEHOLDER};
-use hearth_cli::load::{KeyDistribution, Pace, Plan, Requester, LoadRunner};
+use hearth_cli::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester};
 use hearth_testing::http::{Client, metric_sum};
 use hearth_testing::load::Window;
 use hearth_testing::{Cluster, credentials, seed};
@@ -45,7 +48,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Measure put latency while another client repeats the most expensive request of each route.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Run only the baseline and the scenarios whose names contain one of these comma-separated strings.
+    /// Run only the baseline and the scenarios whose names contain one of these comma-separated
+    /// strings.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Duration of each measurement, such as 3s or 0.5s.
@@ -54,7 +58,8 @@ pub struct Arguments {
     /// Number of connections of the other client.
     #[arg(long, default_value = "1")]
     connections: NonZeroUsize,
-    /// Victim puts per second, with latency measured from the scheduled time. Without it, the loop is closed.
+    /// Victim puts per second, with latency measured from the scheduled time. Without it, the loop
+    /// is closed.
     #[arg(long)]
     rate: Option<NonZeroU32>,
     /// Instead of the scenarios, measure how much a mass expiry delays other expiries.
@@ -75,7 +80,11 @@ pub struct Arguments {
 
 fn parse_seconds(text: &str) -> Result<Duration> {
     const EXPECTED: &str = "expected 0.01 to 3600 seconds, such as 3s or 0.5s";
-    let seconds = text.strip_suffix('s').unwrap_or(text).parse().context(EXPECTED)?;
+    let seconds = text
+        .strip_suffix('s')
+        .unwrap_or(text)
+        .parse()
+        .context(EXPECTED)?;
     ensure!((0.01..=3600.0).contains(&seconds), EXPECTED);
     Ok(Duration::from_secs_f64(seconds))
 }
@@ -89,7 +98,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         return run_scenarios(&arguments, &secrets).await;
     }
     println!("\n{}", expiry::HEADER);
-    for (kind, count) in [(ItemKind::Sessions, arguments.sessions), (ItemKind::Keys, arguments.keys)] {
+    for (kind, count) in [
+        (ItemKind::Sessions, arguments.sessions),
+        (ItemKind::Keys, arguments.keys),
+    ] {
         let (_cluster, _, admin) = start_cluster(&arguments, &secrets).await?;
         expiry::measure(&admin, kind, count, arguments.expiry_lead).await?;
     }
@@ -98,14 +110,19 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     let (mut selected, baseline, only) = (scenarios::all(), scenarios::baseline(), &arguments.only);
-    let names: Vec<_> = selected.iter().chain([&baseline]).map(|scenario| scenario.name).collect();
+    let names: Vec<_> = selected
+        .iter()
+        .chain([&baseline])
+        .map(|scenario| scenario.name)
+        .collect();
     for part in only {
         ensure!(
             names.iter().any(|name| name.contains(part)),
             "no scenario matches {part:?}. Choose from {names:?}"
         );
     }
-    selected.retain(|scenario| only.is_empty() || only.iter().any(|part| scenario.name.contains(part)));
+    selected
+        .retain(|scenario| only.is_empty() || only.iter().any(|part| scenario.name.contains(part)));
     for position in [selected.len(), selected.len() / 2, 0] {
         selected.insert(position, baseline.clone());
     }
@@ -131,21 +148,43 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     for row in &rows {
         println!("{}", row.markdown(baseline_ms));
     }
-    let missed: Vec<_> =
-        rows.iter().filter(|row| !row.meets_target(baseline_ms)).map(|row| row.name).collect();
-    println!("\nBaseline p99: {baseline_ms:.2} ms. Over {RATIO_MAX} times that, or with errors: {missed:?}");
-    ensure!(invalid.is_empty(), "scenarios failed or received unexpected responses: {invalid:?}");
+    let missed: Vec<_> = rows
+        .iter()
+        .filter(|row| !row.meets_target(baseline_ms))
+        .map(|row| row.name)
+        .collect();
+    println!(
+        "\n\
+         Baseline p99: {baseline_ms:.2} ms. Over {RATIO_MAX} times that, or with errors: \
+         {missed:?}"
+    );
+    ensure!(
+        invalid.is_empty(),
+        "scenarios failed or received unexpected responses: {invalid:?}"
+    );
     Ok(())
 }
 
-/// Returns a cluster that requires tokens, its leader's address, and an administrator's client of the leader.
-async fn start_cluster(arguments: &Arguments, secrets: &Path) -> Result<(Cluster, SocketAddr, Api)> {
-    let flag = format!("--security-tokens={}", secrets.join("tokens.toml").display());
+/// Returns a cluster that requires tokens, its leader's address, and an administrator's client of
+/// the leader.
+async fn start_cluster(
+    arguments: &Arguments,
+    secrets: &Path,
+) -> Result<(Cluster, SocketAddr, Api)> {
+    let flag = format!(
+        "--security-tokens={}",
+        secrets.join("tokens.toml").display()
+    );
     let mut cluster = arguments.servers.start(3, &[&flag]).await?;
     let leader = cluster.leader().await?;
     let address = cluster.node(leader).http;
-    let token = std::fs::read_to_string(secrets.join("admin.token")).context("read the admin token")?;
-    Ok((cluster, address, Api::new(Client::with_timeout(address, TIMEOUT)?, token.trim())))
+    let token =
+        std::fs::read_to_string(secrets.join("admin.token")).context("read the admin token")?;
+    Ok((
+        cluster,
+        address,
+        Api::new(Client::with_timeout(address, TIMEOUT)?, token.trim()),
+    ))
 }
 
 async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> Result<Row> {
@@ -155,15 +194,23 @@ async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> 
     scenario.fixture.create(&other).await?;
     let mut clients = Vec::new();
     for _ in 0..arguments.connections.get() {
-        clients.push(OtherClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?);
+        clients.push(
+            OtherClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?,
+        );
     }
 
     let begin = Instant::now() + WARMUP;
     let mut victim = Victim::start(arguments, leader, &victim.authorization, begin)?;
     tokio::time::sleep_until(begin.into()).await;
-    let mut memory = Memory { resident_before: resident_bytes(&cluster)?, buffer_bytes: 0, growth_bytes: 0 };
-    let loops: JoinSet<_> =
-        clients.into_iter().map(|client| client.run(begin + arguments.duration)).collect();
+    let mut memory = Memory {
+        resident_before: resident_bytes(&cluster)?,
+        buffer_bytes: 0,
+        growth_bytes: 0,
+    };
+    let loops: JoinSet<_> = clients
+        .into_iter()
+        .map(|client| client.run(begin + arguments.duration))
+        .collect();
     let tallies = tokio::select! {
         tallies = loops.join_all() => tallies,
         Err(error) = memory.sample_forever(&cluster, &admin) => return Err(error),
@@ -174,10 +221,19 @@ async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> 
     for tally in tallies {
         other.add(tally?);
     }
-    Ok(Row { name: scenario.name, victim: Window { elapsed, results: victim.take() }, other, memory })
+    Ok(Row {
+        name: scenario.name,
+        victim: Window {
+            elapsed,
+            results: victim.take(),
+        },
+        other,
+        memory,
+    })
 }
 
-/// Sends every put that is due before `end`, however late, so that a stall at the end counts in full.
+/// Sends every put that is due before `end`, however late, so that a stall at the end counts in
+/// full.
 struct Victim {
     connection: Connection,
     put: request::Request,
@@ -192,19 +248,39 @@ impl Victim {
         begin: Instant,
     ) -> Result<LoadRunner> {
         let put = format!(
-            "PUT /v1/kv/{KEY_PLACEHOLDER} HTTP/1.1\r\nHost: node\r\nAuthorization: {authorization}\r\n\
-             Content-Length: {SMALL_BYTES}\r\n\r\n{}",
+            "PUT /v1/kv/{KEY_PLACEHOLDER} HTTP/1.1\r\n\
+             Host: node\r\n\
+             Authorization: {authorization}\r\n\
+             Content-Length: {SMALL_BYTES}\r\n\
+             \r\n\
+             {}",
             "v".repeat(SMALL_BYTES)
         );
         let pace = match arguments.rate {
-            Some(rate) => Pace::Open { next: Instant::now(), interval: Duration::from_secs(1) / rate.get() },
+            Some(rate) => Pace::Open {
+                next: Instant::now(),
+                interval: Duration::from_secs(1) / rate.get(),
+            },
             None => Pace::Closed,
         };
-        let (put, end) = (request::Request::new(put.into_bytes(), None), begin + arguments.duration);
-        let victim = Self { connection: Connection::new(node.into(), None), put, end };
-        let plan =
-            Plan { weights: vec![1], keys: KeyDistribution::Uniform(100), timeout: TIMEOUT, begin, end: end + TIMEOUT };
-        LoadRunner::start(plan, vec![(victim, pace)], 1, seed::seed()).context("start the victim's thread")
+        let (put, end) = (
+            request::Request::new(put.into_bytes(), None),
+            begin + arguments.duration,
+        );
+        let victim = Self {
+            connection: Connection::new(node.into(), None),
+            put,
+            end,
+        };
+        let plan = Plan {
+            weights: vec![1],
+            keys: KeyDistribution::Uniform(100),
+            timeout: TIMEOUT,
+            begin,
+            end: end + TIMEOUT,
+        };
+        LoadRunner::start(plan, vec![(victim, pace)], 1, seed::seed())
+            .context("start the victim's thread")
     }
 }
 
@@ -237,15 +313,19 @@ impl Memory {
                 self.growth_bytes = self.growth_bytes.max(now.saturating_sub(*before));
             }
             let metrics = admin.send(&Request::get("metrics"), &[200]).await?.text();
-            let gauge =
-                metric_sum(&metrics, "hearth_http_buffer_bytes").context("the buffer gauge is missing")?;
+            let gauge = metric_sum(&metrics, "hearth_http_buffer_bytes")
+                .context("the buffer gauge is missing")?;
             self.buffer_bytes = self.buffer_bytes.max(gauge);
         }
     }
 }
 
 fn resident_bytes(cluster: &Cluster) -> Result<Vec<u64>> {
-    cluster.nodes().iter().map(|node| node.process()?.resident_bytes()).collect()
+    cluster
+        .nodes()
+        .iter()
+        .map(|node| node.process()?.resident_bytes())
+        .collect()
 }
 
 /// The results of one scenario.
@@ -257,27 +337,40 @@ struct Row {
 }
 
 impl Row {
-    const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | other req/s | other fastest ms \
-        | buffers MiB | RSS growth MiB | other outcomes |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+    const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | other req/s | other fastest \
+        ms | buffers MiB | RSS growth MiB | other outcomes |\n\
+        |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 
     fn meets_target(&self, baseline_ms: f64) -> bool {
-        self.victim.quantile_ms(0.99) <= RATIO_MAX * baseline_ms && self.victim.results.failures() == 0
+        self.victim.quantile_ms(0.99) <= RATIO_MAX * baseline_ms
+            && self.victim.results.failures() == 0
     }
 
     fn markdown(&self, baseline_ms: f64) -> String {
-        let Self { name, victim, other, memory } = self;
+        let Self {
+            name,
+            victim,
+            other,
+            memory,
+        } = self;
         let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| victim.quantile_ms(quantile));
-        let outcomes = other.outcomes.iter().filter_map(|(outcome, count)| match outcome {
-            Outcome::Expected => None,
-            Outcome::Status(status) => Some(format!("{count} × {status}")),
-            _ => Some(format!("{count} × {outcome:?}")),
-        });
+        let outcomes = other
+            .outcomes
+            .iter()
+            .filter_map(|(outcome, count)| match outcome {
+                Outcome::Expected => None,
+                Outcome::Status(status) => Some(format!("{count} × {status}")),
+                _ => Some(format!("{count} × {outcome:?}")),
+            });
         format!(
-            "| {name} | {p50:.2} | {p99:.2} | {max:.1} | {:.1} | {} | {:.1} | {:.2} | {:.0} | {:.0} | {} |",
+            "| {name} | {p50:.2} | {p99:.2} | {max:.1} | {:.1} | {} | {:.1} | {:.2} | {:.0} | \
+             {:.0} | {} |",
             p99 / baseline_ms,
             victim.results.failures(),
             other.outcomes.values().sum::<u64>() as f64 / victim.elapsed.as_secs_f64(),
-            other.fastest.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3),
+            other
+                .fastest
+                .map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3),
             mib(memory.buffer_bytes),
             mib(memory.growth_bytes),
             outcomes.collect::<Vec<_>>().join(", "),

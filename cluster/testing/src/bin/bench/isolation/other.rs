@@ -47,8 +47,12 @@ impl Tally {
     /// Whether there was an expected response, and load can explain all other outcomes.
     pub fn is_valid(&self) -> bool {
         use Outcome::{Disconnected, Expected, Status};
-        let is_allowed =
-            |outcome: &Outcome| matches!(outcome, Expected | Disconnected | Status(410 | 429 | 503 | 504));
+        let is_allowed = |outcome: &Outcome| {
+            matches!(
+                outcome,
+                Expected | Disconnected | Status(410 | 429 | 503 | 504)
+            )
+        };
         self.fastest.is_some() && self.outcomes.keys().all(is_allowed)
     }
 }
@@ -67,7 +71,13 @@ impl OtherClient {
     /// Prepares the first request of one of `connections`.
     pub async fn new(api: Api, scenario: Scenario, connections: usize) -> Result<Self> {
         let request = prepare(&api, &scenario.action).await?;
-        Ok(Self { api, scenario, request, unread: VecDeque::new(), unread_max: UNREAD_MAX / connections })
+        Ok(Self {
+            api,
+            scenario,
+            request,
+            unread: VecDeque::new(),
+            unread_max: UNREAD_MAX / connections,
+        })
     }
 
     /// Loops until `end`, and waits for the last measured request.
@@ -77,16 +87,29 @@ impl OtherClient {
             let mut last_revision = None;
             if matches!(self.scenario.action, Action::Replay) {
                 let written = self.api.json(&Request::put("v1/kv/marker", "")).await?;
-                last_revision = Some(written["revision"].as_u64().context("the response has no revision")?);
+                last_revision = Some(
+                    written["revision"]
+                        .as_u64()
+                        .context("the response has no revision")?,
+                );
                 self.request = prepare(&self.api, &self.scenario.action).await?;
             }
             let start = Instant::now();
-            let outcome = timeout(TIMEOUT, self.exchange(last_revision)).await.unwrap_or(Outcome::TimedOut);
+            let outcome = timeout(TIMEOUT, self.exchange(last_revision))
+                .await
+                .unwrap_or(Outcome::TimedOut);
             let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
-            tally.add(Tally { outcomes: [(outcome, 1)].into(), fastest });
+            tally.add(Tally {
+                outcomes: [(outcome, 1)].into(),
+                fastest,
+            });
             if fastest.is_some()
-                && matches!(self.scenario.action, Action::DeletePrefix | Action::CloseSession)
-                && let Ok(request) = timeout_at(end.into(), prepare(&self.api, &self.scenario.action)).await
+                && matches!(
+                    self.scenario.action,
+                    Action::DeletePrefix | Action::CloseSession
+                )
+                && let Ok(request) =
+                    timeout_at(end.into(), prepare(&self.api, &self.scenario.action)).await
             {
                 self.request = request?;
             }
@@ -98,7 +121,9 @@ impl OtherClient {
 
     /// Sends the measured request. A watch stream is read up to `last_revision`.
     async fn exchange(&mut self, last_revision: Option<u64>) -> Outcome {
-        let Ok(response) = self.api.open(&self.request).await else { return Outcome::Disconnected };
+        let Ok(response) = self.api.open(&self.request).await else {
+            return Outcome::Disconnected;
+        };
         let (status, mut body) = (response.status().as_u16(), response.into_body());
         if status == self.scenario.status && matches!(self.scenario.action, Action::Unread(_)) {
             self.unread.push_front(body);
@@ -106,11 +131,16 @@ impl OtherClient {
             return Outcome::Expected;
         }
         // Large responses are checked by size, which is cheaper than scanning them.
-        let scan = status == 200 && self.request.is_batch() && self.scenario.response_bytes_min == 0;
+        let scan =
+            status == 200 && self.request.is_batch() && self.scenario.response_bytes_min == 0;
         let mut bytes = 0;
         while let Some(frame) = body.frame().await {
-            let Ok(frame) = frame else { return Outcome::Disconnected };
-            let Some(data) = frame.data_ref() else { continue };
+            let Ok(frame) = frame else {
+                return Outcome::Disconnected;
+            };
+            let Some(data) = frame.data_ref() else {
+                continue;
+            };
             bytes += data.len();
             if scan && String::from_utf8_lossy(data).contains(FAILED_OPERATION) {
                 return Outcome::FailedOperation;
@@ -141,7 +171,11 @@ async fn prepare(api: &Api, action: &Action) -> Result<Request> {
             let session = api.create_session("ttl=1d").await?;
             // Single puts, because earlier releases cannot attach keys in a batch.
             for key in 0..SESSION_KEYS {
-                api.json(&Request::put(format!("v1/kv/{session}/{key}?session={session}"), "v")).await?;
+                api.json(&Request::put(
+                    format!("v1/kv/{session}/{key}?session={session}"),
+                    "v",
+                ))
+                .await?;
             }
             Request::delete(format!("v1/sessions/{session}"))
         }
@@ -162,6 +196,8 @@ async fn prepare(api: &Api, action: &Action) -> Result<Request> {
 
 /// The last event ID in a chunk of a watch stream, if that ID completes a revision.
 fn last_event_revision(chunk: &[u8]) -> Option<u64> {
-    let id = chunk.rsplit(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"id: "))?;
+    let id = chunk
+        .rsplit(|byte| *byte == b'\n')
+        .find_map(|line| line.strip_prefix(b"id: "))?;
     String::from_utf8_lossy(id).parse().ok()
 }

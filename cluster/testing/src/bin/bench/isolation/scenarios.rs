@@ -39,7 +39,8 @@ pub enum Fixture {
     Keys(usize, usize),
     /// 20,000 ages under the longest name.
     Ages,
-    /// The lock `queue` with a holder and this many waiters, all with the longest session name and value.
+    /// The lock `queue` with a holder and this many waiters, all with the longest session name and
+    /// value.
     Queue(usize),
 }
 
@@ -63,12 +64,18 @@ pub enum Action {
 /// Ordinary puts.
 pub fn baseline() -> Scenario {
     let (fixture, action) = (Fixture::Keys(1, 1), Action::Repeat(put(SMALL_BYTES)));
-    Scenario { name: "baseline", fixture, action, status: 200, response_bytes_min: 0 }
+    Scenario {
+        name: "baseline",
+        fixture,
+        action,
+        status: 200,
+        response_bytes_min: 0,
+    }
 }
 
 /// All scenarios except the baseline.
 pub fn all() -> Vec<Scenario> {
-    use Action::{Acquire, DeletePrefix, CloseSession, Repeat, Replay, Unread};
+    use Action::{Acquire, CloseSession, DeletePrefix, Repeat, Replay, Unread};
     use Fixture::{Ages, Empty, Keys, Queue};
 
     let get = |path: &str| Repeat(Request::get(path));
@@ -79,7 +86,11 @@ pub fn all() -> Vec<Scenario> {
     let large_puts = |count| puts(0..count, 4 * MIB / count - 50, "");
     let too_many = gets(149_000);
     let conditional = puts(0..BATCH_OPERATIONS, SMALL_BYTES, r#","exists":true"#);
-    let (large, page, many) = (Keys(1, MIB), Keys(1000, 4096), Keys(PREFIX_KEYS + 1, SMALL_BYTES));
+    let (large, page, many) = (
+        Keys(1, MIB),
+        Keys(1000, 4096),
+        Keys(PREFIX_KEYS + 1, SMALL_BYTES),
+    );
     let list = "v1/kv?prefix=data/&limit=1000&values=true";
     let table = [
         ("put-1mib", large, Repeat(put(MIB)), 200, 0),
@@ -88,42 +99,122 @@ pub fn all() -> Vec<Scenario> {
         ("put-oversized", Empty, Repeat(put(MIB + 1)), 413, 0),
         ("get-1mib", large, get("v1/kv/data/0"), 200, MIB),
         ("list-4mib", page, get(list), 200, 3 * MIB),
-        ("prefix-delete-refused", many, Repeat(delete_prefix()), 413, 0),
+        (
+            "prefix-delete-refused",
+            many,
+            Repeat(delete_prefix()),
+            413,
+            0,
+        ),
         ("prefix-delete-largest", Empty, DeletePrefix, 200, 0),
-        ("txn-write-4mib", Empty, txn(&large_puts(TXN_OPERATIONS)), 200, 0),
+        (
+            "txn-write-4mib",
+            Empty,
+            txn(&large_puts(TXN_OPERATIONS)),
+            200,
+            0,
+        ),
         ("txn-read-4mib", large, txn(&gets(4)), 200, 4 * MIB),
-        ("txn-read-refused", large, txn(&gets(TXN_OPERATIONS)), 413, 0),
-        ("txn-malformed", Empty, txn(&(large_puts(TXN_OPERATIONS - 1) + "!")), 400, 0),
+        (
+            "txn-read-refused",
+            large,
+            txn(&gets(TXN_OPERATIONS)),
+            413,
+            0,
+        ),
+        (
+            "txn-malformed",
+            Empty,
+            txn(&(large_puts(TXN_OPERATIONS - 1) + "!")),
+            400,
+            0,
+        ),
         ("txn-too-many", Empty, txn(&too_many), 413, 0),
-        ("batch-conditional", Keys(BATCH_OPERATIONS, 1), batch(&conditional), 200, 0),
-        ("batch-write-4mib", Empty, batch(&large_puts(BATCH_OPERATIONS)), 200, 0),
-        ("batch-read-4mib", Keys(1, 4096), batch(&gets(BATCH_OPERATIONS)), 200, 5 * MIB),
+        (
+            "batch-conditional",
+            Keys(BATCH_OPERATIONS, 1),
+            batch(&conditional),
+            200,
+            0,
+        ),
+        (
+            "batch-write-4mib",
+            Empty,
+            batch(&large_puts(BATCH_OPERATIONS)),
+            200,
+            0,
+        ),
+        (
+            "batch-read-4mib",
+            Keys(1, 4096),
+            batch(&gets(BATCH_OPERATIONS)),
+            200,
+            5 * MIB,
+        ),
         ("batch-too-many", Empty, batch(&too_many), 413, 0),
-        ("age-list", Ages, get(&format!("age/{}", longest_name())), 200, 4 * MIB),
+        (
+            "age-list",
+            Ages,
+            get(&format!("age/{}", longest_name())),
+            200,
+            4 * MIB,
+        ),
         ("watch-replay", many, Replay, 200, MIB),
         ("unread-list", page, Unread(Request::get(list)), 200, 0),
         ("unread-txn", large, Unread(Request::txn(&gets(4))), 200, 0),
         ("session-end", Empty, CloseSession, 204, 0),
-        ("session-list", Queue(LOCK_WAITERS), get("v1/sessions?limit=1000"), 200, 256_000),
-        ("lock-acquire-last", Queue(LOCK_WAITERS - 1), Acquire, 409, 0),
+        (
+            "session-list",
+            Queue(LOCK_WAITERS),
+            get("v1/sessions?limit=1000"),
+            200,
+            256_000,
+        ),
+        (
+            "lock-acquire-last",
+            Queue(LOCK_WAITERS - 1),
+            Acquire,
+            409,
+            0,
+        ),
         ("lock-acquire-refused", Queue(LOCK_WAITERS), Acquire, 429, 0),
-        ("lock-get", Queue(LOCK_WAITERS), get("v1/locks/queue"), 200, 3 * MIB),
-        ("lock-list", Queue(LOCK_WAITERS), get("v1/locks?limit=1000"), 200, 3 * MIB),
+        (
+            "lock-get",
+            Queue(LOCK_WAITERS),
+            get("v1/locks/queue"),
+            200,
+            3 * MIB,
+        ),
+        (
+            "lock-list",
+            Queue(LOCK_WAITERS),
+            get("v1/locks?limit=1000"),
+            200,
+            3 * MIB,
+        ),
         ("cpu", Empty, get("cpu?count=1000"), 200, 0),
         ("local-program", Empty, get("local_program"), 200, 0),
         ("metrics", Empty, get("metrics"), 200, 0),
         ("logs", Empty, get("v1/logs?limit=10000"), 200, 0),
         ("diagnose", Empty, get("v1/diagnose"), 200, 0),
         ("backup", many, get("v1/backup"), 200, 0),
-        ("verify", many, Repeat(Request::post("v1/cluster/verify", "")), 200, 0),
+        (
+            "verify",
+            many,
+            Repeat(Request::post("v1/cluster/verify", "")),
+            200,
+            0,
+        ),
     ];
-    Vec::from(table.map(|(name, fixture, action, status, response_bytes_min)| Scenario {
-        name,
-        fixture,
-        action,
-        status,
-        response_bytes_min,
-    }))
+    Vec::from(table.map(
+        |(name, fixture, action, status, response_bytes_min)| Scenario {
+            name,
+            fixture,
+            action,
+            status,
+            response_bytes_min,
+        },
+    ))
 }
 
 /// Deletes all keys written by [`Api::fill`].
@@ -146,15 +237,24 @@ impl Fixture {
             Self::Empty => {}
             Self::Keys(count, value_bytes) => api.fill(count, value_bytes, String::new).await?,
             Self::Ages => {
-                let append = Request::put("age", json!({ "name": longest_name(), "age": 150 }).to_string());
+                let append = Request::put(
+                    "age",
+                    json!({ "name": longest_name(), "age": 150 }).to_string(),
+                );
                 api.send_all(64, &[200], repeat_n(append, 20_000)).await?;
             }
             Self::Queue(waiters) => {
-                let create = Request::post(format!("v1/sessions?ttl=1d&name={}", longest_name()), "");
+                let create =
+                    Request::post(format!("v1/sessions?ttl=1d&name={}", longest_name()), "");
                 let mut campaigns = Vec::new();
-                for reply in api.send_all(32, &[201], repeat_n(create, waiters + 1)).await? {
-                    let path =
-                        format!("v1/elections/queue?session={}&wait=1ms&keep=true", reply.json()?["session"]);
+                for reply in api
+                    .send_all(32, &[201], repeat_n(create, waiters + 1))
+                    .await?
+                {
+                    let path = format!(
+                        "v1/elections/queue?session={}&wait=1ms&keep=true",
+                        reply.json()?["session"]
+                    );
                     campaigns.push(Request::put(path, "v".repeat(4096)));
                 }
                 api.send_all(32, &[200, 409], campaigns.into_iter()).await?;

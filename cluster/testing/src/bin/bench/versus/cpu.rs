@@ -23,14 +23,23 @@ pub struct CpuUsage {
 }
 
 impl CpuUsage {
-    /// Samples the CPU time of the processes of `loaded`, of all other systems, and of this process.
+    /// Samples the CPU time of the processes of `loaded`, of all other systems, and of this
+    /// process.
     ///
     /// # Errors
     /// Fails if a process has exited.
     pub fn now(loaded: &TargetCluster, all: &[TargetCluster]) -> Result<Self> {
-        let mut usage = Self { client: cpu_time("self")?, machine: machine_cpu_time()?, ..Self::default() };
+        let mut usage = Self {
+            client: cpu_time("self")?,
+            machine: machine_cpu_time()?,
+            ..Self::default()
+        };
         for servers in all {
-            let sum = if servers.system == loaded.system { &mut usage.servers } else { &mut usage.others };
+            let sum = if servers.system == loaded.system {
+                &mut usage.servers
+            } else {
+                &mut usage.others
+            };
             *sum += servers.cpu_time()?;
         }
         Ok(usage)
@@ -38,7 +47,8 @@ impl CpuUsage {
 
     /// Returns the CPU time of unrelated processes, which is measurement noise.
     pub fn unrelated(&self) -> Duration {
-        self.machine.saturating_sub(self.servers + self.others + self.client)
+        self.machine
+            .saturating_sub(self.servers + self.others + self.client)
     }
 }
 
@@ -62,8 +72,20 @@ mod tests {
     #[test]
     fn unrelated_cpu_time_is_the_remainder() {
         let second = Duration::from_secs;
-        let usage = CpuUsage { servers: second(3), others: second(1), client: second(2), machine: second(10) };
+        let usage = CpuUsage {
+            servers: second(3),
+            others: second(1),
+            client: second(2),
+            machine: second(10),
+        };
         assert_eq!(usage.unrelated(), second(4));
-        assert_eq!(CpuUsage { machine: second(1), ..usage }.unrelated(), Duration::ZERO);
+        assert_eq!(
+            CpuUsage {
+                machine: second(1),
+                ..usage
+            }
+            .unrelated(),
+            Duration::ZERO
+        );
     }
 }

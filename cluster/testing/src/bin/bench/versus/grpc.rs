@@ -1,6 +1,10 @@
 //! A minimal etcd client: gRPC with one request in flight on a dedicated HTTP/2 connection.
 //!
-//! gRPC is implemented directly on `h2`. A call is a POST whose body is one message after a five-byte prefix (compression flag and length). The response is one message and a `grpc-status` trailer. With tonic, the same calls cost the client 24 µs of CPU time instead of 13 µs at 64 connections, which would be taken from the servers on the same CPUs. The messages define only the fields that are used.
+//! gRPC is implemented directly on `h2`. A call is a POST whose body is one message after a
+//! five-byte prefix (compression flag and length). The response is one message and a `grpc-status`
+//! trailer. With tonic, the same calls cost the client 24 µs of CPU time instead of 13 µs at 64
+//! connections, which would be taken from the servers on the same CPUs. The messages define only
+//! the fields that are used.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -118,7 +122,13 @@ impl Connection {
     pub async fn open(address: SocketAddr, operation: Operation, value: &[u8]) -> Result<Self> {
         let channel = Some(Channel::open(address, path(operation)?).await?);
         let template = template(operation, value);
-        Ok(Self { address, channel, operation, template, value_bytes: value.len() })
+        Ok(Self {
+            address,
+            channel,
+            operation,
+            template,
+            value_bytes: value.len(),
+        })
     }
 
     /// Sends the request for `key` and waits for the complete response.
@@ -130,7 +140,9 @@ impl Connection {
             Some(channel) => channel,
             None => {
                 let path = path(self.operation).map_err(|error| error.to_string())?;
-                Channel::open(self.address, path).await.map_err(|error| format!("{error:#}"))?
+                Channel::open(self.address, path)
+                    .await
+                    .map_err(|error| format!("{error:#}"))?
             }
         };
         let request = Bytes::copy_from_slice(self.template.for_key(key));
@@ -138,22 +150,34 @@ impl Connection {
         if !matches!(response, Err(Failure::Broken(_))) {
             self.channel = Some(channel);
         }
-        response.and_then(|response| self.check(response)).map_err(Failure::into_text)
+        response
+            .and_then(|response| self.check(response))
+            .map_err(Failure::into_text)
     }
 
     fn check(&self, response: Bytes) -> Result<(), Failure> {
         let as_expected = match self.operation {
             Operation::Put => {
-                let header = PutResponse::decode(response).map_err(decode_failure)?.header;
+                let header = PutResponse::decode(response)
+                    .map_err(decode_failure)?
+                    .header;
                 header.is_some_and(|header| header.revision > 0)
             }
-            Operation::Batch => TxnResponse::decode(response).map_err(decode_failure)?.succeeded,
+            Operation::Batch => {
+                TxnResponse::decode(response)
+                    .map_err(decode_failure)?
+                    .succeeded
+            }
             _ => {
                 let found = RangeResponse::decode(response).map_err(decode_failure)?.kvs;
                 matches!(found.as_slice(), [only] if only.value.len() == self.value_bytes)
             }
         };
-        if as_expected { Ok(()) } else { Err(Failure::Rejected("unexpected response".to_owned())) }
+        if as_expected {
+            Ok(())
+        } else {
+            Err(Failure::Rejected("unexpected response".to_owned()))
+        }
     }
 }
 
@@ -180,7 +204,8 @@ struct LeaseKeepAliveRequest {
     id: i64,
 }
 
-/// A lease and the bidirectional stream that renews it, as etcd's own client does. Each message gets one response.
+/// A lease and the bidirectional stream that renews it, as etcd's own client does. Each message
+/// gets one response.
 #[derive(Debug)]
 pub struct Lease {
     requests: SendStream<Bytes>,
@@ -192,23 +217,35 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Grants a lease with a TTL of one hour, which outlasts the benchmark, and opens its keepalive stream.
+    /// Grants a lease with a TTL of one hour, which outlasts the benchmark, and opens its keepalive
+    /// stream.
     ///
     /// # Errors
     /// Fails if the member is unreachable or does not grant the lease.
     pub async fn open(address: SocketAddr) -> Result<Self> {
-        let lease_error = |failure: Failure| anyhow!("cannot open a lease: {}", failure.into_text());
+        let lease_error =
+            |failure: Failure| anyhow!("cannot open a lease: {}", failure.into_text());
         let mut channel = Channel::open(address, "/etcdserverpb.Lease/LeaseGrant").await?;
-        let granted =
-            channel.call(Bytes::from(encode_frame(&LeaseGrantRequest { ttl: 3600 }))).await.map_err(lease_error)?;
-        let id = LeaseResponse::decode(granted).context("decode the lease grant")?.id;
+        let granted = channel
+            .call(Bytes::from(encode_frame(&LeaseGrantRequest { ttl: 3600 })))
+            .await
+            .map_err(lease_error)?;
+        let id = LeaseResponse::decode(granted)
+            .context("decode the lease grant")?
+            .id;
         let request = Bytes::from(encode_frame(&LeaseKeepAliveRequest { id }));
         let mut channel = Channel::open(address, "/etcdserverpb.Lease/LeaseKeepAlive").await?;
         poll_fn(|context| channel.requests.poll_ready(context)).await?;
         let (head, mut requests) = channel.requests.send_request(channel.head.clone(), false)?;
         requests.send_data(request.clone(), false)?;
         let responses = head.await?.into_body();
-        let mut lease = Self { requests, responses, request, received: BytesMut::new(), _channel: channel };
+        let mut lease = Self {
+            requests,
+            responses,
+            request,
+            received: BytesMut::new(),
+            _channel: channel,
+        };
         lease.read_response().await.map_err(lease_error)?;
         Ok(lease)
     }
@@ -227,7 +264,8 @@ impl Lease {
         let broken = |error: h2::Error| Failure::Broken(error.to_string());
         loop {
             if let Some([_, length @ ..]) = self.received.first_chunk::<FRAME_BYTES>() {
-                let bytes = FRAME_BYTES + usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+                let bytes = FRAME_BYTES
+                    + usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
                 if self.received.len() >= bytes {
                     let message = decode_frame(self.received.split_to(bytes).freeze())?;
                     let is_alive = LeaseResponse::decode(message).map_err(decode_failure)?.ttl > 0;
@@ -242,7 +280,10 @@ impl Lease {
                 return Err(Failure::Broken("the member closed the stream".to_owned()));
             };
             let chunk = chunk.map_err(broken)?;
-            self.responses.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            self.responses
+                .flow_control()
+                .release_capacity(chunk.len())
+                .map_err(broken)?;
             self.received.extend_from_slice(&chunk);
         }
     }
@@ -264,13 +305,26 @@ fn path(operation: Operation) -> Result<&'static str> {
 
 fn template(operation: Operation, value: &[u8]) -> Template {
     let key = Bytes::from_static(KEY_PLACEHOLDER.as_bytes());
-    let put = |key: String| PutRequest { key: key.into(), value: Bytes::copy_from_slice(value) };
+    let put = |key: String| PutRequest {
+        key: key.into(),
+        value: Bytes::copy_from_slice(value),
+    };
     Template::new(match operation {
         Operation::Batch => encode_frame(&TxnRequest {
-            success: batch_keys().map(|key| RequestOp { put: Some(put(key)) }).collect(),
+            success: batch_keys()
+                .map(|key| RequestOp {
+                    put: Some(put(key)),
+                })
+                .collect(),
         }),
-        Operation::Put => encode_frame(&PutRequest { key, value: Bytes::copy_from_slice(value) }),
-        _ => encode_frame(&RangeRequest { key, serializable: operation == Operation::GetLocal }),
+        Operation::Put => encode_frame(&PutRequest {
+            key,
+            value: Bytes::copy_from_slice(value),
+        }),
+        _ => encode_frame(&RangeRequest {
+            key,
+            serializable: operation == Operation::GetLocal,
+        }),
     })
 }
 
@@ -286,7 +340,9 @@ fn encode_frame(message: &impl Message) -> Vec<u8> {
 
 /// Extracts the message from a body that must contain exactly one.
 fn decode_frame(mut body: Bytes) -> Result<Bytes, Failure> {
-    let invalid = |problem: &str| Failure::Rejected(format!("{problem} in a response of {} bytes", body.len()));
+    let invalid = |problem: &str| {
+        Failure::Rejected(format!("{problem} in a response of {} bytes", body.len()))
+    };
     match body.first_chunk::<FRAME_BYTES>() {
         Some([0, length @ ..]) => {
             let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
@@ -309,12 +365,20 @@ struct Channel {
 
 impl Channel {
     async fn open(address: SocketAddr, path: &str) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
+        let stream = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true).context("set TCP_NODELAY")?;
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let (requests, connection) = builder.handshake(stream).await.context("HTTP/2 handshake")?;
-        // The task exits when `requests` is dropped or the server disconnects. Callers see any error on their next request.
+        builder
+            .initial_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let (requests, connection) = builder
+            .handshake(stream)
+            .await
+            .context("HTTP/2 handshake")?;
+        // The task exits when `requests` is dropped or the server disconnects. Callers see any
+        // error on their next request.
         tokio::spawn(async move { drop(connection.await) });
         let head = Request::post(format!("http://{address}{path}"))
             .version(Version::HTTP_2)
@@ -328,8 +392,13 @@ impl Channel {
     /// Performs a unary call: sends a framed message and returns the response message.
     async fn call(&mut self, message: Bytes) -> Result<Bytes, Failure> {
         let broken = |error: h2::Error| Failure::Broken(error.to_string());
-        poll_fn(|context| self.requests.poll_ready(context)).await.map_err(broken)?;
-        let (response, mut body) = self.requests.send_request(self.head.clone(), false).map_err(broken)?;
+        poll_fn(|context| self.requests.poll_ready(context))
+            .await
+            .map_err(broken)?;
+        let (response, mut body) = self
+            .requests
+            .send_request(self.head.clone(), false)
+            .map_err(broken)?;
         body.send_data(message, true).map_err(broken)?;
 
         let (head, mut body) = response.await.map_err(broken)?.into_parts();
@@ -341,7 +410,9 @@ impl Channel {
         let mut first_chunk = Bytes::new();
         while let Some(chunk) = body.data().await {
             let chunk = chunk.map_err(broken)?;
-            body.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            body.flow_control()
+                .release_capacity(chunk.len())
+                .map_err(broken)?;
             if first_chunk.is_empty() && received.is_empty() {
                 first_chunk = chunk;
             } else {
@@ -350,15 +421,26 @@ impl Channel {
             }
         }
         let trailers = body.trailers().await.map_err(broken)?.unwrap_or_default();
-        if trailers.get("grpc-status").is_none_or(|status| status != "0") {
+        if trailers
+            .get("grpc-status")
+            .is_none_or(|status| status != "0")
+        {
             return Err(status_failure(head.status, &trailers));
         }
-        decode_frame(if received.is_empty() { first_chunk } else { received.freeze() })
+        decode_frame(if received.is_empty() {
+            first_chunk
+        } else {
+            received.freeze()
+        })
     }
 }
 
 fn status_failure(status: StatusCode, headers: &HeaderMap) -> Failure {
-    let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let text = |name| {
+        headers
+            .get(name)
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+    };
     let (code, message) = (text("grpc-status"), text("grpc-message"));
     Failure::Rejected(format!(
         "HTTP {status}, gRPC {}: {}",
@@ -381,10 +463,22 @@ mod tests {
 
     #[test]
     fn body_must_contain_one_uncompressed_message() {
-        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(), "ab");
+        assert_eq!(
+            decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(),
+            "ab"
+        );
         assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\0")).unwrap(), "");
-        for invalid in [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x02abc", b"\x01\0\0\0\x02ab"] {
-            assert!(decode_frame(Bytes::copy_from_slice(invalid)).is_err(), "{invalid:?}");
+        for invalid in [
+            &b""[..],
+            b"\0\0\0\0",
+            b"\0\0\0\0\x02a",
+            b"\0\0\0\0\x02abc",
+            b"\x01\0\0\0\x02ab",
+        ] {
+            assert!(
+                decode_frame(Bytes::copy_from_slice(invalid)).is_err(),
+                "{invalid:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `bench versus`: compares three-node clusters of Hearth and etcd on this machine's loopback interface and disk.
+//! `bench versus`: compares three-node clusters of Hearth and etcd on this machine's loopback
+//! interface and disk.
 //!
 //! ```text
 //! bench versus --only put,get --connections 64 --rounds 5
@@ -7,7 +8,12 @@
 //! bench versus --skip-etcd --before old/hearthd --rounds 15 --seconds 1
 //! ```
 //!
-//! Both clusters run throughout the benchmark with their default durability (every write is fsynced on a majority), and each holds the same 100,000 keys with 256-byte values. A closed loop loads one cluster at a time over N TCP connections with one request in flight each. Connection i goes to node i % 3, where node 0 is the current leader. For every operation and connection count, the systems alternate in each round, so that background activity on the machine affects both equally. The table shows medians over the rounds.
+//! Both clusters run throughout the benchmark with their default durability (every write is fsynced
+//! on a majority), and each holds the same 100,000 keys with 256-byte values. A closed loop loads
+//! one cluster at a time over N TCP connections with one request in flight each. Connection i goes
+//! to node i % 3, where node 0 is the current leader. For every operation and connection count, the
+//! systems alternate in each round, so that background activity on the machine affects both
+//! equally. The table shows medians over the rounds.
 //!
 //! | operation | Hearth, HTTP/1.1 | etcd, gRPC over HTTP/2 |
 //! |---|---|---|
@@ -17,13 +23,18 @@
 //! | `batch` | `POST /v1/batch` with 32 puts, in CBOR | `KV/Txn` with 32 puts |
 //! | `empty` | `GET /livez` | no equivalent |
 //!
-//! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread, pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost next to that of the servers. `docs/benchmarks.md` breaks down the latency of a put.
+//! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread,
+//! pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost
+//! next to that of the servers. `docs/benchmarks.md` breaks down the latency of a put.
 //!
 //! Known limitations:
-//! - The client and the servers share the CPUs, so throughput differs from that on dedicated machines.
+//! - The client and the servers share the CPUs, so throughput differs from that on dedicated
+//!   machines.
 //! - The single client thread can be the bottleneck. The report says when it is.
 //! - etcd's revision history is never compacted, which is its default.
-//! - Work that occurs once in many thousands of writes, such as a checkpoint, affects only some windows of a slow configuration and is excluded by the median, whereas it affects every window of a fast one.
+//! - Work that occurs once in many thousands of writes, such as a checkpoint, affects only some
+//!   windows of a slow configuration and is excluded by the median, whereas it affects every window
+//!   of a fast one.
 
 mod cpu;
 mod grpc;
@@ -50,23 +61,40 @@ const PRELOAD_CONNECTIONS: u32 = 64;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     if let Some(parent) = &arguments.directory {
-        tempfile::env::override_temp_dir(parent)
-            .map_err(|set| anyhow!("the temporary directory is already set to {}", set.display()))?;
+        tempfile::env::override_temp_dir(parent).map_err(|set| {
+            anyhow!(
+                "the temporary directory is already set to {}",
+                set.display()
+            )
+        })?;
     }
-    let directory = tempfile::TempDir::with_prefix("hearth-versus-").context("create the data directory")?;
+    let directory =
+        tempfile::TempDir::with_prefix("hearth-versus-").context("create the data directory")?;
     let machine = setup::print_machine()?;
     let targets = start(&arguments, directory.path()).await?;
     for target in &targets {
-        preload(target, arguments.keys).await.with_context(|| target.log_tails())?;
+        preload(target, arguments.keys)
+            .await
+            .with_context(|| target.log_tails())?;
     }
-    let programs = targets.iter().map(|target| target.version.clone()).collect();
-    let report = Report { machine, programs, rounds: measure(&arguments, &targets).await? };
+    let programs = targets
+        .iter()
+        .map(|target| target.version.clone())
+        .collect();
+    let report = Report {
+        machine,
+        programs,
+        rounds: measure(&arguments, &targets).await?,
+    };
     println!("{report}");
-    arguments.json.map_or(Ok(()), |file| report.write_json(&file))
+    arguments
+        .json
+        .map_or(Ok(()), |file| report.write_json(&file))
 }
 
 async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetCluster>> {
-    let start = |system, program| TargetCluster::start(system, program, directory, &arguments.servers);
+    let start =
+        |system, program| TargetCluster::start(system, program, directory, &arguments.servers);
     let hearthd = binary::hearthd()?;
     let mut targets = vec![start(System::Hearth, hearthd).await?];
     if let Some(before) = &arguments.before {
@@ -78,17 +106,31 @@ async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetClus
     }
     if !arguments.skip_etcd {
         let etcd = start(System::Etcd, &arguments.etcd).await;
-        targets.push(etcd.context("cannot start etcd. Install it, or pass --etcd PATH or --skip-etcd")?);
+        targets.push(
+            etcd.context("cannot start etcd. Install it, or pass --etcd PATH or --skip-etcd")?,
+        );
     }
     Ok(targets)
 }
 
 async fn preload(target: &TargetCluster, keys: u32) -> Result<()> {
     let start = Instant::now();
-    requests::send_each(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, 0..keys).await?;
-    eprintln!("{}: {keys} keys written in {:.1} s", target.version, start.elapsed().as_secs_f64());
-    // Both systems take a snapshot at about 100,000 writes. Trigger it now, or the first round would pay for it.
-    let mut load = Load::start(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, keys);
+    requests::send_each(
+        target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?,
+        0..keys,
+    )
+    .await?;
+    eprintln!(
+        "{}: {keys} keys written in {:.1} s",
+        target.version,
+        start.elapsed().as_secs_f64()
+    );
+    // Both systems take a snapshot at about 100,000 writes. Trigger it now, or the first round
+    // would pay for it.
+    let mut load = Load::start(
+        target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?,
+        keys,
+    );
     load.run_for(Duration::from_secs(1)).await;
     load.stop().await.map(drop)
 }
@@ -99,8 +141,12 @@ async fn measure(arguments: &Arguments, targets: &[TargetCluster]) -> Result<Vec
     for &operation in &arguments.only {
         for &connections in &arguments.connections {
             for number in 1..=arguments.rounds {
-                for target in targets.iter().filter(|target| is_supported_by(operation, target.system)) {
-                    let round = Round::measure(arguments, operation, connections, number, target, targets);
+                for target in targets
+                    .iter()
+                    .filter(|target| is_supported_by(operation, target.system))
+                {
+                    let round =
+                        Round::measure(arguments, operation, connections, number, target, targets);
                     let round = round.await.with_context(|| target.log_tails())?;
                     eprintln!("{round}");
                     rounds.push(round);

@@ -10,7 +10,12 @@ use crate::setup::ServerArguments;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Operations to measure, in order.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,get-local,empty")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "put,get,get-local,empty"
+    )]
     pub only: Vec<Operation>,
     /// Connection counts to measure. Each connection has one request in flight.
     #[arg(long, value_delimiter = ',', default_value = "1,64,256",
@@ -99,8 +104,16 @@ mod tests {
         let options = Cli::parse_from(["versus"]).arguments;
         assert_eq!(options.connections, [1, 64, 256]);
         assert_eq!(options.only.len(), 4);
-        let options =
-            Cli::parse_from(["versus", "--only", "get-local", "--connections", "3,5", "--", "--x"]).arguments;
+        let options = Cli::parse_from([
+            "versus",
+            "--only",
+            "get-local",
+            "--connections",
+            "3,5",
+            "--",
+            "--x",
+        ])
+        .arguments;
         assert_eq!(options.only, [Operation::GetLocal]);
         assert_eq!(options.connections, [3, 5]);
         assert_eq!(options.servers.flags, ["--x"]);
@@ -108,7 +121,12 @@ mod tests {
 
     #[test]
     fn rejects_invalid_values() {
-        for arguments in [["--connections", "0"], ["--rounds", "0"], ["--seconds", "0"], ["--only", "scan"]] {
+        for arguments in [
+            ["--connections", "0"],
+            ["--rounds", "0"],
+            ["--seconds", "0"],
+            ["--only", "scan"],
+        ] {
             let line = std::iter::once("versus").chain(arguments);
             assert!(Cli::try_parse_from(line).is_err(), "{arguments:?}");
         }

@@ -18,7 +18,8 @@ use crate::requests::Operation;
 const ERROR_RATIO_MAX: f64 = 0.001;
 /// Utilization of the client thread above which the client, not the servers, is the bottleneck.
 const CLIENT_UTILIZATION_MAX: f64 = 0.9;
-/// CPU usage, in cores, above which idle servers or unrelated processes are reported as interference.
+/// CPU usage, in cores, above which idle servers or unrelated processes are reported as
+/// interference.
 const NOISE_CORES_MAX: f64 = 0.1;
 
 /// The results of a benchmark run.
@@ -40,12 +41,15 @@ impl Report {
     pub fn write_json(&self, file: &Path) -> Result<()> {
         let rounds: Vec<Value> = self.rounds.iter().map(Round::to_json).collect();
         let all = json!({ "machine": self.machine.to_json(), "programs": self.programs, "rounds": rounds });
-        std::fs::write(file, format!("{all:#}\n")).with_context(|| format!("write {}", file.display()))
+        std::fs::write(file, format!("{all:#}\n"))
+            .with_context(|| format!("write {}", file.display()))
     }
 
     fn cell(&self, operation: Operation, connections: u32, system: System) -> Vec<&Round> {
         let is_match = |round: &&Round| {
-            round.operation == operation && round.connections == connections && round.system == system
+            round.operation == operation
+                && round.connections == connections
+                && round.system == system
         };
         self.rounds.iter().filter(is_match).collect()
     }
@@ -88,21 +92,35 @@ impl Report {
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for round in &self.rounds {
-            let Round { operation, connections, system, number, .. } = round;
+            let Round {
+                operation,
+                connections,
+                system,
+                number,
+                ..
+            } = round;
             let mut warn = |text: String| {
-                warnings.push(format!("{operation} {connections} {system}, round {number}: {text}"));
+                warnings.push(format!(
+                    "{operation} {connections} {system}, round {number}: {text}"
+                ));
             };
             if let Some(error) = &round.first_error {
                 warn(format!("{} errors, first: {error}", round.errors));
             }
             if round.client_utilization > CLIENT_UTILIZATION_MAX {
-                warn(format!("the client was the bottleneck: its thread was {:.0}% busy", round.client_utilization * 100.0));
+                warn(format!(
+                    "the client was the bottleneck: its thread was {:.0}% busy",
+                    round.client_utilization * 100.0
+                ));
             }
             if round.others_cores > NOISE_CORES_MAX {
                 warn(format!("idle servers used {:.2} cores", round.others_cores));
             }
             if round.unrelated_cores > NOISE_CORES_MAX {
-                warn(format!("unrelated processes used {:.2} cores", round.unrelated_cores));
+                warn(format!(
+                    "unrelated processes used {:.2} cores",
+                    round.unrelated_cores
+                ));
             }
             if round.leader_changed {
                 warn("the leader changed".to_owned());
@@ -124,11 +142,25 @@ impl fmt::Display for Report {
 
 fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
     let throughputs = || rounds.iter().map(|round| round.metrics[0]);
-    let (min, max) = (throughputs().fold(f64::INFINITY, f64::min), throughputs().fold(0.0_f64, f64::max));
-    let mut row = vec![first.operation.to_string(), first.connections.to_string(), first.system.to_string()];
-    let mut medians = METRICS.iter().zip(medians(rounds)).map(|((.., decimals), value)| {
-        if *decimals == 0 { format!("{value:.0}") } else { format!("{value:.decimals$}") }
-    });
+    let (min, max) = (
+        throughputs().fold(f64::INFINITY, f64::min),
+        throughputs().fold(0.0_f64, f64::max),
+    );
+    let mut row = vec![
+        first.operation.to_string(),
+        first.connections.to_string(),
+        first.system.to_string(),
+    ];
+    let mut medians = METRICS
+        .iter()
+        .zip(medians(rounds))
+        .map(|((.., decimals), value)| {
+            if *decimals == 0 {
+                format!("{value:.0}")
+            } else {
+                format!("{value:.decimals$}")
+            }
+        });
     row.extend(medians.next());
     row.push(format!("{min:.0}..{max:.0}"));
     row.extend(medians);
@@ -136,10 +168,21 @@ fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
     row
 }
 
-fn ratio_row(cell: (Operation, u32), to: System, hearth: &[&Round], other: &[&Round]) -> Vec<String> {
-    let mut row = vec![cell.0.to_string(), cell.1.to_string(), format!("hearth/{to}")];
-    let mut ratios =
-        medians(hearth).into_iter().zip(medians(other)).map(|(ours, theirs)| ratio(ours, theirs));
+fn ratio_row(
+    cell: (Operation, u32),
+    to: System,
+    hearth: &[&Round],
+    other: &[&Round],
+) -> Vec<String> {
+    let mut row = vec![
+        cell.0.to_string(),
+        cell.1.to_string(),
+        format!("hearth/{to}"),
+    ];
+    let mut ratios = medians(hearth)
+        .into_iter()
+        .zip(medians(other))
+        .map(|(ours, theirs)| ratio(ours, theirs));
     row.extend(ratios.next());
     row.push(String::new());
     row.extend(ratios);
@@ -148,20 +191,32 @@ fn ratio_row(cell: (Operation, u32), to: System, hearth: &[&Round], other: &[&Ro
 }
 
 fn medians(rounds: &[&Round]) -> [f64; METRICS.len()] {
-    std::array::from_fn(|measure| median(rounds.iter().map(|round| round.metrics[measure]).collect()))
+    std::array::from_fn(|measure| {
+        median(rounds.iter().map(|round| round.metrics[measure]).collect())
+    })
 }
 
 fn ratio(ours: f64, theirs: f64) -> String {
     let ratio = ours / theirs;
-    if ratio.is_finite() { format!("{ratio:.2}") } else { "-".to_owned() }
+    if ratio.is_finite() {
+        format!("{ratio:.2}")
+    } else {
+        "-".to_owned()
+    }
 }
 
-/// Formats the total number of errors in all rounds, marking the result as invalid if there are too many.
+/// Formats the total number of errors in all rounds, marking the result as invalid if there are too
+/// many.
 fn errors(rounds: &[&Round]) -> String {
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     let operations: u64 = rounds.iter().map(|round| round.operations).sum();
-    let is_valid = operations > 0 && errors as f64 <= (operations + errors) as f64 * ERROR_RATIO_MAX;
-    if is_valid { errors.to_string() } else { format!("{errors} INVALID") }
+    let is_valid =
+        operations > 0 && errors as f64 <= (operations + errors) as f64 * ERROR_RATIO_MAX;
+    if is_valid {
+        errors.to_string()
+    } else {
+        format!("{errors} INVALID")
+    }
 }
 
 #[cfg(test)]
@@ -200,23 +255,47 @@ mod tests {
         let count = |count| errors(&[&round(System::Etcd, 1, 1.0, count)]);
         assert_eq!((count(0), count(10)), ("0".to_owned(), "10".to_owned()));
         assert_eq!(count(11), "11 INVALID");
-        let none = Round { operations: 0, ..round(System::Etcd, 1, 0.0, 0) };
+        let none = Round {
+            operations: 0,
+            ..round(System::Etcd, 1, 0.0, 0)
+        };
         assert_eq!(errors(&[&none]), "0 INVALID");
     }
 
     #[test]
     fn rows_show_medians_range_and_ratio() {
         let rounds = [(1, 300.0), (2, 100.0), (3, 200.0)].map(|(number, rate)| {
-            [round(System::Hearth, number, rate, 0), round(System::Etcd, number, rate / 2.0, 0)]
+            [
+                round(System::Hearth, number, rate, 0),
+                round(System::Etcd, number, rate / 2.0, 0),
+            ]
         });
         let machine = hearth_testing::machine::describe(&std::env::temp_dir()).unwrap();
-        let report = Report { machine, programs: Vec::new(), rounds: rounds.concat() };
+        let report = Report {
+            machine,
+            programs: Vec::new(),
+            rounds: rounds.concat(),
+        };
         let table = report.table().to_string();
-        let lines: Vec<Vec<&str>> =
-            table.lines().map(|line| line.split('|').map(str::trim).collect()).collect();
+        let lines: Vec<Vec<&str>> = table
+            .lines()
+            .map(|line| line.split('|').map(str::trim).collect())
+            .collect();
         assert_eq!(lines.len(), 5, "{table}");
-        assert_eq!(lines[2][1..7], ["put", "64", "hearth", "200", "100..300", "1.000"], "{table}");
-        assert_eq!(lines[3][1..7], ["put", "64", "etcd", "100", "50..150", "1.000"], "{table}");
-        assert_eq!(lines[4][1..7], ["put", "64", "hearth/etcd", "2.00", "", "1.00"], "{table}");
+        assert_eq!(
+            lines[2][1..7],
+            ["put", "64", "hearth", "200", "100..300", "1.000"],
+            "{table}"
+        );
+        assert_eq!(
+            lines[3][1..7],
+            ["put", "64", "etcd", "100", "50..150", "1.000"],
+            "{table}"
+        );
+        assert_eq!(
+            lines[4][1..7],
+            ["put", "64", "hearth/etcd", "2.00", "", "1.00"],
+            "{table}"
+        );
     }
 }

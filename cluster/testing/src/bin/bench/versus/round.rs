@@ -58,7 +58,8 @@ pub const METRICS: [(&str, &str, usize); 6] = [
 ];
 
 impl Round {
-    /// Loads `target`, one of `all`, while the others stay idle. Failed requests are counted and are not an error.
+    /// Loads `target`, one of `all`, while the others stay idle. Failed requests are counted and
+    /// are not an error.
     pub async fn measure(
         arguments: &Arguments,
         operation: Operation,
@@ -69,7 +70,10 @@ impl Round {
     ) -> Result<Self> {
         wait_idle(all).await?;
         let leader = target.leader().await?;
-        let mut load = Load::start(target.connect(operation, connections).await?, arguments.keys);
+        let mut load = Load::start(
+            target.connect(operation, connections).await?,
+            arguments.keys,
+        );
         load.run_for(Duration::from_secs(arguments.warmup)).await;
         let before = CpuUsage::now(target, all)?;
         sleep(Duration::from_secs(arguments.seconds)).await;
@@ -122,23 +126,44 @@ impl Round {
 
 impl fmt::Display for Round {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operation, connections, system, number, errors, .. } = self;
-        write!(out, "{operation:<9} {connections:>4} conn, round {number}, {system:<6}")?;
+        let Self {
+            operation,
+            connections,
+            system,
+            number,
+            errors,
+            ..
+        } = self;
+        write!(
+            out,
+            "{operation:<9} {connections:>4} conn, round {number}, {system:<6}"
+        )?;
         for ((name, _, decimals), value) in METRICS.iter().zip(self.metrics) {
             write!(out, "  {value:.decimals$} {name}")?;
         }
-        if *errors > 0 { write!(out, "  {errors} errors") } else { Ok(()) }
+        if *errors > 0 {
+            write!(out, "  {errors} errors")
+        } else {
+            Ok(())
+        }
     }
 }
 
-/// Waits for background work from the previous round to finish. On timeout, prints a warning and continues.
+/// Waits for background work from the previous round to finish. On timeout, prints a warning and
+/// continues.
 async fn wait_idle(all: &[TargetCluster]) -> Result<()> {
-    let cpu_time = || all.iter().map(TargetCluster::cpu_time).sum::<Result<Duration>>();
+    let cpu_time = || {
+        all.iter()
+            .map(TargetCluster::cpu_time)
+            .sum::<Result<Duration>>()
+    };
     let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let (start, before) = (Instant::now(), cpu_time()?);
         sleep(IDLE_POLL_INTERVAL).await;
-        let cores = cpu_time()?.saturating_sub(before).div_duration_f64(start.elapsed());
+        let cores = cpu_time()?
+            .saturating_sub(before)
+            .div_duration_f64(start.elapsed());
         if cores <= IDLE_CORES_MAX {
             return Ok(());
         }

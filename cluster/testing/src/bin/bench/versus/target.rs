@@ -40,7 +40,8 @@ enum Backend {
 }
 
 impl TargetCluster {
-    /// Starts `program` as `system` and waits until it is ready. Credentials and etcd's data go into `directory`.
+    /// Starts `program` as `system` and waits until it is ready. Credentials and etcd's data go
+    /// into `directory`.
     pub async fn start(
         system: System,
         program: &Path,
@@ -53,18 +54,26 @@ impl TargetCluster {
             System::Etcd => {
                 let flags = [format!("--quota-backend-bytes={ETCD_QUOTA_BYTES}")];
                 let backend = Backend::Etcd(EtcdCluster::start(program, directory, &flags).await?);
-                return Ok(Self { system, version, backend });
+                return Ok(Self {
+                    system,
+                    version,
+                    backend,
+                });
             }
             System::Hearth | System::Before => {}
             System::PeerTls => options.flags.push(setup::peer_secret_flag(directory)?),
             System::Https => {
                 let identity = rcgen::generate_simple_self_signed([own_loopback().to_string()])?;
-                for (name, pem) in
-                    [("cert", identity.cert.pem()), ("key", identity.signing_key.serialize_pem())]
-                {
+                for (name, pem) in [
+                    ("cert", identity.cert.pem()),
+                    ("key", identity.signing_key.serialize_pem()),
+                ] {
                     let path = directory.join(name);
-                    std::fs::write(&path, pem).with_context(|| format!("write {}", path.display()))?;
-                    options.flags.push(format!("--security-tls-{name}={}", path.display()));
+                    std::fs::write(&path, pem)
+                        .with_context(|| format!("write {}", path.display()))?;
+                    options
+                        .flags
+                        .push(format!("--security-tls-{name}={}", path.display()));
                 }
                 tls = Some(credentials::client_tls(&directory.join("cert"))?);
             }
@@ -75,7 +84,11 @@ impl TargetCluster {
             cluster.spawn(i)?;
         }
         let ready = wait_ready(&mut cluster, tls.as_ref()).await;
-        let target = Self { system, version, backend: Backend::Hearth(cluster, tls) };
+        let target = Self {
+            system,
+            version,
+            backend: Backend::Hearth(cluster, tls),
+        };
         ready.with_context(|| target.log_tails())?;
         Ok(target)
     }
@@ -84,9 +97,12 @@ impl TargetCluster {
     pub fn cpu_time(&self) -> Result<Duration> {
         match &self.backend {
             Backend::Hearth(cluster, _) => setup::cpu_time(cluster),
-            Backend::Etcd(etcd) => {
-                etcd.members.iter().flat_map(|member| &member.process).map(Process::cpu_time).sum()
-            }
+            Backend::Etcd(etcd) => etcd
+                .members
+                .iter()
+                .flat_map(|member| &member.process)
+                .map(Process::cpu_time)
+                .sum(),
         }
     }
 
@@ -109,7 +125,8 @@ impl TargetCluster {
         .await
     }
 
-    /// Opens `count` connections round-robin. The first goes to the leader, so all systems get the same distribution.
+    /// Opens `count` connections round-robin. The first goes to the leader, so all systems get the
+    /// same distribution.
     pub async fn connect(&self, operation: Operation, count: u32) -> Result<Vec<TargetClient>> {
         let mut clients = Vec::new();
         for (number, i) in (0..count).zip((0..NODES).cycle().skip(self.leader().await?)) {
@@ -118,7 +135,9 @@ impl TargetCluster {
                 Backend::Hearth(cluster, tls) => {
                     let address = cluster.node(i).http;
                     let connection = open(address, tls.as_ref()).await?;
-                    TargetClient::Hearth(requests::prepare(connection, address, operation, &value).await?)
+                    TargetClient::Hearth(
+                        requests::prepare(connection, address, operation, &value).await?,
+                    )
                 }
                 Backend::Etcd(etcd) if operation == Operation::KeepAlive => {
                     TargetClient::EtcdLease(grpc::Lease::open(etcd.members[i].address).await?)
@@ -137,7 +156,9 @@ impl TargetCluster {
             Backend::Hearth(cluster, _) => cluster.nodes().iter().map(|node| &node.log).collect(),
             Backend::Etcd(etcd) => etcd.members.iter().map(|member| &member.log).collect(),
         };
-        let tails = logs.iter().map(|log| format!("--- {}\n{}", log.display(), log_tail(log)));
+        let tails = logs
+            .iter()
+            .map(|log| format!("--- {}\n{}", log.display(), log_tail(log)));
         format!("{}\n{}", self.version, tails.collect::<String>())
     }
 }
@@ -164,9 +185,15 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
     let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
         for i in 0..NODES {
             if let Some(status) = cluster.exit_status(i) {
-                return Ok(Err(anyhow!("{} exited with {status}", cluster.node(i).name)));
+                return Ok(Err(anyhow!(
+                    "{} exited with {status}",
+                    cluster.node(i).name
+                )));
             }
-            if !probe(cluster.node(i).http, tls, "/readyz").await.map_err(|error| format!("{error:#}"))? {
+            if !probe(cluster.node(i).http, tls, "/readyz")
+                .await
+                .map_err(|error| format!("{error:#}"))?
+            {
                 return Err(format!("{} is not ready", cluster.node(i).name));
             }
         }
@@ -177,12 +204,19 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
 
 async fn probe(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
     let mut connection = open(address, tls).await?;
-    Ok(tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path))).await??.status == 200)
+    Ok(
+        tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path)))
+            .await??
+            .status
+            == 200,
+    )
 }
 
 async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::Connection> {
     Ok(match tls {
-        Some(tls) => http1::Connection::new(format!("https://{address}").parse()?, Some(tls.clone())),
+        Some(tls) => {
+            http1::Connection::new(format!("https://{address}").parse()?, Some(tls.clone()))
+        }
         None => http1::Connection::open(address).await?,
     })
 }
@@ -191,7 +225,12 @@ async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::
 fn version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("run {}", program.display()))?;
-    ensure!(output.status.success(), "{} --version: {}", program.display(), output.status);
+    ensure!(
+        output.status.success(),
+        "{} --version: {}",
+        program.display(),
+        output.status
+    );
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }

@@ -1,4 +1,5 @@
-//! Validates the simulated disk against etcd, which must survive power loss with fsync and lose data without it.
+//! Validates the simulated disk against etcd, which must survive power loss with fsync and lose
+//! data without it.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -42,11 +43,19 @@ pub async fn run_trial(
     let flags = [&["--snapshot-count=200".to_owned()], flags].concat();
     let etcd = EtcdCluster::start(Path::new("etcd"), directory.path(), &flags).await;
     let etcd = etcd.context("cannot start etcd. Check that it is installed and on PATH")?;
-    let mut trial =
-        EtcdTrial { etcd, disks, writes: Vec::new(), rng: seed::random(1000 + cluster as u64) };
+    let mut trial = EtcdTrial {
+        etcd,
+        disks,
+        writes: Vec::new(),
+        rng: seed::random(1000 + cluster as u64),
+    };
     for (round, injection) in injections.iter().enumerate() {
         let start = Instant::now();
-        let survived = trial.inject(round, *injection).await.inspect_err(|error| println!("{error:#}")).ok();
+        let survived = trial
+            .inject(round, *injection)
+            .await
+            .inspect_err(|error| println!("{error:#}"))
+            .ok();
         report.add(cluster, names, *injection, start, survived);
         if survived.is_none() {
             break;
@@ -67,13 +76,17 @@ struct EtcdTrial {
 impl EtcdTrial {
     /// Returns the number of writes acknowledged in this round.
     async fn inject(&mut self, round: usize, injection: Injection) -> Result<usize> {
-        let Fault::Power(loss) = injection.fault else { bail!("--etcd does not support --fault kill") };
+        let Fault::Power(loss) = injection.fault else {
+            bail!("--etcd does not support --fault kill")
+        };
         let members = &mut self.etcd.members;
-        let writers = (0..WRITERS).zip(members.iter().cycle()).map(|(number, member)| EtcdWriter {
-            client: member.client.clone(),
-            prefix: format!("{round}-{number}"),
-            writes: Vec::new(),
-        });
+        let writers = (0..WRITERS)
+            .zip(members.iter().cycle())
+            .map(|(number, member)| EtcdWriter {
+                client: member.client.clone(),
+                prefix: format!("{round}-{number}"),
+                writes: Vec::new(),
+            });
         let mut load = Load::start_without_timeout(writers.collect());
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(500..3000))).await;
 
@@ -91,7 +104,12 @@ impl EtcdTrial {
             members[i].process = None;
             self.disks[i].restore(loss, &mut self.rng)?;
         }
-        self.writes.extend(load.stop().await?.into_iter().flat_map(|writer| writer.writes));
+        self.writes.extend(
+            load.stop()
+                .await?
+                .into_iter()
+                .flat_map(|writer| writer.writes),
+        );
         self.etcd.restart_all().await?;
         self.check().await?;
         Ok(load.take().results.successes().try_into()?)
@@ -102,8 +120,9 @@ impl EtcdTrial {
         for member in &self.etcd.members {
             let range = etcd::call(&member.client, "kv/range", &all_keys).await?;
             let pairs = range["kvs"].as_array().into_iter().flatten();
-            let stored: HashMap<&str, &str> =
-                pairs.filter_map(|pair| pair["key"].as_str().zip(pair["value"].as_str())).collect();
+            let stored: HashMap<&str, &str> = pairs
+                .filter_map(|pair| pair["key"].as_str().zip(pair["value"].as_str()))
+                .collect();
             let check = |write: &KeyWrite| write.violation(stored.get(write.key.as_str()).copied());
             ensure_no_violations(&self.writes.iter().filter_map(check).collect::<Vec<_>>())?;
         }
@@ -121,9 +140,23 @@ impl Requester for EtcdWriter {
     async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
         let key = BASE64_STANDARD.encode(format!("{}-{}", self.prefix, self.writes.len()));
         let value = BASE64_STANDARD.encode([b'v'; 200]);
-        let result = etcd::call(&self.client, "kv/put", &json!({ "key": key, "value": value })).await;
-        let outcome = if result.is_ok() { Outcome::Acknowledged } else { Outcome::Unknown };
-        self.writes.push(KeyWrite { key, value, outcome, deletion: None });
+        let result = etcd::call(
+            &self.client,
+            "kv/put",
+            &json!({ "key": key, "value": value }),
+        )
+        .await;
+        let outcome = if result.is_ok() {
+            Outcome::Acknowledged
+        } else {
+            Outcome::Unknown
+        };
+        self.writes.push(KeyWrite {
+            key,
+            value,
+            outcome,
+            deletion: None,
+        });
         result.map(drop).map_err(|error| error.to_string())
     }
 }

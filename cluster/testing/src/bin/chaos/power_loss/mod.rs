@@ -1,6 +1,8 @@
-//! `chaos power-loss`: repeatedly cuts the power of three real nodes, and checks that every node restarts unaided and that no acknowledged write is lost. Exits with 1 otherwise.
+//! `chaos power-loss`: repeatedly cuts the power of three real nodes, and checks that every node
+//! restarts unaided and that no acknowledged write is lost. Exits with 1 otherwise.
 //!
-//! Each cluster runs one round per phase and is then replaced. Over 60 rounds, every phase is combined with every fault, once on one node and once on all nodes.
+//! Each cluster runs one round per phase and is then replaced. Over 60 rounds, every phase is
+//! combined with every fault, once on one node and once on all nodes.
 
 mod etcd;
 mod report;
@@ -12,7 +14,7 @@ use clap::ValueEnum;
 use hearth_testing::fault_injection::{
     FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Moment, Target, Trial,
 };
-use hearth_testing::power_loss::rules::{Loss, DirectorySemantics};
+use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
 use hearth_testing::{Options, seed};
 
 use self::report::Report;
@@ -80,7 +82,9 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
     if arguments.fault.is_empty() {
         arguments.fault = FaultName::value_variants().to_vec();
         // etcd is tested only with power loss, not with a plain kill.
-        arguments.fault.retain(|fault| !(arguments.etcd && matches!(fault, FaultName::Kill)));
+        arguments
+            .fault
+            .retain(|fault| !(arguments.etcd && matches!(fault, FaultName::Kill)));
     }
     if arguments.moment.is_empty() {
         arguments.moment = Moment::value_variants().to_vec();
@@ -88,7 +92,10 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
     if arguments.flags.is_empty() && !arguments.etcd {
         arguments.flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
     }
-    ensure!(arguments.moment.len() <= INJECTIONS_MAX, "--moment accepts at most {INJECTIONS_MAX} phases");
+    ensure!(
+        arguments.moment.len() <= INJECTIONS_MAX,
+        "--moment accepts at most {INJECTIONS_MAX} phases"
+    );
     let plan = Plan::new(&arguments);
     let mut report = Report::default();
     for cluster in arguments.skip_clusters.. {
@@ -98,14 +105,38 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
         }
         let injections: Vec<Injection> = plan.injections(cluster).take(remaining).collect();
         if arguments.etcd {
-            etcd::run_trial(cluster, plan.names(cluster), &arguments.flags, &injections, &mut report).await?;
+            etcd::run_trial(
+                cluster,
+                plan.names(cluster),
+                &arguments.flags,
+                &injections,
+                &mut report,
+            )
+            .await?;
         } else {
-            run_trial(cluster, plan.names(cluster), &arguments.flags, &injections, &mut report).await?;
+            run_trial(
+                cluster,
+                plan.names(cluster),
+                &arguments.flags,
+                &injections,
+                &mut report,
+            )
+            .await?;
         }
     }
     println!("{}", report.table());
-    println!("{} rounds, {} failed; seed {}", report.rounds, report.failures, seed::seed());
-    ensure!(report.failures == 0, "{} of {} rounds failed", report.failures, report.rounds);
+    println!(
+        "{} rounds, {} failed; seed {}",
+        report.rounds,
+        report.failures,
+        seed::seed()
+    );
+    ensure!(
+        report.failures == 0,
+        "{} of {} rounds failed",
+        report.failures,
+        report.rounds
+    );
     Ok(())
 }
 
@@ -119,20 +150,34 @@ struct Plan {
 
 impl Plan {
     fn new(arguments: &Arguments) -> Self {
-        let targets = arguments.nodes.map_or(vec![Target::All, Target::One], |target| vec![target]);
+        let targets = arguments
+            .nodes
+            .map_or(vec![Target::All, Target::One], |target| vec![target]);
         let faults = arguments.fault.iter().copied().map(Fault::from);
         Self {
             moments: arguments.moment.clone(),
-            faults: faults.flat_map(|fault| targets.iter().map(move |target| (fault, *target))).collect(),
-            names: arguments.names.map_or(vec![DirectorySemantics::Ext4, DirectorySemantics::Strict], |names| vec![names]),
+            faults: faults
+                .flat_map(|fault| targets.iter().map(move |target| (fault, *target)))
+                .collect(),
+            names: arguments.names.map_or(
+                vec![DirectorySemantics::Ext4, DirectorySemantics::Strict],
+                |names| vec![names],
+            ),
         }
     }
 
     fn injections(&self, cluster: usize) -> impl Iterator<Item = Injection> {
-        self.moments.iter().enumerate().map(move |(number, moment)| {
-            let (fault, target) = self.faults[(cluster + number) % self.faults.len()];
-            Injection { moment: *moment, fault, target }
-        })
+        self.moments
+            .iter()
+            .enumerate()
+            .map(move |(number, moment)| {
+                let (fault, target) = self.faults[(cluster + number) % self.faults.len()];
+                Injection {
+                    moment: *moment,
+                    fault,
+                    target,
+                }
+            })
     }
 
     fn names(&self, cluster: usize) -> DirectorySemantics {
@@ -149,14 +194,23 @@ async fn run_trial(
     injections: &[Injection],
     report: &mut Report,
 ) -> Result<()> {
-    let options = Options { flags: flags.to_vec(), power_loss: Some(names), ..Options::default() };
+    let options = Options {
+        flags: flags.to_vec(),
+        power_loss: Some(names),
+        ..Options::default()
+    };
     let mut trial = Trial::new(options, seed::random(1000 + cluster as u64))?;
     for injection in injections {
         let started = Instant::now();
         let survived = trial.inject(*injection).await;
         if let Err(error) = &survived {
-            let kept = trial.keep().context("preserve the data of the failed cluster")?;
-            println!("{error:#}\nlogs and disk contents after the last power loss: {}", kept.display());
+            let kept = trial
+                .keep()
+                .context("preserve the data of the failed cluster")?;
+            println!(
+                "{error:#}\nlogs and disk contents after the last power loss: {}",
+                kept.display()
+            );
         }
         let failed = survived.is_err();
         report.add(cluster, names, *injection, started, survived.ok());

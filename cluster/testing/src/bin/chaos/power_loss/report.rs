@@ -19,7 +19,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Records and prints a round. `survived` is the number of acknowledged writes if all were preserved, and `None` if the round failed.
+    /// Records and prints a round. `survived` is the number of acknowledged writes if all were
+    /// preserved, and `None` if the round failed.
     pub fn add(
         &mut self,
         cluster: usize,
@@ -31,12 +32,21 @@ impl Report {
         self.rounds += 1;
         self.failures += usize::from(survived.is_none());
         let column = format!("{}, {:?}", injection.fault, injection.target).to_lowercase();
-        let cell = self.cells.entry(injection.moment).or_default().entry(column).or_default();
+        let cell = self
+            .cells
+            .entry(injection.moment)
+            .or_default()
+            .entry(column)
+            .or_default();
         *cell = (cell.0 + 1, cell.1 + usize::from(survived.is_none()));
-        let result =
-            survived.map_or("FAILED".to_owned(), |count| format!("{count} acknowledged writes preserved"));
+        let result = survived.map_or("FAILED".to_owned(), |count| {
+            format!("{count} acknowledged writes preserved")
+        });
         let seconds = started.elapsed().as_secs_f64();
-        println!("{} cluster {cluster} ({names}): {injection}: {result} ({seconds:.1} s)", self.rounds);
+        println!(
+            "{} cluster {cluster} ({names}): {injection}: {result} ({seconds:.1} s)",
+            self.rounds
+        );
     }
 
     /// Returns a table of passed and total rounds, by phase and fault.

@@ -1,0 +1,32 @@
+//! Prints the summary of a backup.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::backup::Header;
+use crate::commands::failure::Failure;
+use crate::commands::output::{Format, Output};
+use crate::commands::text::{format_size, printable};
+
+/// Prints the backup header, either one field per line or as JSON.
+pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
+    if output.format == Format::Json {
+        return output.json(header);
+    }
+    let taken = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
+    let taken = taken.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let fields = [
+        ("cluster", header.cluster_id.clone()),
+        ("node", header.node.clone()),
+        ("version", header.hearth.clone()),
+        ("taken", taken.unwrap_or_else(|| "-".to_owned())),
+        ("revision", header.revision.to_string()),
+        ("term", header.term.to_string()),
+        ("keys", header.keys.to_string()),
+        ("age lists", header.names.to_string()),
+        ("data", format_size(header.data_bytes)),
+        ("state hash", header.state_hash.clone()),
+    ];
+    fields
+        .iter()
+        .try_for_each(|(name, value)| output.line(&format!("{name}: {}", printable(value))))
+}

@@ -1,0 +1,75 @@
+//! Output formatting for keys and values.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Serialize;
+
+use crate::commands::text::{format_size, printable};
+
+/// Maximum number of characters of a value shown in a table.
+const TEXT_CHARS_MAX: usize = 60;
+
+/// A value in JSON output: text if it is valid UTF-8, otherwise base64. Both fields are omitted if
+/// there is no value.
+#[derive(Serialize)]
+pub(super) struct ValueOutput<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+}
+
+impl<'a> ValueOutput<'a> {
+    pub(super) fn new(bytes: Option<&'a [u8]>) -> Self {
+        match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
+            None => Self {
+                value: None,
+                value_base64: None,
+            },
+            Some((_, Ok(text))) => Self {
+                value: Some(text),
+                value_base64: None,
+            },
+            Some((bytes, Err(_))) => Self {
+                value: None,
+                value_base64: Some(BASE64.encode(bytes)),
+            },
+        }
+    }
+}
+
+/// Formats a value for a table: truncated text, or the size of a binary value.
+pub(super) fn preview(bytes: &[u8]) -> String {
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return format!("({}, binary)", format_size(bytes.len() as u64));
+    };
+    let mut truncated: String = printable(&text.chars().take(TEXT_CHARS_MAX).collect::<String>());
+    if text.chars().nth(TEXT_CHARS_MAX).is_some() {
+        truncated.push('…');
+    }
+    truncated
+}
+
+/// Converts a duration to milliseconds for JSON output.
+pub(super) fn to_millis(time: Option<Duration>) -> Option<u64> {
+    time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::preview;
+
+    #[test]
+    fn abbreviates_long_and_binary_values() {
+        assert_eq!(preview(b"text"), "text");
+        assert_eq!(preview("é\n".as_bytes()), "é\\n");
+        assert_eq!(preview("é".repeat(60).as_bytes()), "é".repeat(60));
+        assert_eq!(
+            preview("é".repeat(61).as_bytes()),
+            format!("{}…", "é".repeat(60))
+        );
+        assert_eq!(preview(&[0xff; 2048]), "(2.0 KiB, binary)");
+    }
+}

@@ -1,0 +1,195 @@
+//! Endpoint selection, backoff and timeouts for opening and reopening a stream.
+
+use std::time::Duration;
+
+use hyper::HeaderMap;
+use tokio::time::{Instant, sleep_until};
+
+use crate::attempts::Attempts;
+use crate::client::{AttemptError, Call, Client};
+use crate::connection::StreamingBody;
+use crate::endpoint::Endpoint;
+use crate::error::{Error, Problem};
+use crate::retry::{EndpointBackoff, RequestKind, RetryDecision};
+
+/// Classification of a stream that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamQuality {
+    /// The stream delivered data or stayed open for a while.
+    Healthy,
+    /// The stream ended right after it was opened.
+    ShortLived,
+}
+
+impl StreamQuality {
+    /// Minimum lifetime after which a stream counts as healthy even if it delivered nothing.
+    const HEALTHY_AFTER: Duration = Duration::from_secs(1);
+
+    /// Classifies a stream by the time it was opened and whether it delivered data.
+    pub(crate) fn classify(opened: Instant, has_delivered: bool) -> Self {
+        if has_delivered || opened.elapsed() >= Self::HEALTHY_AFTER {
+            Self::Healthy
+        } else {
+            Self::ShortLived
+        }
+    }
+}
+
+/// Opens a stream, tracking the attempts made since the previous stream ended or since creation.
+pub(crate) struct StreamOpener {
+    backoff: EndpointBackoff,
+    attempts: Attempts,
+    /// Start time of the first attempt.
+    started: Option<Instant>,
+    /// Time after the first attempt at which to give up.
+    timeout: Duration,
+    /// Timeout that applies instead if no endpoint is reachable.
+    unreachable_timeout: Duration,
+    /// The error from a node that no longer has the events needed to resume, and the oldest
+    /// revision available on any such node.
+    compacted: Option<(Box<Problem>, Option<u64>)>,
+}
+
+impl StreamOpener {
+    /// Creates an opener for the first stream, with the same timeouts as an ordinary request.
+    pub(crate) fn new(client: &Client) -> Self {
+        let options = client.options();
+        Self {
+            backoff: EndpointBackoff::new(
+                client.endpoints().len(),
+                client.preferred(),
+                Instant::now(),
+            ),
+            attempts: Attempts::default(),
+            started: None,
+            timeout: options.request_timeout,
+            unreachable_timeout: options.unreachable_timeout,
+            compacted: None,
+        }
+    }
+
+    /// Prepares to reconnect after the stream from the endpoint at `index` has ended.
+    ///
+    /// After a healthy stream, all endpoints may be tried immediately, that one last. After a
+    /// short-lived stream, its endpoint backs off for longer each time.
+    pub(crate) fn resume(&mut self, index: usize, quality: StreamQuality, timeout: Duration) {
+        let now = Instant::now();
+        match quality {
+            StreamQuality::Healthy => {
+                self.backoff = self
+                    .backoff
+                    .restart((index + 1) % self.backoff.count().max(1), now)
+            }
+            StreamQuality::ShortLived => {
+                self.backoff
+                    .schedule_retry(index, now, None, rand::random())
+            }
+        }
+        self.reset(timeout);
+    }
+
+    /// Tries the endpoints in turn until one opens the stream. Returns the endpoint's index and
+    /// address, and the response.
+    pub(crate) async fn open(
+        &mut self,
+        client: &Client,
+        call: &Call,
+        reconnect_timeout: Duration,
+    ) -> Result<(usize, Endpoint, HeaderMap, StreamingBody), Error> {
+        while let Some((index, at)) = self.next() {
+            let Some(endpoint) = client.endpoints().nth(index).cloned() else {
+                break;
+            };
+            sleep_until(at).await;
+            let now = Instant::now();
+            let deadline = now + client.options().request_timeout;
+            let attempt_deadline =
+                RequestKind::Read.deadline_for_attempt(now, deadline, client.endpoints().len());
+            match client.open(&endpoint, call, attempt_deadline).await {
+                Ok((headers, body)) => {
+                    client.prefer(index);
+                    return Ok((index, endpoint, headers, body));
+                }
+                Err(failure) => self.record_failure(index, &endpoint, failure)?,
+            }
+        }
+        Err(self.give_up(client, reconnect_timeout))
+    }
+
+    /// Returns the index of the next endpoint and the time at which to try it, or `None` to give
+    /// up.
+    pub(crate) fn next(&mut self) -> Option<(usize, Instant)> {
+        // Another node may retain more history, so try each node once.
+        if self.compacted.is_some() && self.backoff.all_tried() {
+            return None;
+        }
+        let (index, at) = self.backoff.next()?;
+        let all_unreachable = self.backoff.all_tried() && !self.attempts.is_retry_worthwhile();
+        // The timeout starts at the first attempt, not when the watch was created.
+        let started = *self.started.get_or_insert_with(Instant::now);
+        let delay = at.saturating_duration_since(started);
+        let time_limit = if all_unreachable {
+            self.unreachable_timeout.min(self.timeout)
+        } else {
+            self.timeout
+        };
+        (delay.is_zero() || delay < time_limit).then_some((index, at))
+    }
+
+    /// Records a failed attempt. Returns an error if the failure must not be retried.
+    pub(crate) fn record_failure(
+        &mut self,
+        index: usize,
+        endpoint: &Endpoint,
+        failure: AttemptError,
+    ) -> Result<(), Error> {
+        let decision = failure.next(RequestKind::Read);
+        match decision {
+            RetryDecision::Retry(after) => {
+                self.backoff
+                    .schedule_retry(index, Instant::now(), after, rand::random())
+            }
+            RetryDecision::Failover | RetryDecision::Stop => self.backoff.exclude(index),
+        }
+        match failure {
+            AttemptError::NotANode(error) => return Err(error),
+            AttemptError::Rejected(problem) if problem.code == "compacted" => {
+                let before = self.compacted.take().and_then(|(_, oldest)| oldest);
+                let oldest = [before, problem.oldest_revision]
+                    .into_iter()
+                    .flatten()
+                    .min();
+                self.compacted = Some((problem, oldest));
+            }
+            AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
+                return Err(Error::Api(problem));
+            }
+            AttemptError::Rejected(problem) => self.attempts.record_rejection(endpoint, problem),
+            AttemptError::NotSent(reason) => self.attempts.record_not_sent(endpoint, reason),
+            AttemptError::Lost(reason) => {
+                self.attempts.record_lost_response(endpoint, reason, false)
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the error to report when no endpoint is left to try, and resets the state so that
+    /// the caller can retry.
+    pub(crate) fn give_up(&mut self, client: &Client, timeout: Duration) -> Error {
+        let (attempts, compacted) = (std::mem::take(&mut self.attempts), self.compacted.take());
+        self.backoff = self.backoff.restart(client.preferred(), Instant::now());
+        self.reset(timeout);
+        match compacted {
+            Some((problem, oldest)) => Error::Compacted { oldest, problem },
+            None => attempts.into_error(None),
+        }
+    }
+
+    fn reset(&mut self, timeout: Duration) {
+        self.attempts = Attempts::default();
+        self.compacted = None;
+        self.started = None;
+        self.timeout = timeout;
+        self.unreachable_timeout = timeout;
+    }
+}

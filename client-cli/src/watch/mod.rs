@@ -1,0 +1,217 @@
+//! Watches on keys: `GET /v1/watch`. A watch delivers every change under a prefix exactly once, in
+//! revision order.
+//!
+//! If its stream breaks, a [`Watch`] resumes at another endpoint from the last event received. It
+//! fails if no endpoint is reachable for too long, or with [`Error::Compacted`] if events were
+//! missed.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+pub use election::{ElectionUpdate, ElectionWatch};
+pub use event::{Change, Event, PutEvent};
+use hyper::header::{ACCEPT, HeaderName};
+use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
+
+use crate::client::{Call, Client};
+use crate::endpoint::Endpoint;
+use crate::error::Error;
+use crate::kv::store_revision;
+use crate::path::Query;
+use crate::retry::RequestKind;
+use crate::stream_opener::StreamOpener;
+
+mod election;
+mod event;
+mod stream;
+
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+/// Filter, timeouts and limits for a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchOptions {
+    /// Key prefix to watch. Defaults to the empty string, which matches all keys.
+    pub prefix: String,
+    /// Event ID or revision to resume after. By default, the watch starts at the current revision.
+    pub after: Option<String>,
+    /// Whether events include values. Defaults to `true`.
+    pub values: bool,
+    /// Maximum time without data before a stream is considered broken. Defaults to 45 s, or three
+    /// heartbeat intervals.
+    pub idle_timeout: Duration,
+    /// Maximum time to spend reconnecting after the stream breaks. The initial connection uses the
+    /// client's request timeout instead. Defaults to 10 minutes.
+    pub reconnect_timeout: Duration,
+    /// Maximum size of an event, in bytes. Defaults to 4 MiB, which is enough for a 1 MiB value.
+    pub event_bytes_max: NonZeroUsize,
+}
+
+/// An update from a [`Watch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchUpdate {
+    /// The stream was opened or reopened.
+    Opened {
+        /// Endpoint that serves the stream.
+        endpoint: Endpoint,
+        /// Revision after which the stream starts, if the node reported it.
+        revision: Option<u64>,
+    },
+    /// A key changed.
+    Event(Event),
+    /// The stream broke. The next call reconnects without losing events.
+    Disconnected {
+        /// Endpoint that served the stream.
+        endpoint: Endpoint,
+        /// Short description of the cause.
+        reason: String,
+    },
+}
+
+/// A watch on a key prefix.
+///
+/// Invariant: `last_id` identifies the last event returned to the caller, or a later position with
+/// no matching events in between.
+pub struct Watch {
+    client: Client,
+    options: WatchOptions,
+    /// Position to resume from. `None` until a node reports where its stream starts.
+    last_id: Option<String>,
+    /// The open stream, if any.
+    stream: Option<Box<EventStream>>,
+    /// Reconnection state, used while there is no stream.
+    opener: StreamOpener,
+}
+
+impl Client {
+    /// Creates a watch. No request is sent until the first call to [`Watch::next`].
+    pub fn watch(&self, options: WatchOptions) -> Watch {
+        let (last_id, opener) = (options.after.clone(), StreamOpener::new(self));
+        Watch {
+            client: self.clone(),
+            options,
+            last_id,
+            stream: None,
+            opener,
+        }
+    }
+}
+
+impl Watch {
+    /// Waits for the next update. This method is cancel safe.
+    ///
+    /// Fails with [`Error::Compacted`] if events were missed, with [`Error::Unreachable`] or
+    /// [`Error::Api`] if a stream cannot be opened in time, and with [`Error::Protocol`] if the
+    /// stream is malformed. Calling it again after an error attempts to resume from the same
+    /// position.
+    pub async fn next(&mut self) -> Result<WatchUpdate, Error> {
+        loop {
+            let Some(stream) = &mut self.stream else {
+                return self.open().await;
+            };
+            let result = match stream.read(self.options.idle_timeout).await {
+                ReadOutcome::Event(event) => {
+                    self.last_id = Some(event.id.clone());
+                    return Ok(WatchUpdate::Event(event));
+                }
+                ReadOutcome::Skipped | ReadOutcome::Leader(_) => {
+                    self.last_id = stream.last_id().or(self.last_id.take());
+                    continue;
+                }
+                ReadOutcome::End(reason) => {
+                    self.last_id = stream.last_id().or(self.last_id.take());
+                    Ok(WatchUpdate::Disconnected {
+                        endpoint: stream.endpoint.clone(),
+                        reason,
+                    })
+                }
+                // Ignore the ID of an overflow event. It marks where the server stopped, which may
+                // be after the last event received.
+                ReadOutcome::Overflow(reason) => Ok(WatchUpdate::Disconnected {
+                    endpoint: stream.endpoint.clone(),
+                    reason,
+                }),
+                ReadOutcome::Malformed(reason) => Err(Error::Protocol {
+                    endpoint: stream.endpoint.clone(),
+                    reason,
+                }),
+            };
+            self.opener.resume(
+                stream.index,
+                stream.quality(),
+                self.options.reconnect_timeout,
+            );
+            self.stream = None;
+            return result;
+        }
+    }
+
+    /// Waits for the next event, skipping connection updates. Fails in the same cases as
+    /// [`Watch::next`].
+    pub async fn next_event(&mut self) -> Result<Event, Error> {
+        loop {
+            if let WatchUpdate::Event(event) = self.next().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Returns the value to pass as [`WatchOptions::after`] to resume from this position in a new
+    /// watch, or `None` before the first stream is opened.
+    pub fn last_id(&self) -> Option<&str> {
+        self.last_id.as_deref()
+    }
+
+    /// Tries the endpoints in turn until one opens the stream.
+    async fn open(&mut self) -> Result<WatchUpdate, Error> {
+        let call = self.call()?;
+        let (index, endpoint, headers, body) = self
+            .opener
+            .open(&self.client, &call, self.options.reconnect_timeout)
+            .await?;
+        let revision = store_revision(&headers);
+        self.last_id = self
+            .last_id
+            .take()
+            .or(revision.map(|revision| revision.to_string()));
+        self.stream = Some(Box::new(EventStream::new(
+            index,
+            endpoint.clone(),
+            body,
+            self.options.event_bytes_max,
+        )));
+        Ok(WatchUpdate::Opened { endpoint, revision })
+    }
+
+    fn call(&self) -> Result<Call, Error> {
+        let mut query = Query::new("/v1/watch").with("prefix", &self.options.prefix);
+        if let Some(after) = &self.options.after {
+            query = query.with("after", after);
+        }
+        if !self.options.values {
+            query = query.with("values", "false");
+        }
+        let call =
+            Call::get(RequestKind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
+        match &self.last_id {
+            // The header takes precedence over `after`.
+            Some(id) if self.last_id != self.options.after => call.header(LAST_EVENT_ID, id),
+            _ => Ok(call),
+        }
+    }
+}
+
+impl Default for WatchOptions {
+    fn default() -> Self {
+        Self {
+            prefix: String::new(),
+            after: None,
+            values: true,
+            idle_timeout: IDLE_TIMEOUT,
+            reconnect_timeout: RECONNECT_TIMEOUT,
+            event_bytes_max: EVENT_BYTES_MAX,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+//! Waiting for a cluster to reach a given state.
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::{Cluster, READY_TIMEOUT};
+use crate::process::log_tail;
+use crate::wait;
+
+impl Cluster {
+    /// Waits until a running node reports that it is the leader, and returns its index.
+    ///
+    /// # Errors
+    /// Fails if no node does so within [`READY_TIMEOUT`].
+    pub async fn leader(&mut self) -> Result<usize> {
+        let running: Vec<usize> = (0..self.nodes.len())
+            .filter(|i| self.nodes[*i].is_started())
+            .collect();
+        self.leader_among(&running).await
+    }
+
+    /// Waits until one of `candidates` reports that it is the leader, and returns its index.
+    ///
+    /// # Errors
+    /// Fails if no candidate does so within [`READY_TIMEOUT`].
+    pub async fn leader_among(&mut self, candidates: &[usize]) -> Result<usize> {
+        let nodes = &self.nodes;
+        let found = wait::until(READY_TIMEOUT, "a leader", async || {
+            for i in candidates {
+                if nodes[*i]
+                    .client
+                    .get("leader")
+                    .await
+                    .is_ok_and(|reply| reply.status == 200)
+                {
+                    return Ok(*i);
+                }
+            }
+            Err(format!(
+                "none of the nodes at indexes {candidates:?} is the leader"
+            ))
+        });
+        let found = found.await;
+        self.explain(found)
+    }
+
+    /// Waits until every node that was started is ready.
+    ///
+    /// # Errors
+    /// Fails if a node is not ready within [`READY_TIMEOUT`], or immediately if a node has exited.
+    pub async fn wait_ready(&mut self) -> Result<()> {
+        self.wait_ok("readyz").await
+    }
+
+    /// Waits until the first leader has committed the HTTP address of every started node.
+    ///
+    /// The leader does this with a membership change shortly after it becomes ready. Until then,
+    /// the change can take a revision between two requests, or block other changes if a test cuts
+    /// the network. Only the log shows it, so this returns immediately with `--log-level=error`.
+    ///
+    /// # Errors
+    /// The addresses are not committed within [`READY_TIMEOUT`].
+    pub async fn wait_addresses(&mut self) -> Result<()> {
+        if self.flags.iter().any(|flag| flag == "--log-level=error") {
+            return Ok(());
+        }
+        let nodes = self.running();
+        let committed = wait::until(
+            READY_TIMEOUT,
+            "all member addresses are committed",
+            async || {
+                let mut changes = String::new();
+                for node in &nodes {
+                    let log =
+                        std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
+                    changes.extend(log.lines().filter(|line| line.contains("addresses of")));
+                }
+                match nodes
+                    .iter()
+                    .find(|node| !changes.contains(&format!("{} (", node.name)))
+                {
+                    Some(node) => Err(format!("no change mentions {}", node.name)),
+                    None => Ok(()),
+                }
+            },
+        );
+        let committed = committed.await;
+        self.explain(committed)
+    }
+
+    /// Waits until `GET path` returns 200 on every started node.
+    ///
+    /// # Errors
+    /// See [`Cluster::wait_ready`].
+    pub async fn wait_ok(&mut self, path: &str) -> Result<()> {
+        let nodes = &mut self.nodes;
+        let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
+            for node in nodes.iter_mut().filter(|node| node.is_started()) {
+                if let Some(status) = node.exit_status() {
+                    return Ok(Err(anyhow!(
+                        "{} exited unexpectedly with {status}",
+                        node.name
+                    )));
+                }
+                node.probe(path).await?;
+            }
+            Ok(Ok(()))
+        });
+        let ready = ready.await.flatten();
+        self.explain(ready)
+    }
+
+    /// Waits until all running nodes have the same applied index, and returns it. Meaningful only
+    /// while there are no writes.
+    ///
+    /// # Errors
+    /// Fails if the indexes still differ after [`READY_TIMEOUT`].
+    pub async fn wait_converged(&mut self) -> Result<u64> {
+        let nodes = &self.nodes;
+        let converged = wait::until(
+            READY_TIMEOUT,
+            "all nodes at the same applied index",
+            async || {
+                let mut indexes = Vec::new();
+                for node in nodes.iter().filter(|node| node.is_started()) {
+                    let index = node.client.metric("hearth_raft_applied_index").await;
+                    indexes.push(index.map_err(|error| format!("{}: {error:#}", node.name))?);
+                }
+                match indexes.as_slice() {
+                    [first, rest @ ..] if rest.iter().all(|index| index == first) => Ok(*first),
+                    _ => Err(format!("applied {indexes:?}")),
+                }
+            },
+        );
+        let converged = converged.await;
+        self.explain(converged)
+    }
+
+    /// Waits until all nodes have the same applied index, and returns it with the state hash at
+    /// that index. Meaningful only while there are no writes.
+    ///
+    /// # Errors
+    /// Fails if the state hashes differ, or if the indexes still differ after [`READY_TIMEOUT`].
+    pub async fn wait_equal(&mut self) -> Result<(u64, String)> {
+        let nodes = &self.nodes;
+        let equal = wait::until(
+            READY_TIMEOUT,
+            "all members at the same applied index",
+            async || {
+                let mut states = Vec::new();
+                for node in nodes.iter().filter(|node| !node.is_retired) {
+                    states.push(
+                        node.client
+                            .state()
+                            .await
+                            .map_err(|error| format!("{}: {error:#}", node.name))?,
+                    );
+                }
+                match states.as_slice() {
+                    [first, rest @ ..] if rest.iter().all(|state| state.0 == first.0) => Ok(states),
+                    _ => Err(format!("{states:?}")),
+                }
+            },
+        );
+        let equal = equal.await.and_then(|states| {
+            ensure!(
+                states.iter().all(|state| *state == states[0]),
+                "the replicas differ: {states:?}"
+            );
+            states.into_iter().next().context("no members")
+        });
+        self.explain(equal)
+    }
+
+    /// Adds the end of each node's log to an error, and preserves the cluster's directory.
+    pub(crate) fn explain<T>(&mut self, result: Result<T>) -> Result<T> {
+        result.with_context(|| {
+            self.directory.disable_cleanup(true);
+            let tails = self
+                .nodes
+                .iter()
+                .map(|node| format!("--- {}\n{}", node.name, log_tail(&node.log)));
+            format!(
+                "cluster in {}\n{}",
+                self.directory.path().display(),
+                tails.collect::<String>()
+            )
+        })
+    }
+}

@@ -1,0 +1,691 @@
+//! A chaos test that injects overlapping faults of all kinds and verifies the cluster's consistency
+//! guarantees.
+//!
+//! Each [`Nemesis::run_round`] runs the clients and the checker of `hearth check` against the same
+//! cluster, while faults of random [`FaultKind`]s start and end on random nodes, several at a time.
+//! All faults are then healed. Every node must become ready again, either on its own or after the
+//! steps that an operator would take. All nodes must have the same state, and every response must
+//! be correct. Additional clients contend for a lock and a semaphore, which must never have too
+//! many holders. The clients in [`crate::misbehaving`] run alongside them.
+//!
+//! A fault that has no effect proves nothing. The nemesis records whether each fault took effect,
+//! and [`Nemesis::ineffective_kinds`] lists the kinds that never did.
+//!
+//! Known limitations: requires root and `/dev/fuse`, like [`crate::power_loss`]. The seed
+//! determines the faults and their timing, but not process scheduling.
+
+mod kind;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use hearth_cli::check::clients;
+use hearth_cli::check::record::{HISTORY_LOST, Record};
+use hearth_cli::client::Client;
+use hearth_cli::kv::Consistency;
+use hearth_cli::membership::MembershipChange;
+use hearth_cli::options::{Options as ClientOptions, Token};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, sleep_until, timeout};
+
+pub use self::kind::FaultKind;
+use crate::cluster::READY_TIMEOUT;
+use crate::cluster::options::Links;
+use crate::contention::{check_holds, contend};
+use crate::membership::{change, wait_members};
+use crate::misbehaving::{self, Invariant, MisbehavingClients};
+use crate::power_loss::Disk;
+use crate::power_loss::rules::{DirectorySemantics, Loss};
+use crate::process::log_tail;
+use crate::{Cluster, Options, wait};
+
+const CLIENTS_PER_NODE: u32 = 4;
+/// Default number of contenders for the lock, and also for the semaphore.
+pub const CONTENDERS: usize = 4;
+/// Maximum number of concurrent semaphore holders.
+const PERMITS: u32 = 2;
+/// Maximum time for the contenders to finish after all faults are healed.
+const CONTENDERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// Range of the interval between the starts of consecutive faults.
+const FAULT_INTERVAL_MS: std::ops::Range<u64> = 200..3000;
+/// Range of fault durations. A fault can outlast the leader stickiness period.
+const FAULT_DURATION_MS: std::ops::Range<u64> = 100..5000;
+const _: () = assert!(FAULT_DURATION_MS.end <= misbehaving::LONG_PARTITION.as_secs() * 1000);
+/// Range of the delay per 64 KiB on a slow link, and per fsync on a slow disk.
+const DELAY_MS: std::ops::Range<u64> = 5..300;
+/// Maximum wall clock skew.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 86_400;
+/// Timeout for a leadership transfer, which cannot complete without a quorum.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Server flags for frequent checkpoints, and for retaining enough log to resume any stream. Only
+/// joining nodes need a snapshot.
+const FLAGS: [&str; 4] = [
+    misbehaving::HEARTBEAT_FLAG,
+    "--storage-checkpoint-entries=2000",
+    "--storage-checkpoint-interval=3s",
+    "--raft-log-keep-entries=100000",
+];
+const REJOIN_FLAG: &str = "--rejoin";
+
+/// A cluster under continuous random fault injection.
+pub struct Nemesis {
+    cluster: Cluster,
+    client: Client,
+    random: StdRng,
+    active_faults: Vec<Fault>,
+    fault_counts: BTreeMap<FaultKind, FaultCounts>,
+    operations: usize,
+    rounds: usize,
+    contenders: usize,
+}
+
+/// An active fault.
+#[derive(Debug)]
+struct Fault {
+    kind: FaultKind,
+    node: usize,
+    until: Instant,
+    /// Value of the effect counter when the fault started.
+    effects_at_start: u64,
+}
+
+/// Injection statistics for one kind of fault.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FaultCounts {
+    /// Number of times the fault was injected.
+    pub injected: usize,
+    /// Number of times the fault took effect.
+    pub effective: usize,
+}
+
+/// The results of one round.
+#[derive(Debug)]
+pub struct RoundReport {
+    /// Number of times the lock or the semaphore was acquired.
+    pub acquisitions: usize,
+    /// Number of times the misbehaving clients checked each invariant.
+    pub checks: BTreeMap<Invariant, usize>,
+    /// Number of operations checked.
+    pub operations: usize,
+    /// Number of checked operations that definitely took effect.
+    pub succeeded: usize,
+    /// The log index at which all nodes had the same state, and the hash of that state.
+    pub state: (u64, String),
+}
+
+impl fmt::Display for RoundReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            acquisitions: held,
+            checks,
+            operations,
+            succeeded: answered,
+            state,
+        } = self;
+        if *operations == 0 {
+            return write!(
+                f,
+                "no operations checked because every stream broke; all states equal at log index \
+                 {}",
+                state.0
+            );
+        }
+        write!(
+            f,
+            "{answered} of {operations} operations succeeded, with no violations; {held} lock \
+             acquisitions, none over the holder limit; checked {checks:?}; all states equal at \
+             log index {}",
+            state.0
+        )
+    }
+}
+
+impl Nemesis {
+    /// Starts a cluster of `nodes` nodes and waits until it is ready. Each lock gets `contenders`
+    /// contenders. `random` determines all faults.
+    ///
+    /// # Errors
+    /// The cluster fails to start, or its disks cannot be mounted.
+    pub async fn start(nodes: usize, contenders: usize, random: StdRng) -> Result<Self> {
+        let flags = FLAGS.map(str::to_owned).to_vec();
+        let options = Options {
+            nodes,
+            flags,
+            power_loss: Some(DirectorySemantics::Ext4),
+            links: Links::Simulated,
+            authentication: true,
+            ..Options::default()
+        };
+        let cluster = Cluster::start(options).await?;
+        let token = cluster.node(0).client.token().map(Token::new);
+        let client = Client::new(
+            cluster.endpoints(),
+            ClientOptions {
+                token,
+                ..ClientOptions::default()
+            },
+        )?;
+        Ok(Self {
+            cluster,
+            client,
+            random,
+            active_faults: Vec::new(),
+            fault_counts: BTreeMap::new(),
+            operations: 0,
+            rounds: 0,
+            contenders,
+        })
+    }
+
+    /// Runs clients and injects faults for `duration`, then checks the results.
+    ///
+    /// # Errors
+    /// A node does not recover, the states differ, or a response was incorrect.
+    pub async fn run_round(&mut self, duration: Duration) -> Result<RoundReport> {
+        let endpoints = self.cluster.endpoints();
+        let options = clients::Options {
+            clients: CLIENTS_PER_NODE * u32::try_from(endpoints.len())?,
+            duration: duration,
+            consistency: Consistency::Linearizable,
+            compute: false,
+            seed: self.random.random(),
+            prefix: format!("storm/{}/", self.rounds),
+        };
+        self.rounds += 1;
+        let (client, started) = (self.client.clone(), Instant::now());
+        let done = Arc::new(AtomicBool::new(false));
+        let contending = self.spawn_contenders(&done);
+        let misbehaving = MisbehavingClients::start(
+            &self.cluster,
+            &format!("misbehaving-{}", self.rounds),
+            &mut self.random,
+        );
+        let mut injection_result = Ok(());
+        let injection = async {
+            injection_result = self.inject_faults(started + duration).await;
+            done.store(true, Ordering::Relaxed);
+        };
+        let recorded = Record::collect(
+            &client,
+            &endpoints,
+            &options,
+            started,
+            Arc::default(),
+            injection,
+        )
+        .await;
+        // Check this first, because it explains any missing responses.
+        self.cluster.explain(injection_result)?;
+        let checks = self.cluster.explain(misbehaving.finish().await)?;
+        let acquisitions = timeout(CONTENDERS_TIMEOUT, contending)
+            .await
+            .context("a contender is still waiting for a lock")??;
+        let acquisitions = self.cluster.explain(acquisitions)?;
+        let record = match recorded {
+            Ok((record, ())) => record,
+            // All nodes lost power while a stream was disconnected.
+            Err(error) if error.to_string().contains(HISTORY_LOST) => {
+                let state = self.cluster.wait_equal().await?;
+                return Ok(RoundReport {
+                    acquisitions,
+                    checks,
+                    operations: 0,
+                    succeeded: 0,
+                    state,
+                });
+            }
+            Err(error) => {
+                return self
+                    .cluster
+                    .explain(Err(error).context("record the history"));
+            }
+        };
+        let violations = record.violations();
+        if let Some(first) = violations.first() {
+            let offending: Vec<_> = first
+                .operations
+                .iter()
+                .map(|i| &record.operations[*i])
+                .collect();
+            bail!(
+                "{} consistency violations; the first: {}\n{}",
+                violations.len(),
+                first.description,
+                hearth_cli::check::timeline::text(&offending)
+            );
+        }
+        let state = self.cluster.wait_equal().await?;
+        let succeeded = record
+            .operations
+            .iter()
+            .filter(|operation| operation.revision().is_some())
+            .count();
+        ensure!(
+            succeeded > 0,
+            "no operation succeeded, so the round is inconclusive"
+        );
+        self.operations += record.operations.len();
+        Ok(RoundReport {
+            acquisitions,
+            checks,
+            operations: record.operations.len(),
+            succeeded,
+            state,
+        })
+    }
+
+    /// Spawns contenders for a lock and a semaphore, which run until `done` is set. The task
+    /// returns the number of acquisitions.
+    fn spawn_contenders(&self, done: &Arc<AtomicBool>) -> JoinHandle<Result<usize>> {
+        let (client, contenders, done) = (self.client.clone(), self.contenders, Arc::clone(done));
+        let name = |kind: &str| format!("storm/{}/{kind}", self.rounds);
+        let (lock, semaphore) = (name("lock"), name("semaphore"));
+        tokio::spawn(async move {
+            let (lock_holds, semaphore_holds) = tokio::try_join!(
+                contend(&client, &lock, 1, contenders, Arc::clone(&done)),
+                contend(&client, &semaphore, PERMITS, contenders, Arc::clone(&done)),
+            )?;
+            Ok(check_holds(&lock_holds, 1)?.0 + check_holds(&semaphore_holds, PERMITS)?.0)
+        })
+    }
+
+    /// Returns how often each kind of fault has been injected and has taken effect.
+    #[must_use]
+    pub fn fault_counts(&self) -> &BTreeMap<FaultKind, FaultCounts> {
+        &self.fault_counts
+    }
+
+    /// Returns the number of operations across all rounds.
+    #[must_use]
+    pub fn operations(&self) -> usize {
+        self.operations
+    }
+
+    /// Returns the fault kinds that never took effect and therefore remain untested.
+    #[must_use]
+    pub fn ineffective_kinds(&self) -> Vec<FaultKind> {
+        let took_effect = |kind: &FaultKind| {
+            self.fault_counts
+                .get(kind)
+                .is_some_and(|counts| counts.effective > 0)
+        };
+        FaultKind::ALL
+            .into_iter()
+            .filter(|kind| !took_effect(kind))
+            .collect()
+    }
+
+    /// Preserves the data and logs, and returns their directory.
+    pub fn keep(&mut self) -> &Path {
+        self.cluster.keep()
+    }
+
+    /// Starts and ends faults until `until`, then waits until every node is ready.
+    async fn inject_faults(&mut self, until: Instant) -> Result<()> {
+        let mut next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+        while next < until {
+            let earliest_end = self.active_faults.iter().map(|fault| fault.until).min();
+            match earliest_end.filter(|earliest_end| *earliest_end < next) {
+                Some(earliest_end) => {
+                    sleep_until(earliest_end.into()).await;
+                    self.end_due_faults(earliest_end).await?;
+                }
+                None => {
+                    sleep_until(next.into()).await;
+                    self.start_random_fault().await?;
+                    next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+                }
+            }
+        }
+        // Also end faults that started late because another fault was slow to end.
+        self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION)
+            .await?;
+        self.recover().await
+    }
+
+    fn sample_duration(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
+        Duration::from_millis(self.random.random_range(range_ms))
+    }
+
+    /// Starts a random fault on a random node, unless it conflicts with an active fault.
+    async fn start_random_fault(&mut self) -> Result<()> {
+        let (kind, node) = (
+            FaultKind::sample(&mut self.random),
+            self.random.random_range(0..self.cluster.nodes().len()),
+        );
+        let is_long = kind == FaultKind::Partition && self.random.random_ratio(1, 3);
+        let until = Instant::now()
+            + if is_long {
+                misbehaving::LONG_PARTITION
+            } else {
+                self.sample_duration(FAULT_DURATION_MS)
+            };
+        let is_exclusive = |fault: &Fault| fault.kind.is_exclusive();
+        let conflicts = |fault: &Fault| {
+            let is_same = fault.node == node
+                && (fault.kind == kind || kind.is_exclusive() && is_exclusive(fault));
+            is_same
+                || kind == FaultKind::ClusterPowerLoss && is_exclusive(fault)
+                || kind.is_exclusive() && fault.kind == FaultKind::ClusterPowerLoss
+                || kind.loses_data() && fault.kind.loses_data()
+        };
+        if self.active_faults.iter().any(conflicts) {
+            return Ok(());
+        }
+        let effects_at_start = self.effect_count(kind, node);
+        let fault = Fault {
+            kind,
+            node,
+            until,
+            effects_at_start,
+        };
+        self.apply_fault(&fault)
+            .await
+            .with_context(|| format!("{kind}, node {}", node + 1))?;
+        self.active_faults.push(fault);
+        self.apply_to_network();
+        Ok(())
+    }
+
+    /// Applies the part of `fault` that is independent of faults on other nodes.
+    async fn apply_fault(&mut self, fault: &Fault) -> Result<()> {
+        let node = fault.node;
+        match fault.kind {
+            FaultKind::Kill => self.cluster.kill(node)?,
+            FaultKind::Pause => self.cluster.pause(node)?,
+            FaultKind::PowerLoss | FaultKind::ClusterPowerLoss => {
+                let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Names];
+                let loss = losses[self.random.random_range(0..losses.len())];
+                let all: Vec<usize> = (0..self.cluster.nodes().len()).collect();
+                let nodes = if fault.kind == FaultKind::PowerLoss {
+                    &all[node..=node]
+                } else {
+                    &all[..]
+                };
+                self.cluster.lose_power(nodes, loss, &mut self.random)?;
+            }
+            FaultKind::SlowSync => {
+                let delay = self.sample_duration(DELAY_MS);
+                self.disk(node)?.set_sync_delay(delay);
+            }
+            FaultKind::HungDisk => self.disk(node)?.cut_power(),
+            FaultKind::FailedSync => {
+                // Always target a log segment, since no other file is synced continuously.
+                let newest = list_files(&self.cluster.node(node).data_dir.join("log"))?
+                    .into_iter()
+                    .max();
+                let name = newest.and_then(|path| path.file_name()?.to_str().map(str::to_owned));
+                self.disk(node)?
+                    .fail_next_sync(&name.context("no log segment found")?);
+            }
+            FaultKind::ClockSkew => {
+                self.cluster.kill(node)?;
+                let seconds = self
+                    .random
+                    .random_range(-MAX_CLOCK_SKEW_SECONDS..MAX_CLOCK_SKEW_SECONDS);
+                self.cluster.set_wall_clock_ahead(node, seconds)?;
+                self.cluster.spawn(node)?;
+            }
+            FaultKind::BitRot => {
+                self.cluster.kill(node)?;
+                self.flip_random_bit(node)?;
+                self.cluster.spawn(node)?;
+            }
+            FaultKind::Wipe => {
+                self.cluster.kill(node)?;
+                self.cluster.wipe(node)?;
+                self.cluster.add_flag(node, REJOIN_FLAG);
+                self.cluster.spawn(node)?;
+            }
+            FaultKind::LeadershipTransfer => {
+                let running = self.cluster.running();
+                let transfer_result = timeout(
+                    TRANSFER_TIMEOUT,
+                    change(&running, &MembershipChange::Transfer(None), None),
+                )
+                .await;
+                self.record_fault(
+                    FaultKind::LeadershipTransfer,
+                    matches!(transfer_result, Ok(Ok(_))),
+                );
+            }
+            FaultKind::Partition
+            | FaultKind::OneWayPartition
+            | FaultKind::BlockedReplication
+            | FaultKind::SlowLink
+            | FaultKind::ConnectionResets => {}
+        }
+        Ok(())
+    }
+
+    /// Ends all faults that are due to end by `until`.
+    async fn end_due_faults(&mut self, until: Instant) -> Result<()> {
+        while let Some(due) = self
+            .active_faults
+            .iter()
+            .position(|fault| fault.until <= until)
+        {
+            let fault = self.active_faults.remove(due);
+            self.end_and_record(fault).await?;
+        }
+        self.apply_to_network();
+        Ok(())
+    }
+
+    async fn end_and_record(&mut self, fault: Fault) -> Result<()> {
+        let kind = fault.kind;
+        let took_effect = self
+            .end_fault(&fault)
+            .await
+            .with_context(|| format!("end fault ({kind}) on node {}", fault.node + 1))?;
+        // A leadership transfer is recorded when it starts.
+        if kind != FaultKind::LeadershipTransfer {
+            self.record_fault(kind, took_effect);
+        }
+        Ok(())
+    }
+
+    /// Ends `fault` and returns whether it took effect.
+    async fn end_fault(&mut self, fault: &Fault) -> Result<bool> {
+        let node = fault.node;
+        match fault.kind {
+            FaultKind::Kill | FaultKind::PowerLoss => self.cluster.spawn(node)?,
+            FaultKind::ClusterPowerLoss => {
+                (0..self.cluster.nodes().len()).try_for_each(|i| self.cluster.spawn(i))?
+            }
+            FaultKind::Pause => self.cluster.resume(node)?,
+            FaultKind::SlowSync => self.disk(node)?.set_sync_delay(Duration::ZERO),
+            FaultKind::HungDisk => self.disk(node)?.resume(),
+            FaultKind::FailedSync => {
+                let has_failed = self.disk(node)?.clear_sync_failure();
+                if has_failed {
+                    // The node can no longer trust its on-disk state, so it reports the error and
+                    // exits.
+                    self.wait_exited(node).await?;
+                    self.cluster.spawn(node)?;
+                }
+                return Ok(has_failed);
+            }
+            FaultKind::BitRot | FaultKind::Wipe => return self.recover_node(node).await,
+            _ => {}
+        }
+        Ok(match fault.kind {
+            FaultKind::Kill
+            | FaultKind::Pause
+            | FaultKind::PowerLoss
+            | FaultKind::ClusterPowerLoss
+            | FaultKind::ClockSkew => true,
+            _ => self.effect_count(fault.kind, node) > fault.effects_at_start,
+        })
+    }
+
+    /// Recovers a node as an operator would: if it reports that its data is unusable, restarts it
+    /// with `--rejoin`. Waits until it is ready, and returns whether a rejoin was needed.
+    async fn recover_node(&mut self, node: usize) -> Result<bool> {
+        // A rejoin needs the other nodes and a working disk, so end all other faults.
+        while let Some(fault) = self.active_faults.pop() {
+            Box::pin(self.end_and_record(fault)).await?;
+        }
+        self.apply_to_network();
+        let mut needs_rejoin = self
+            .cluster
+            .node(node)
+            .arguments
+            .iter()
+            .any(|flag| flag == REJOIN_FLAG);
+        let started = Instant::now();
+        while started.elapsed() < READY_TIMEOUT {
+            if let Some(status) = self.cluster.exit_status(node) {
+                let output = log_tail(&self.cluster.node(node).log);
+                ensure!(
+                    output.contains("rejoin"),
+                    "the node exited with {status} without suggesting a rejoin: {output}"
+                );
+                self.cluster.kill(node)?;
+                if !needs_rejoin {
+                    self.cluster.add_flag(node, REJOIN_FLAG);
+                }
+                needs_rejoin = true;
+                self.cluster.spawn(node)?;
+            }
+            if self
+                .cluster
+                .node(node)
+                .client
+                .get("readyz")
+                .await
+                .is_ok_and(|reply| reply.status == 200)
+            {
+                self.cluster.remove_flag(node, REJOIN_FLAG);
+                // Until the node is a voter again, quorum depends on the other nodes.
+                let names: Vec<&str> = self
+                    .cluster
+                    .nodes()
+                    .iter()
+                    .map(|node| node.name.as_str())
+                    .collect();
+                wait_members(&self.cluster, &names, &[], READY_TIMEOUT).await?;
+                return Ok(needs_rejoin);
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+        bail!(
+            "not ready after {READY_TIMEOUT:?}: {}",
+            log_tail(&self.cluster.node(node).log)
+        )
+    }
+
+    async fn wait_exited(&mut self, node: usize) -> Result<()> {
+        let cluster = &mut self.cluster;
+        let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
+            cluster
+                .exit_status(node)
+                .ok_or_else(|| "still running".to_owned())
+        });
+        exit.await?;
+        self.cluster.kill(node)
+    }
+
+    /// Waits until all nodes are ready. All faults must have ended.
+    async fn recover(&mut self) -> Result<()> {
+        self.cluster.restart_all().await
+    }
+
+    /// Configures the network to match the active faults.
+    fn apply_to_network(&self) {
+        let nodes_with = |kind| {
+            let matching = self
+                .active_faults
+                .iter()
+                .filter(move |fault| fault.kind == kind);
+            matching.map(|fault| self.cluster.node(fault.node).name.clone())
+        };
+        let Some(network) = self.cluster.network() else {
+            return;
+        };
+        network.partition(nodes_with(FaultKind::Partition));
+        network.block_outbound(nodes_with(FaultKind::OneWayPartition));
+        network.block_replication(nodes_with(FaultKind::BlockedReplication));
+        network.slow_down(
+            nodes_with(FaultKind::SlowLink)
+                .map(|name| (name, Duration::from_millis(DELAY_MS.end / 4))),
+        );
+        // Reset the connections again whenever the set of faults changes.
+        nodes_with(FaultKind::ConnectionResets).for_each(|name| network.reset(&name));
+    }
+
+    /// Returns the current value of the counter that tracks the effects of this kind of fault.
+    fn effect_count(&self, kind: FaultKind, node: usize) -> u64 {
+        match kind {
+            FaultKind::SlowSync | FaultKind::HungDisk => {
+                self.disk(node).map_or(0, Disk::delayed_requests)
+            }
+            _ => self
+                .cluster
+                .network()
+                .map_or(0, crate::network::Network::disruptions),
+        }
+    }
+
+    fn record_fault(&mut self, kind: FaultKind, took_effect: bool) {
+        let counts = self.fault_counts.entry(kind).or_default();
+        counts.injected += 1;
+        counts.effective += usize::from(took_effect);
+    }
+
+    fn disk(&self, node: usize) -> Result<&Disk> {
+        self.cluster
+            .node(node)
+            .disk
+            .as_ref()
+            .context("the node has no simulated disk")
+    }
+
+    /// Flips one bit in a random file of a stopped node.
+    fn flip_random_bit(&mut self, node: usize) -> Result<()> {
+        let files = list_files(&self.cluster.node(node).data_dir)?;
+        ensure!(
+            !files.is_empty(),
+            "the data directory has no files to corrupt"
+        );
+        let path = &files[self.random.random_range(0..files.len())];
+        let mut bytes = std::fs::read(path)?;
+        // Skip trailing zeros, since the node does not check space that was never written.
+        let written = bytes
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .map_or(0, |last| last + 1);
+        if written > 0 {
+            bytes[self.random.random_range(0..written)] ^= 1 << self.random.random_range(0..8);
+            std::fs::write(path, bytes)?;
+        }
+        Ok(())
+    }
+}
+
+/// Lists the files under `directory` recursively.
+fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let (mut files, mut directories) = (Vec::new(), vec![directory.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(&directory)
+            .with_context(|| format!("read {}", directory.display()))?
+        {
+            let entry = entry?;
+            let list = if entry.file_type()?.is_dir() {
+                &mut directories
+            } else {
+                &mut files
+            };
+            list.push(entry.path());
+        }
+    }
+    files.sort_unstable();
+    Ok(files)
+}

@@ -1,0 +1,293 @@
+//! The leader retains the log entries that a lagging node will need, up to a limit.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use hearth_testing::http::Client;
+use hearth_testing::workload::put_until_acknowledged;
+use hearth_testing::{Cluster, Options, wait};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
+/// is retained for it, so a longer pause makes the test inconclusive.
+const PAUSED_MAX: Duration = Duration::from_secs(4);
+const ATTEMPTS: usize = 10;
+/// Serializes these tests, because concurrent clusters would use up the time available for a pause.
+static SERIAL: Mutex<()> = Mutex::const_new(());
+/// Number of entries between checkpoints.
+const CHECKPOINT_ENTRIES: u64 = 50;
+/// Number of entries that are always retained before a checkpoint.
+const KEEP_ENTRIES: u64 = 20;
+/// Enough keys that a follower can be paused while it receives the snapshot.
+const KEYS: usize = 320;
+const VALUE_BYTES: usize = 60_000;
+
+/// Observations from pausing a follower while it receives a snapshot.
+struct PauseObservation {
+    /// The leader's last log index when the follower was paused. The snapshot ends earlier, so the
+    /// follower needs the entries in between.
+    last: u64,
+    /// The index up to which the leader purged its log during the pause.
+    purged: u64,
+    /// Number of snapshots that the follower installed before it caught up.
+    installs: u64,
+}
+
+async fn start(catch_up_bytes: &str) -> Result<Cluster> {
+    let flags = vec![
+        format!("--storage-checkpoint-entries={CHECKPOINT_ENTRIES}"),
+        format!("--raft-log-keep-entries={KEEP_ENTRIES}"),
+        format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
+    ];
+    Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+}
+
+async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) -> Result<()> {
+    let puts = keys.map(|number| {
+        let client = client.clone();
+        let value = "v".repeat(value_bytes);
+        tokio::spawn(async move {
+            put_until_acknowledged(&client, &format!("k{number}"), &value, WAIT_TIMEOUT).await
+        })
+    });
+    for put in puts.collect::<Vec<_>>() {
+        put.await??;
+    }
+    Ok(())
+}
+
+async fn wait_purged(client: &Client, index: u64) -> Result<()> {
+    wait::until(WAIT_TIMEOUT, "the log is purged", async || {
+        put(client, 0..8, 10)
+            .await
+            .map_err(|error| format!("{error:#}"))?;
+        match client.metric("hearth_raft_purged_index").await {
+            Ok(purged) if purged > index => Ok(()),
+            other => Err(format!("{other:?}, expected more than {index}")),
+        }
+    })
+    .await
+}
+
+/// Returns the base directories of a state directory. A received snapshot always creates new
+/// directories with unused names.
+fn bases(dir: &Path) -> BTreeSet<OsString> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.path().is_dir())
+        .map(|entry| entry.file_name())
+        .collect()
+}
+
+/// A follower that has started to receive a snapshot.
+struct SnapshotReceiver {
+    leader: usize,
+    node: usize,
+    other: usize,
+    /// The follower's state directory.
+    state_dir: PathBuf,
+    /// The base directories that existed before the transfer.
+    before: BTreeSet<OsString>,
+    /// The leader's term.
+    term: u64,
+}
+
+impl SnapshotReceiver {
+    async fn start_transfer(cluster: &mut Cluster) -> Result<Self> {
+        let leader = cluster.leader().await?;
+        let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let leader_client = cluster.node(leader).client.clone();
+        cluster.wait_converged().await?;
+        cluster.kill(node)?;
+        let missed = leader_client.metric("hearth_raft_last_log_index").await?;
+        for first in (0..KEYS).step_by(8) {
+            put(&leader_client, first..first + 8, VALUE_BYTES).await?;
+        }
+        wait_purged(&leader_client, missed).await?;
+
+        let state_dir = cluster.node(node).data_dir.join("state");
+        let before = bases(&state_dir);
+        let term = leader_client.metric("hearth_raft_term").await?;
+        let receiver = Self {
+            leader,
+            node,
+            other,
+            state_dir,
+            before,
+            term,
+        };
+        cluster.spawn(node)?;
+        let started = Instant::now();
+        while !receiver.is_receiving() && started.elapsed() < WAIT_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(receiver)
+    }
+
+    fn is_receiving(&self) -> bool {
+        !bases(&self.state_dir).is_subset(&self.before)
+    }
+}
+
+/// Pauses a follower while it receives a snapshot, and writes until both other nodes could have
+/// purged their logs past the snapshot. Then resumes the follower and waits until it catches up.
+///
+/// Returns `None` if the attempt is inconclusive: the pause took too long, the leader had not heard
+/// from the follower beforehand, or a new leader was elected and started its own snapshot.
+async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObservation>> {
+    let receiver = SnapshotReceiver::start_transfer(cluster).await?;
+    let SnapshotReceiver {
+        leader,
+        node,
+        other,
+        term,
+        ..
+    } = receiver;
+    let clients: Vec<Client> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
+    let (leader_client, other_client) = (&clients[leader], &clients[other]);
+    cluster.pause(node)?;
+    let paused = Instant::now();
+    let last = leader_client.metric("hearth_raft_last_log_index").await?;
+    // Both nodes check twice a second whether they can purge. Once the leader's checkpoint allows a
+    // purge, further purges on the other node show that the leader has also had time to check.
+    let mut purges = Vec::new();
+    while purges.len() < 3 && paused.elapsed() < PAUSED_MAX {
+        put(leader_client, 0..8, 10).await?;
+        let purged = other_client.metric("hearth_raft_purged_index").await?;
+        if leader_client.metric("hearth_raft_snapshot_index").await? > last + KEEP_ENTRIES
+            && purged > purges.last().map_or(last, |before| *before)
+        {
+            purges.push(purged);
+        }
+    }
+    let purged = leader_client.metric("hearth_raft_purged_index").await?;
+    let is_conclusive = paused.elapsed() < PAUSED_MAX
+        && purges.len() == 3
+        && receiver.is_receiving()
+        && last_contact(leader_client, &cluster.node(node).name).await? < Duration::from_secs(5);
+    cluster.resume(node)?;
+    cluster.wait_ready().await?;
+    cluster.wait_converged().await?;
+    let installs = clients[node]
+        .metric("hearth_raft_snapshot_installs_total")
+        .await?;
+    let is_same_term = leader_client.metric("hearth_raft_term").await? == term;
+    Ok((is_conclusive && is_same_term).then_some(PauseObservation {
+        last,
+        purged,
+        installs,
+    }))
+}
+
+/// Returns the time since the leader last heard from a member.
+async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
+    let status = leader.get_json("v1/cluster").await?;
+    let members = status["members"].as_array().context("members")?;
+    let member = members
+        .iter()
+        .find(|member| member["name"] == name)
+        .context("the node is not in the member list")?;
+    Ok(member["last_contact_ms"]
+        .as_u64()
+        .map_or(Duration::MAX, Duration::from_millis))
+}
+
+async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
+    for _ in 0..ATTEMPTS {
+        if let Some(paused) = try_pause_receiver(cluster).await? {
+            return Ok(paused);
+        }
+    }
+    None.context("the machine is too slow for this test")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retains_log_for_snapshot_receiver() {
+    let _serial = SERIAL.lock().await;
+    let mut cluster = start("1GiB").await.unwrap();
+    let PauseObservation {
+        last,
+        purged,
+        installs,
+    } = pause_receiver(&mut cluster).await.unwrap();
+    assert!(
+        purged <= last,
+        "purged up to {purged}, but the snapshot in flight ends before {last}"
+    );
+    assert_eq!(installs, 1, "the follower needed a second snapshot");
+    // The log is purged once every node has the entries.
+    let leader = cluster.leader().await.unwrap();
+    wait_purged(&cluster.node(leader).client, last)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_log_respects_catch_up_limit() {
+    let _serial = SERIAL.lock().await;
+    let mut cluster = start("64KiB").await.unwrap();
+    let PauseObservation { last, purged, .. } = pause_receiver(&mut cluster).await.unwrap();
+    assert!(
+        purged > last,
+        "purged only up to {purged}: the log exceeds the limit for a node that needs the entries \
+         after {last}"
+    );
+}
+
+/// Under continuous writes, a follower's log is always ahead of its known commit index.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_follower_becomes_ready_under_continuous_writes() {
+    let _serial = SERIAL.lock().await;
+    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let mut load = JoinSet::new();
+    for writer in 0..16 {
+        let client = cluster.node(leader).client.clone();
+        load.spawn(async move {
+            loop {
+                let _ = client.put_key(&format!("w{writer}"), "v").await;
+            }
+        });
+    }
+    for _ in 0..3 {
+        cluster.kill(follower).unwrap();
+        // `restart` waits until the node is ready.
+        cluster.restart(follower).await.unwrap();
+    }
+    load.shutdown().await;
+}
+
+/// Under full load a receiver can be starved of CPU for seconds. If each stall restarted the
+/// transfer, it would never finish.
+#[tokio::test]
+async fn snapshot_transfer_survives_stalled_receiver() {
+    /// Longer than the usual peer timeout, but shorter than the time after which a silent peer is
+    /// considered dead.
+    const STALL_DURATION: Duration = Duration::from_secs(7);
+    let _serial = SERIAL.lock().await;
+    let mut cluster = start("64MiB").await.unwrap();
+    let receiver = SnapshotReceiver::start_transfer(&mut cluster)
+        .await
+        .unwrap();
+    cluster.pause(receiver.node).unwrap();
+    assert!(receiver.is_receiving());
+    tokio::time::sleep(STALL_DURATION).await;
+    cluster.resume(receiver.node).unwrap();
+    cluster.wait_ready().await.unwrap();
+    let log = std::fs::read_to_string(&cluster.node(receiver.leader).log).unwrap();
+    assert!(!log.contains("failed to send a snapshot"), "{log}");
+}

@@ -1,0 +1,311 @@
+//! Fetching the logs and diagnostics of all members through a single node.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_cli::client::Client;
+use hearth_cli::logs::{LogEvent, LogLine, Logs, LogsOptions};
+use hearth_cli::options::Options as ClientOptions;
+use hearth_testing::{Cluster, Options, wait};
+use hyper::Method;
+use serde_json::Value;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a cluster that logs every request.
+async fn start() -> Result<Cluster> {
+    // Suppress slow request warnings, which a busy machine could trigger.
+    let flags = [
+        "--log-level=info,hearth_node::http=debug",
+        "--log-slow-request=1h",
+    ];
+    let flags = flags.map(str::to_owned).to_vec();
+    Cluster::start(Options {
+        flags,
+        ..Options::default()
+    })
+    .await
+}
+
+/// Makes node `i` log a line with the given request ID.
+async fn send_logged_request(cluster: &Cluster, i: usize, request_id: &str) -> Result<()> {
+    let headers = [("x-request-id", request_id)];
+    let reply = cluster
+        .node(i)
+        .client
+        .request(Method::GET, "livez", &headers, "")
+        .await?;
+    ensure!(reply.status == 200, "{}", reply.status);
+    Ok(())
+}
+
+/// Fetches log lines through node `i`.
+async fn lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
+    let reply = cluster
+        .node(i)
+        .client
+        .get(&format!("v1/logs?{query}"))
+        .await?;
+    ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+    reply
+        .text()
+        .lines()
+        .map(|line| serde_json::from_str(line).with_context(|| line.to_owned()))
+        .collect()
+}
+
+/// Like `lines`, but retries until every member responds. The lines of a member that stalls for a
+/// second are omitted.
+async fn all_lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
+    wait::until(WAIT_TIMEOUT, "log lines from all members", async || {
+        let found = lines(cluster, i, query)
+            .await
+            .map_err(|error| format!("{error:#}"))?;
+        let is_complete = found.iter().all(|line| line["unreachable"].is_null());
+        if is_complete {
+            Ok(found)
+        } else {
+            Err(format!("{found:?}"))
+        }
+    })
+    .await
+}
+
+/// Returns the values of the field `name` in `lines`.
+fn field<'a>(lines: &'a [Value], name: &str) -> Vec<&'a str> {
+    lines
+        .iter()
+        .filter_map(|line| line[name].as_str())
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
+    let mut cluster = start().await.unwrap();
+    let order = [2, 0, 1, 1, 0, 2];
+    for i in order {
+        send_logged_request(&cluster, i, "r-1").await.unwrap();
+    }
+    for i in 0..3 {
+        let found = all_lines(&cluster, i, "request_id=r-1").await.unwrap();
+        let nodes: Vec<&str> = field(&found, "node");
+        assert_eq!(
+            nodes,
+            order.map(|i| ["n1", "n2", "n3"][i]),
+            "through node {i}: {found:?}"
+        );
+        let times = field(&found, "timestamp");
+        assert!(times.is_sorted(), "{times:?}");
+        let single_node = all_lines(&cluster, i, "request_id=r-1&node=n2")
+            .await
+            .unwrap();
+        assert_eq!(field(&single_node, "node"), ["n2", "n2"]);
+        assert_eq!(
+            all_lines(&cluster, i, "request_id=r-1&limit=4")
+                .await
+                .unwrap(),
+            found[2..]
+        );
+        assert!(
+            all_lines(&cluster, i, "request_id=r-1&level=info")
+                .await
+                .unwrap()
+                .is_empty()
+        );
+    }
+    assert_eq!(
+        field(
+            &lines(&cluster, 1, "scope=node&request_id=r-1")
+                .await
+                .unwrap(),
+            "node"
+        ),
+        ["n2", "n2"]
+    );
+
+    cluster.kill(2).unwrap();
+    // Poll, because the first request may use a stale connection, and n2 may stall.
+    wait::until(
+        WAIT_TIMEOUT,
+        "the newest line, with only n3 reported as unreachable",
+        async || {
+            let found = lines(&cluster, 0, "request_id=r-1&limit=1").await;
+            let found = found.map_err(|error| format!("{error:#}"))?;
+            let reason = found
+                .last()
+                .and_then(|notice| notice["unreachable"].as_str())
+                .unwrap_or_default();
+            let is_expected = field(&found, "node") == ["n1", "n3"] && reason.contains("refused");
+            if is_expected {
+                Ok(())
+            } else {
+                Err(format!("{found:?}"))
+            }
+        },
+    )
+    .await
+    .unwrap();
+}
+
+/// Returns whether `line` is a request log line rather than a notice.
+fn is_request_line(line: &LogLine) -> bool {
+    line.fields.contains_key("request_id")
+}
+
+/// A followed log stream that counts its disconnects.
+struct LogFollower {
+    logs: Logs,
+    disconnects: usize,
+}
+
+impl LogFollower {
+    async fn next(&mut self) -> Result<LogLine> {
+        loop {
+            match tokio::time::timeout(WAIT_TIMEOUT, self.logs.next()).await?? {
+                LogEvent::Line(line) => return Ok(line),
+                LogEvent::Disconnected { endpoint, reason } => {
+                    println!("lost the connection to {endpoint}: {reason}");
+                    self.disconnects += 1;
+                }
+                LogEvent::Opened(endpoint) => println!("reading from {endpoint}"),
+                LogEvent::End => anyhow::bail!("the log stream ended while following"),
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followed_log_resumes_on_another_node_without_gaps_or_duplicates() {
+    let mut cluster = start().await.unwrap();
+    let text = |line: &LogLine, name: &str| line.fields[name].as_str().unwrap().to_owned();
+    // If a member stalls for a second, its lines arrive after newer ones, with a notice. Retry in
+    // that case.
+    let followed = wait::retry(wait::ROUNDS, async |round| {
+        cluster.restart_all().await?;
+        let request_id = format!("r-{round}");
+        // Use a new client in each round, so that it starts at the first endpoint.
+        let client = Client::new(cluster.endpoints(), ClientOptions::default())?;
+        let options = LogsOptions {
+            follow: true,
+            request_id: Some(request_id.clone()),
+            reconnect_timeout: WAIT_TIMEOUT,
+            ..LogsOptions::default()
+        };
+        let mut followed = LogFollower {
+            logs: client.logs(options),
+            disconnects: 0,
+        };
+        send_logged_request(&cluster, 1, &request_id).await?;
+        let first = followed.next().await?;
+        ensure!(is_request_line(&first), "{first:?}");
+        // The first endpoint serves the stream.
+        cluster.kill(0)?;
+        for i in [1, 2, 2, 1] {
+            send_logged_request(&cluster, i, &request_id).await?;
+        }
+        let mut lines = vec![first];
+        while lines.len() < 5 {
+            let line = followed.next().await.unwrap();
+            if is_request_line(&line) {
+                lines.push(line);
+            } else {
+                ensure!(text(&line, "node") == "n1", "{line:?}");
+            }
+        }
+        ensure!(followed.disconnects > 0, "the stream did not break");
+        assert_eq!(
+            lines
+                .iter()
+                .map(|line| text(line, "node"))
+                .collect::<Vec<_>>(),
+            ["n2", "n2", "n3", "n3", "n2"]
+        );
+        let times: Vec<String> = lines.iter().map(|line| text(line, "timestamp")).collect();
+        assert!(
+            times.is_sorted_by(|previous, next| previous < next),
+            "{times:?}"
+        );
+
+        // After the node restarts, its lines appear in the stream again.
+        cluster.restart(0).await?;
+        send_logged_request(&cluster, 0, &request_id).await?;
+        loop {
+            let line = followed.next().await?;
+            if text(&line, "node") == "n1" && is_request_line(&line) {
+                return Ok(());
+            }
+        }
+    });
+    followed.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_diagnoses_every_member() {
+    let mut cluster = start().await.unwrap();
+    let client = Client::new(cluster.endpoints(), ClientOptions::default()).unwrap();
+    for node in ["n1", "n2", "n3"] {
+        // Poll, because the node may be slow to respond and the leader may change.
+        let diagnosis = wait::until(WAIT_TIMEOUT, "a diagnosis with a leader", async || {
+            let diagnosis = client
+                .diagnose(node)
+                .await
+                .map_err(|error| error.to_string())?;
+            let ready = diagnosis
+                .files
+                .get("ready.txt")
+                .cloned()
+                .unwrap_or_default();
+            let has_leader = ready.contains("[+]leader ok\n");
+            if has_leader {
+                Ok(diagnosis)
+            } else {
+                Err(format!("{:?} {ready}", diagnosis.error))
+            }
+        });
+        let diagnosis = diagnosis.await.unwrap();
+        let file = |name: &str| diagnosis.files[name].as_str();
+        assert_eq!((diagnosis.node.as_str(), &diagnosis.error), (node, &None));
+        let node_info: Value = serde_json::from_str(file("node.json")).unwrap();
+        assert_eq!(node_info["name"], node);
+        let cluster_status: Value = serde_json::from_str(file("cluster.json")).unwrap();
+        assert_eq!(
+            (
+                &cluster_status["node"],
+                cluster_status["members"].as_array().unwrap().len()
+            ),
+            (&node.into(), 3)
+        );
+        assert!(file("config.toml").contains(&format!("\nname = \"{node}\"\n")));
+        assert!(file("metrics.txt").contains("\nhearth_raft_term{"));
+        assert!(
+            file("logs.ndjson")
+                .lines()
+                .all(|line| line.starts_with("{\"timestamp\":\""))
+        );
+        let system = if cfg!(target_os = "linux") {
+            "== /proc/version\nLinux"
+        } else {
+            "ProductVersion"
+        };
+        assert!(file("machine.txt").contains(system));
+        assert!(
+            file("disk.txt").contains("/identity.json\n"),
+            "{}",
+            file("disk.txt")
+        );
+    }
+    cluster.kill(2).unwrap();
+    let failed_diagnosis = async || match client.diagnose("n3").await {
+        Ok(diagnosis) if diagnosis.error.is_some() => Ok(diagnosis),
+        other => Err(format!("{other:?}")),
+    };
+    let failed_diagnosis = wait::until(
+        WAIT_TIMEOUT,
+        "n3 is reported as unreachable",
+        failed_diagnosis,
+    )
+    .await
+    .unwrap();
+    assert!(failed_diagnosis.files.is_empty());
+    println!("{}", failed_diagnosis.error.unwrap());
+}

@@ -1,0 +1,352 @@
+//! State hash checks across members, both when all are healthy and when one has corrupt memory.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
+use hearth_testing::workload::{Workload, put_until_acknowledged};
+use hearth_testing::{Cluster, Options, wait};
+use serde_json::Value;
+
+/// Interval between the leader's hash checks in these tests.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A value that is long enough not to occur in memory by chance.
+const VALUE: &str = "a value of which a single bit will change in the memory of one node";
+
+async fn start(nodes: usize) -> Result<Cluster> {
+    let interval = format!("--cluster-verify-interval={}s", INTERVAL.as_secs());
+    let flags = [interval.as_str()]
+        .into_iter()
+        .chain(STABLE_LEADER_FLAGS)
+        .map(str::to_owned)
+        .collect();
+    Cluster::start(Options {
+        nodes,
+        flags,
+        ..Options::default()
+    })
+    .await
+}
+
+/// Runs hash checks through node `i` until every running member has been compared, since a member
+/// may be slow to respond. Returns early if a mismatch is found. Returns each member's finding, in
+/// order, and the full response.
+async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
+    let stopped = cluster.nodes().len() - cluster.running().len();
+    wait::until(
+        READY_TIMEOUT,
+        "all running members are compared",
+        async || {
+            let (findings, response) = verify_once(cluster, i)
+                .await
+                .map_err(|error| format!("{error:#}"))?;
+            let count = |expected: &str| {
+                findings
+                    .iter()
+                    .filter(|finding| *finding == expected)
+                    .count()
+            };
+            let is_conclusive =
+                count("not_compared") <= stopped || count("differs") + count("disputed") > 0;
+            if is_conclusive {
+                Ok((findings, response))
+            } else {
+                Err(response.to_string())
+            }
+        },
+    )
+    .await
+}
+
+async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
+    let client = &cluster.node(i).client;
+    let reply = client
+        .send(
+            hyper::Method::POST,
+            client.url(&["v1", "cluster", "verify"]),
+        )
+        .await?;
+    ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+    let response = reply.json()?;
+    let members = response["members"].as_array().context("no members")?;
+    let findings = members
+        .iter()
+        .map(|member| member["finding"].as_str().unwrap_or_default().to_owned());
+    Ok((findings.collect(), response))
+}
+
+/// Returns the number of hash checks with the given result, summed over all nodes.
+async fn verifications(cluster: &Cluster, result: &str) -> Result<u64> {
+    let (mut sum, label) = (0, format!("result=\"{result}\""));
+    for node in cluster.nodes() {
+        let metrics = node.client.metrics().await?;
+        let mut lines = metrics
+            .lines()
+            .filter(|line| line.starts_with("hearth_store_verifications_total{"));
+        let line = lines
+            .find(|line| line.contains(&label))
+            .context("no such metric")?;
+        sum += line
+            .rsplit(' ')
+            .next()
+            .context("no value")?
+            .parse::<u64>()?;
+    }
+    Ok(sum)
+}
+
+/// Waits until node `i` reports that it is quarantined.
+async fn wait_quarantined(cluster: &Cluster, i: usize) -> Result<()> {
+    let client = &cluster.node(i).client;
+    wait::until(
+        READY_TIMEOUT,
+        "the corrupt node is quarantined",
+        async || {
+            let reply = client
+                .get("readyz")
+                .await
+                .map_err(|error| error.to_string())?;
+            let is_quarantined =
+                reply.status == 503 && reply.text().contains("[-]state failed: at log index ");
+            if is_quarantined {
+                Ok(())
+            } else {
+                Err(reply.text())
+            }
+        },
+    )
+    .await
+}
+
+/// Corrupts the memory of the leader or a follower, and checks that it stays quarantined while the
+/// others keep serving.
+async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()> {
+    let mut cluster = start(3).await?;
+    let leader = cluster.leader().await?;
+    let bad = if corrupt_leader {
+        leader
+    } else {
+        (leader + 1) % 3
+    };
+    let good: Vec<usize> = (0..3).filter(|i| *i != bad).collect();
+    put_until_acknowledged(
+        &cluster.node(leader).client,
+        "damaged",
+        VALUE,
+        READY_TIMEOUT,
+    )
+    .await?;
+    cluster.wait_converged().await?;
+    ensure!(verify(&cluster, bad).await?.0 == ["equal"; 3]);
+
+    cluster
+        .node(bad)
+        .process()?
+        .corrupt_memory(VALUE.as_bytes())?;
+    let corrupted_at = Instant::now();
+    // No checks are requested manually, so one runs per interval. A check that is already in
+    // progress may miss the corruption, but the next one must not. Their duration depends on the
+    // machine.
+    let equal = verifications(&cluster, "equal").await?;
+    wait_quarantined(&cluster, bad).await?;
+    println!(
+        "detected after {:?}, with a hash check every {INTERVAL:?}",
+        corrupted_at.elapsed()
+    );
+    let missed = verifications(&cluster, "equal").await? - equal;
+    ensure!(
+        missed <= 1,
+        "{missed} hash checks found all members equal after the corruption"
+    );
+
+    // The quarantined node serves no reads of any kind and does not lead.
+    for path in [
+        "v1/kv/damaged",
+        "v1/kv/damaged?consistency=local",
+        "v1/kv?prefix=d",
+        "v1/watch?after=0",
+    ] {
+        let reply = cluster.node(bad).client.get(path).await?;
+        ensure!(
+            reply.status == 503 && reply.json()?["code"] == "state_damaged",
+            "{path}: {}",
+            reply.text()
+        );
+    }
+    let leader = cluster.leader_among(&good).await?;
+    for i in &good {
+        ensure!(cluster.node(*i).client.key("damaged").await?.as_deref() == Some(VALUE));
+    }
+    let (findings, response) = verify(&cluster, leader).await?;
+    ensure!(
+        findings[bad] == "quarantined" && good.iter().all(|i| findings[*i] == "equal"),
+        "{response}"
+    );
+
+    // Its log is still trusted, so it counts towards quorum and the cluster survives the loss of
+    // another node.
+    let other = good
+        .into_iter()
+        .find(|i| *i != leader)
+        .context("three nodes")?;
+    cluster.kill(other)?;
+    put_until_acknowledged(&cluster.node(leader).client, "after", "v", READY_TIMEOUT).await?;
+
+    // A restart rebuilds the correct state from the log, but the node cannot verify that and stays
+    // quarantined.
+    cluster.kill(bad)?;
+    cluster.spawn(bad)?;
+    wait_quarantined(&cluster, bad).await?;
+    ensure!(
+        cluster
+            .node(bad)
+            .client
+            .get("v1/kv/damaged?consistency=local")
+            .await?
+            .status
+            == 503
+    );
+    cluster.leader_among(&[leader]).await?;
+
+    // The node recovers by rejoining as a new member that replaces its old identity.
+    cluster.spawn(other)?;
+    cluster.kill(bad)?;
+    cluster.add_flag(bad, "--rejoin");
+    cluster.restart(bad).await?;
+    wait::until(READY_TIMEOUT, "three equal members", async || {
+        let (findings, response) = verify(&cluster, bad)
+            .await
+            .map_err(|error| error.to_string())?;
+        if findings == ["equal"; 3] {
+            Ok(())
+        } else {
+            Err(response.to_string())
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
+async fn follower_with_corrupt_memory_is_permanently_quarantined() {
+    check_memory_corruption_is_detected(false).await.unwrap();
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
+async fn leader_with_corrupt_memory_steps_down_and_is_permanently_quarantined() {
+    check_memory_corruption_is_detected(true).await.unwrap();
+}
+
+/// The latest entries may exist only on the crashed leader and on a quarantined member.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
+async fn entries_only_on_quarantined_member_survive_leader_crash() {
+    // More entries than a leader pipelines to an unresponsive member.
+    const WRITES: u64 = 500;
+    let flags = vec!["--cluster-verify-interval=1s".to_owned()];
+    let options = Options {
+        flags,
+        links: Links::Simulated,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let (bad, good) = ((leader + 1) % 3, (leader + 2) % 3);
+    put_until_acknowledged(
+        &cluster.node(leader).client,
+        "damaged",
+        VALUE,
+        READY_TIMEOUT,
+    )
+    .await
+    .unwrap();
+    cluster.wait_converged().await.unwrap();
+    cluster
+        .node(bad)
+        .process()
+        .unwrap()
+        .corrupt_memory(VALUE.as_bytes())
+        .unwrap();
+    wait_quarantined(&cluster, bad).await.unwrap();
+
+    cluster.starve(&[good]).unwrap();
+    let workload = Workload::start(&[cluster.node(leader).client.clone()], 8, "last");
+    workload
+        .wait_acknowledged(&[0], WRITES, 2 * READY_TIMEOUT)
+        .await
+        .unwrap();
+    cluster.kill(leader).unwrap();
+    let ledger = workload.stop().await.unwrap();
+    cluster.starve(&[]).unwrap();
+
+    let killed = Instant::now();
+    cluster.leader_among(&[good]).await.unwrap();
+    println!("a new leader was elected after {:?}", killed.elapsed());
+    put_until_acknowledged(&cluster.node(good).client, "after", "v", READY_TIMEOUT)
+        .await
+        .unwrap();
+    ledger.check(&cluster.node(good).client).await.unwrap();
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
+async fn two_node_mismatch_identifies_corrupt_member_without_quarantine() {
+    let mut cluster = start(2).await.unwrap();
+    put_until_acknowledged(&cluster.node(0).client, "damaged", VALUE, READY_TIMEOUT)
+        .await
+        .unwrap();
+    cluster.wait_converged().await.unwrap();
+    cluster
+        .node(1)
+        .process()
+        .unwrap()
+        .corrupt_memory(VALUE.as_bytes())
+        .unwrap();
+    let (findings, response) = verify(&cluster, 0).await.unwrap();
+    assert_eq!(findings, ["disputed"; 2], "{response}");
+    let detail = |i: usize| response["members"][i]["detail"].as_str().unwrap();
+    assert_eq!(detail(0), "no majority agrees on a hash");
+    assert!(
+        detail(1).starts_with("the member's in-memory state does not match what it wrote"),
+        "{response}"
+    );
+    cluster.wait_ready().await.unwrap();
+}
+
+/// Hash checks never report a mismatch under load, even while members are killed and catch up.
+#[tokio::test]
+async fn healthy_members_never_differ() {
+    const KILLS: usize = 5;
+    let mut cluster = start(3).await.unwrap();
+    let clients: Vec<_> = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.client.clone())
+        .collect();
+    let workload = Workload::start(&clients, 4, "equal");
+    for i in (0..KILLS).map(|round| round % 3) {
+        let (findings, response) = verify(&cluster, i).await.unwrap();
+        assert_eq!(findings, ["equal"; 3], "{response}");
+        cluster.kill(i).unwrap();
+        let (findings, response) = verify(&cluster, (i + 1) % 3).await.unwrap();
+        assert_eq!(findings[i], "not_compared", "{response}");
+        assert_eq!(
+            findings
+                .iter()
+                .filter(|finding| **finding == "equal")
+                .count(),
+            2,
+            "{response}"
+        );
+        cluster.restart(i).await.unwrap();
+    }
+    let ledger = workload.stop().await.unwrap();
+    ledger.check(&cluster.node(0).client).await.unwrap();
+    let (findings, response) = verify(&cluster, 0).await.unwrap();
+    assert_eq!(findings, ["equal"; 3], "{response}");
+    assert!(verifications(&cluster, "equal").await.unwrap() > 0);
+    assert_eq!(verifications(&cluster, "different").await.unwrap(), 0);
+    cluster.wait_ready().await.unwrap();
+}

@@ -1,0 +1,84 @@
+//! Composed faults under load. `chaos nemesis` runs the same test for longer.
+
+use std::time::{Duration, Instant};
+
+use hearth_testing::cluster::options::Links;
+use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
+use hearth_testing::nemesis::{CONTENDERS, Nemesis};
+use hearth_testing::{Cluster, Options, seed};
+use tokio::time::sleep;
+
+/// The test continues up to this limit until enough kinds of faults have taken effect.
+const DURATION_MAX: Duration = Duration::from_secs(20 * 60);
+const ROUND_DURATION: Duration = Duration::from_secs(30);
+/// Maximum number of fault kinds that may never take effect. Most kinds take effect within a round
+/// or two.
+const KINDS_MISSED_MAX: usize = 2;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn misbehaving_clients_break_no_guarantee() {
+    let flags = vec![HEARTBEAT_FLAG.to_owned()];
+    let options = Options {
+        flags,
+        links: Links::Simulated,
+        authentication: true,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let clients = MisbehavingClients::start(&cluster, "test", &mut seed::random(0));
+    clients.wait_for_checks().await.unwrap();
+
+    let leader = cluster.leader().await.unwrap();
+    cluster.starve(&[(leader + 1) % 3]).unwrap();
+    sleep(Duration::from_secs(4)).await;
+    cluster.starve(&[]).unwrap();
+    clients.wait_for_checks().await.unwrap();
+
+    cluster.partition(&[leader]).unwrap();
+    sleep(LONG_PARTITION).await;
+    cluster.partition(&[]).unwrap();
+    cluster.wait_ready().await.unwrap();
+    println!("checked {:?}", clients.finish().await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a FUSE file system"]
+async fn composed_faults_break_no_guarantee() {
+    run_for_at_least(ROUND_DURATION).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "soak: takes five minutes, and needs root"]
+async fn soak_composed_faults_break_no_guarantee() {
+    run_for_at_least(Duration::from_secs(5 * 60)).await;
+}
+
+async fn run_for_at_least(duration: Duration) {
+    let (mut nemesis, started) = (
+        Nemesis::start(3, CONTENDERS, seed::random(9))
+            .await
+            .unwrap(),
+        Instant::now(),
+    );
+    let is_enough = |nemesis: &Nemesis| {
+        nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= KINDS_MISSED_MAX
+    };
+    while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
+        match nemesis.run_round(ROUND_DURATION).await {
+            Ok(report) => println!("{report}"),
+            Err(error) => panic!("{error:#}\ndata and logs: {}", nemesis.keep().display()),
+        }
+    }
+    println!(
+        "{} operations; {:?}",
+        nemesis.operations(),
+        nemesis.fault_counts()
+    );
+    // A round in which every stream broke permanently checks no operations.
+    assert!(nemesis.operations() > 0, "no operations were checked");
+    let missed = nemesis.ineffective_kinds();
+    assert!(
+        missed.len() <= KINDS_MISSED_MAX,
+        "these fault kinds never took effect: {missed:?}"
+    );
+}

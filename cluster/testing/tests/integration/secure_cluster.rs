@@ -1,0 +1,396 @@
+//! A cluster secured with `hearth security init`, as described in `docs/security.md`. Tokens are
+//! created and revoked, and the CA, peer secret and initial token are rotated, while authorized
+//! clients see no errors.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use hearth_cli::client::Client;
+use hearth_cli::endpoint::Endpoint;
+use hearth_cli::idempotency::IdempotencyKey;
+use hearth_cli::kv::{Consistency, Put};
+use hearth_cli::load::http1::Connection;
+use hearth_cli::options::{Options, Token};
+use hearth_cli::tls::Tls;
+use hearth_cli::tokens::{NewToken, Role};
+use hearth_testing::address::own_loopback;
+use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::process::Process;
+use hearth_testing::{binary, cli, credentials, wait};
+use rustix::process::Signal;
+use tokio::task::JoinSet;
+
+/// Maximum time for a token's creation or revocation to take effect on every node.
+const MAX_TOKEN_PROPAGATION: Duration = Duration::from_secs(1);
+
+/// Three nodes, each on its own loopback address.
+struct SecureCluster {
+    directory: tempfile::TempDir,
+    addresses: Vec<IpAddr>,
+    processes: Vec<Process>,
+}
+
+impl SecureCluster {
+    async fn start() -> Self {
+        // Each node uses the default ports, so derive three addresses that are unique to this
+        // process.
+        let IpAddr::V4(loopback) = own_loopback() else {
+            panic!()
+        };
+        let [_, _, second, third] = loopback.octets();
+        let addresses = (1..=3)
+            .map(|node| IpAddr::from([127, node, second, third]))
+            .collect();
+        let mut secured = Self {
+            directory: tempfile::tempdir().unwrap(),
+            addresses,
+            processes: Vec::new(),
+        };
+        secured.init("first").await;
+        let mut bootstrap = cli::command(&[], &["cluster", "bootstrap", "--data-dir"]).unwrap();
+        assert!(
+            bootstrap
+                .arg(secured.node("first", 0).join("data"))
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+        let program = binary::hearthd().unwrap();
+        for i in 0..3 {
+            let config = secured
+                .node("first", i)
+                .join("hearthd.toml")
+                .display()
+                .to_string();
+            let arguments = ["--config", &config];
+            let log = secured.directory.path().join(format!("n{}.log", i + 1));
+            let process = Process::start_program(program, &arguments.map(str::to_owned), &[], &log);
+            secured.processes.push(process.unwrap());
+        }
+        secured
+    }
+
+    /// Generates the credentials and configuration of all nodes in the directory `name`.
+    async fn init(&self, name: &str) {
+        let nodes = self
+            .addresses
+            .iter()
+            .enumerate()
+            .map(|(i, address)| format!("n{}={address}", i + 1));
+        credentials::generate(&nodes.collect::<Vec<_>>(), &self.path(name))
+            .await
+            .unwrap();
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn node(&self, name: &str, i: usize) -> PathBuf {
+        self.path(name).join(format!("n{}", i + 1))
+    }
+
+    fn endpoint(&self, i: usize) -> Endpoint {
+        format!("https://{}:8080", self.addresses[i])
+            .parse()
+            .unwrap()
+    }
+
+    /// Returns a client that uses only node `i` and trusts the CA in `ca`.
+    fn client(&self, i: usize, ca: &Path, token: &str) -> Client {
+        let tls = Tls {
+            ca: Some(ca.to_owned()),
+            identity: None,
+        };
+        let options = Options {
+            tls,
+            token: Some(Token::new(token)),
+            ..Options::default()
+        };
+        Client::new(vec![self.endpoint(i)], options).unwrap()
+    }
+
+    /// Returns one client per node.
+    fn clients(&self, ca: &Path, token: &str) -> Vec<Client> {
+        (0..3).map(|i| self.client(i, ca, token)).collect()
+    }
+
+    /// Applies `step` to each node's files in turn, and waits until the node has reloaded them.
+    async fn update_and_reload(&self, step: impl Fn(&Path, &Path)) {
+        for i in 0..3 {
+            let log = self.directory.path().join(format!("n{}.log", i + 1));
+            let reload_count = || {
+                std::fs::read_to_string(&log)
+                    .unwrap()
+                    .matches("reloaded certificates")
+                    .count()
+            };
+            let before = reload_count();
+            step(&self.node("first", i), &self.node("second", i));
+            self.processes[i].signal(Signal::HUP).unwrap();
+            wait::until(
+                READY_TIMEOUT,
+                "the node reloads its files",
+                async || match reload_count() > before {
+                    true => Ok(()),
+                    false => Err(std::fs::read_to_string(&log).unwrap()),
+                },
+            )
+            .await
+            .unwrap();
+        }
+    }
+}
+
+/// Atomically replaces the contents of the file `old` with `new`.
+fn replace(old: &Path, new: &str) {
+    let temporary = old.with_extension("new");
+    std::fs::write(&temporary, new).unwrap();
+    std::fs::rename(temporary, old).unwrap();
+}
+
+fn read_text(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap()
+}
+
+/// Reads `key` over a new connection.
+async fn read_on_new_connection(
+    endpoint: &Endpoint,
+    ca: &Path,
+    token: &str,
+    key: &str,
+) -> Result<(), String> {
+    let connector = credentials::client_tls(ca).map_err(|error| format!("{error:#}"))?;
+    let mut connection = Connection::new(endpoint.clone(), Some(connector));
+    let host = endpoint.authority();
+    let request = format!(
+        "GET /v1/kv/{key} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
+    );
+    let response = connection
+        .send(request.as_bytes())
+        .await
+        .map_err(|error| error.to_string())?;
+    match response.status {
+        200 => Ok(()),
+        status => Err(format!(
+            "{status} {}",
+            String::from_utf8_lossy(connection.body())
+        )),
+    }
+}
+
+/// Clients that write continuously over keep-alive connections, and read each key back over a new
+/// connection.
+struct BackgroundLoad {
+    is_stopping: Arc<AtomicBool>,
+    written: Arc<AtomicUsize>,
+    writers: JoinSet<Vec<String>>,
+}
+
+impl BackgroundLoad {
+    /// Starts one client per node. Each authenticates with `token` and trusts the CAs in `ca`.
+    fn start(cluster: &SecureCluster, ca: &Path, token: &str) -> Self {
+        let (is_stopping, written) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
+        let mut writers = JoinSet::new();
+        for i in 0..3 {
+            let (client, endpoint) = (cluster.client(i, ca, token), cluster.endpoint(i));
+            let (ca, token) = (ca.to_owned(), token.to_owned());
+            let (is_stopping, written) = (Arc::clone(&is_stopping), Arc::clone(&written));
+            writers.spawn(async move {
+                let mut failed = Vec::new();
+                while !is_stopping.load(Ordering::Relaxed) {
+                    let key = format!("k{i}/{}", written.fetch_add(1, Ordering::Relaxed));
+                    // Use an idempotency key, so that the put can be retried across a leader
+                    // change.
+                    let idempotent = Put {
+                        idempotency_key: Some(IdempotencyKey::random()),
+                        ..Put::default()
+                    };
+                    let put = client.kv_put(&key, "v", &idempotent).await;
+                    failed.extend(put.err().map(|error| error.to_string()));
+                    failed.extend(
+                        read_on_new_connection(&endpoint, &ca, &token, &key)
+                            .await
+                            .err(),
+                    );
+                }
+                failed
+            });
+        }
+        Self {
+            is_stopping,
+            written,
+            writers,
+        }
+    }
+
+    /// Stops the load and asserts that no request failed.
+    async fn stop(self) {
+        let before = self.written.load(Ordering::Relaxed);
+        wait::until(READY_TIMEOUT, "more writes", async || {
+            match self.written.load(Ordering::Relaxed) > before + 10 {
+                true => Ok(()),
+                false => Err("no progress".to_owned()),
+            }
+        })
+        .await
+        .unwrap();
+        self.is_stopping.store(true, Ordering::Relaxed);
+        let failed: Vec<String> = self
+            .writers
+            .join_all()
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        assert_eq!(
+            failed,
+            [""; 0],
+            "failures among {} writes",
+            self.written.load(Ordering::Relaxed)
+        );
+        println!(
+            "{} writes and as many reads",
+            self.written.load(Ordering::Relaxed)
+        );
+    }
+}
+
+/// Waits until all `clients` can read or, if `can_read` is false, until all are rejected. Returns
+/// the time taken.
+async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
+    let started = Instant::now();
+    for client in clients {
+        loop {
+            let read = client.kv_get("k", Consistency::Local).await;
+            if read.is_ok() == can_read {
+                break;
+            }
+            let node = client.endpoints().next();
+            assert!(
+                started.elapsed() < READY_TIMEOUT,
+                "{node:?}: {read:?}, expected can_read = {can_read}"
+            );
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+    started.elapsed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: several loopback addresses"
+)]
+async fn rotates_all_credentials_without_client_errors() {
+    let cluster = SecureCluster::start().await;
+    let ca = cluster.path("first").join("ca.crt");
+    let admin = read_text(&cluster.path("first").join("admin.token"));
+    wait_for_read_access(&cluster.clients(&ca, &admin), true).await;
+    wait::until(READY_TIMEOUT, "a leader", async || {
+        let put = cluster
+            .client(0, &ca, &admin)
+            .kv_put("k", "v", &Put::default())
+            .await;
+        put.map(drop).map_err(|error| error.to_string())
+    })
+    .await
+    .unwrap();
+
+    // Creating and revoking a token takes effect promptly on every node.
+    let new = NewToken {
+        name: "shop".to_owned(),
+        role: Role::Write,
+        prefixes: Vec::new(),
+        ttl: None,
+    };
+    let shop = cluster
+        .client(0, &ca, &admin)
+        .create_token(&new)
+        .await
+        .unwrap();
+    let load = BackgroundLoad::start(&cluster, &ca, shop.token.reveal());
+    let propagation = wait::retry(wait::ROUNDS, async |round| {
+        let other = NewToken {
+            name: format!("other{round}"),
+            ..new.clone()
+        };
+        let created = cluster.client(1, &ca, &admin).create_token(&other).await?;
+        let others = cluster.clients(&ca, created.token.reveal());
+        let accepted_after = wait_for_read_access(&others, true).await;
+        cluster
+            .client(2, &ca, &admin)
+            .revoke_token(&other.name)
+            .await?;
+        let rejected_after = wait_for_read_access(&others, false).await;
+        println!(
+            "all nodes accepted the token after {accepted_after:.1?}, and rejected it after \
+             {rejected_after:.1?}"
+        );
+        ensure!(
+            accepted_after.max(rejected_after) < MAX_TOKEN_PROPAGATION,
+            "{accepted_after:?}, {rejected_after:?}"
+        );
+        Ok(())
+    });
+    propagation.await.unwrap();
+    load.stop().await;
+
+    // Follow the rotation table in docs/security.md: trust both credentials, switch to the new one,
+    // then remove the old one.
+    cluster.init("second").await;
+    let both = cluster.path("both.crt");
+    std::fs::write(
+        &both,
+        read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")),
+    )
+    .unwrap();
+    let load = BackgroundLoad::start(&cluster, &both, shop.token.reveal());
+    cluster
+        .update_and_reload(|old, new| {
+            for file in ["ca.crt", "peer.secret", "tokens.toml"] {
+                replace(
+                    &old.join(file),
+                    &(read_text(&old.join(file)) + &read_text(&new.join(file))),
+                );
+            }
+        })
+        .await;
+    let admin = read_text(&cluster.path("second").join("admin.token"));
+    wait_for_read_access(&cluster.clients(&both, &admin), true).await;
+    cluster
+        .update_and_reload(|old, new| {
+            // The two files are not replaced atomically. A node that reloads in between keeps its
+            // previous pair.
+            for file in ["server.crt", "server.key"] {
+                replace(&old.join(file), &read_text(&new.join(file)));
+            }
+            let (old_secret, new_secret) = (
+                read_text(&old.join("peer.secret")),
+                read_text(&new.join("peer.secret")),
+            );
+            replace(&old.join("peer.secret"), &(new_secret + &old_secret));
+        })
+        .await;
+    let new_ca = cluster.path("second").join("ca.crt");
+    wait_for_read_access(&cluster.clients(&new_ca, &admin), true).await;
+    cluster
+        .update_and_reload(|old, new| {
+            for file in ["ca.crt", "peer.secret", "tokens.toml"] {
+                replace(&old.join(file), &read_text(&new.join(file)));
+            }
+        })
+        .await;
+    load.stop().await;
+    let former = read_text(&cluster.path("first").join("admin.token"));
+    wait_for_read_access(&cluster.clients(&new_ca, &former), false).await;
+    wait_for_read_access(&cluster.clients(&new_ca, &admin), true).await;
+}

@@ -1,0 +1,282 @@
+//! Keys with a TTL never expire early, and expire within a second of their deadline as long as
+//! there is a leader and spare CPU.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::http::Client;
+use hearth_testing::{Cluster, Options, wait};
+use hyper::Method;
+
+/// Maximum median delay in expiring a key while there is a leader.
+const MEDIAN_LATENESS_MAX: Duration = Duration::from_secs(1);
+/// Maximum delay in expiring any key while there is a leader. It allows for machine stalls.
+const LATENESS_MAX: Duration = Duration::from_secs(20);
+/// Interval between reads of a key.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A key that was written with a TTL.
+struct ExpiringKey {
+    key: String,
+    /// Send time plus the TTL. The key must not expire earlier.
+    earliest: Instant,
+    /// Acknowledgement time plus the TTL. The key should expire by then.
+    due: Instant,
+}
+
+/// Puts a new key with an idempotency key. Its TTL starts between the first attempt and the
+/// response.
+async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
+    let sent = Instant::now();
+    let path = format!("v1/kv/{key}?ttl={}ms", ttl.as_millis());
+    wait::until(READY_TIMEOUT, "a key with a TTL is written", async || {
+        let reply = client
+            .request(
+                Method::PUT,
+                &path,
+                &[("idempotency-key", key)],
+                "v".to_owned(),
+            )
+            .await;
+        let reply = reply.map_err(|error| format!("{error:#}"))?;
+        if reply.status == 201 {
+            Ok(())
+        } else {
+            Err(reply.text())
+        }
+    })
+    .await
+    .unwrap();
+    ExpiringKey {
+        key: key.to_owned(),
+        earliest: sent + ttl,
+        due: Instant::now() + ttl,
+    }
+}
+
+/// Reads a key, retrying until there is a leader.
+async fn read_key(client: &Client, key: &str) -> Option<String> {
+    let found = wait::until(READY_TIMEOUT, "a linearizable read", async || {
+        client.key(key).await.map_err(|error| format!("{error:#}"))
+    });
+    found.await.unwrap()
+}
+
+impl ExpiringKey {
+    /// Polls the key with linearizable reads until it expires. Panics if it expires early or is
+    /// still present long after its deadline, which is a bug regardless of machine speed. Returns
+    /// how far past the deadline the key was last seen.
+    async fn wait_for_expiry(&self, client: &Client) -> Duration {
+        let mut latest = Duration::ZERO;
+        loop {
+            let read_started = Instant::now();
+            if read_key(client, &self.key).await.is_none() {
+                let early = self.earliest.saturating_duration_since(Instant::now());
+                assert!(early.is_zero(), "{}: expired {early:?} early", self.key);
+                return latest;
+            }
+            let late = read_started.saturating_duration_since(self.due);
+            assert!(
+                late <= LATENESS_MAX,
+                "{}: still present {late:?} after its deadline",
+                self.key
+            );
+            latest = latest.max(late);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_expire_on_time_on_every_node() {
+    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    // Retry, because a machine stall can delay half of the keys.
+    let in_time = wait::retry(wait::ROUNDS, async |round| {
+        let mut late = Vec::new();
+        for ttl_ms in [1, 50, 150, 400, 1000] {
+            for writer in 0..3 {
+                let (key, ttl) = (
+                    format!("k{round}-{ttl_ms}-{writer}"),
+                    Duration::from_millis(ttl_ms),
+                );
+                let expiring = put(&cluster.node(writer).client, &key, ttl).await;
+                late.push(
+                    expiring
+                        .wait_for_expiry(&cluster.node((writer + 1) % 3).client)
+                        .await,
+                );
+            }
+        }
+        late.sort_unstable();
+        println!("with a leader, late by {late:?}");
+        ensure!(late[late.len() / 2] < MEDIAN_LATENESS_MAX, "{late:?}");
+        Ok(())
+    });
+    in_time.await.unwrap();
+
+    // A put with no TTL or a longer TTL replaces the original TTL.
+    let replaced = wait::retry(wait::ROUNDS, async |round| {
+        // Allow time for a second put, and more in each retry.
+        let ttl = Duration::from_secs(5 * round as u64);
+        let leader = cluster.leader().await?;
+        let client = cluster.node(leader).client.clone();
+        let mut kept = Vec::new();
+        for (name, query) in [("cleared", ""), ("longer", "?ttl=1h")] {
+            let expiring = put(&client, &format!("{name}-{round}"), ttl).await;
+            let path = format!("v1/kv/{}{query}", expiring.key);
+            let reply = client
+                .request(Method::PUT, &path, &[], "w".to_owned())
+                .await?;
+            ensure!(
+                reply.status == 200,
+                "{path}: {} {}",
+                reply.status,
+                reply.text()
+            );
+            kept.push(expiring);
+        }
+        let short_lived = put(&client, &format!("passing-{round}"), ttl).await;
+        let reply = client.get(&format!("v1/kv/{}", short_lived.key)).await?;
+        ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+        let expires_in = reply.header("hearth-expires-in");
+        let ms: u128 = expires_in.strip_suffix("ms").unwrap().parse().unwrap();
+        ensure!(
+            (1..=ttl.as_millis()).contains(&ms),
+            "{expires_in} of {ttl:?}"
+        );
+        short_lived.wait_for_expiry(&client).await;
+        for expiring in kept {
+            assert!(expiring.due < Instant::now());
+            assert_eq!(read_key(&client, &expiring.key).await.as_deref(), Some("w"));
+        }
+        Ok(())
+    });
+    replaced.await.unwrap();
+}
+
+/// A key that is due while there is no leader expires once a leader is elected, and a key that is
+/// due later expires on time. This holds across both a failover and a full cluster restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ttls_survive_failover_and_restart() {
+    const SHORT_TTL: Duration = Duration::from_millis(300);
+    // Longer than a failover or restart. It grows with each retry, because a busy machine may take
+    // arbitrarily long.
+    const LONG_TTL_S: u64 = 12;
+    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    for scenario in ["failover", "restart"] {
+        let survived = wait::retry(wait::ROUNDS, async |round| {
+            cluster.restart_all().await?;
+            let leader = cluster.leader().await?;
+            let witness = cluster.node((leader + 1) % 3).client.clone();
+            let writer = cluster.node(leader).client.clone();
+            let ttl = Duration::from_secs(LONG_TTL_S * round as u64);
+            let long_lived = put(&writer, &format!("{scenario}-later-{round}"), ttl).await;
+            let short_lived =
+                put(&writer, &format!("{scenario}-meanwhile-{round}"), SHORT_TTL).await;
+            if scenario == "failover" {
+                cluster.kill(leader)?;
+                let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
+                cluster.leader_among(&others).await?;
+            } else {
+                cluster.kill_all()?;
+                cluster.restart_all().await?;
+                cluster.leader().await?;
+            }
+            // From here on there is a leader.
+            let elected_at = Instant::now();
+            let first = ExpiringKey {
+                due: elected_at.max(short_lived.due),
+                ..short_lived
+            }
+            .wait_for_expiry(&witness)
+            .await;
+            ensure!(
+                elected_at < long_lived.earliest,
+                "{scenario} took too long, so the round is inconclusive"
+            );
+            let second = long_lived.wait_for_expiry(&witness).await;
+            println!(
+                "{scenario}: the short TTL expired {first:?} after the election, and the long TTL \
+                 {second:?} late; the limit is {LATENESS_MAX:?}"
+            );
+            Ok(())
+        });
+        survived.await.unwrap();
+    }
+}
+
+/// Returns the milliseconds by which `hearth-expires-in` exceeds the minimum correct remaining TTL.
+async fn margin(client: &Client, expiring: &ExpiringKey) -> i64 {
+    let path = format!("v1/kv/{}", expiring.key);
+    let reply = wait::until(READY_TIMEOUT, "a key with a TTL is read", async || {
+        let reply = client
+            .get(&path)
+            .await
+            .map_err(|error| format!("{error:#}"))?;
+        if reply.status == 200 {
+            Ok(reply)
+        } else {
+            Err(reply.text())
+        }
+    });
+    let reply = reply.await.unwrap();
+    // Computed after the response, so this is a lower bound on the remaining TTL.
+    let minimum = expiring.earliest.saturating_duration_since(Instant::now());
+    let remaining_ms: i64 = reply
+        .header("hearth-expires-in")
+        .strip_suffix("ms")
+        .unwrap()
+        .parse()
+        .unwrap();
+    remaining_ms - i64::try_from(minimum.as_millis()).unwrap()
+}
+
+/// Wall clocks that are off by hours do not affect TTLs in a running cluster, and a single skewed
+/// clock does not affect them across a full cluster restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
+async fn ttls_ignore_skewed_wall_clocks() {
+    const AHEAD_S: i64 = 2 * 3600;
+    // Maximum total delay from several leader changes and one full restart, even on a busy machine.
+    const LATE_MAX_MS: i64 = 30_000;
+    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let first = cluster.leader().await.unwrap();
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    let expiring = put(
+        &cluster.node(first).client,
+        "lease",
+        Duration::from_secs(3600),
+    )
+    .await;
+    // There are no further writes, so a restarting node cannot learn the current time from the log.
+    for node in others {
+        cluster.kill(node).unwrap();
+        cluster.set_wall_clock_ahead(node, AHEAD_S).unwrap();
+        cluster.restart(node).await.unwrap();
+    }
+    cluster.kill(first).unwrap();
+    cluster.leader_among(&others).await.unwrap();
+    let rolling = margin(&cluster.node(others[0]).client, &expiring).await;
+
+    cluster.set_wall_clock_ahead(others[0], -AHEAD_S).unwrap();
+    cluster.kill_all().unwrap();
+    cluster.restart_all().await.unwrap();
+    cluster.leader().await.unwrap();
+    let stopped = margin(&cluster.node(first).client, &expiring).await;
+    println!(
+        "expiry delayed by {rolling} ms after a rolling restart, and by {stopped} ms after a full \
+         restart"
+    );
+    for margin_ms in [rolling, stopped] {
+        assert!((0..=LATE_MAX_MS).contains(&margin_ms), "{margin_ms} ms");
+    }
+    // New keys still expire on time.
+    let next = put(
+        &cluster.node(first).client,
+        "next",
+        Duration::from_millis(300),
+    )
+    .await;
+    next.wait_for_expiry(&cluster.node(others[0]).client).await;
+}

@@ -1,0 +1,97 @@
+//! Limits that cause requests to be rejected, and a rejection counter for each.
+
+use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+
+/// Declares [`Limit`] from a table of variants and their configuration keys.
+macro_rules! limits {
+    ($($variant:ident $key:literal)*) => {
+        /// Configured limit that a request exceeded.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub(crate) enum Limit { $($variant),* }
+
+        impl Limit {
+            const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the configuration key that sets this limit.
+            pub(super) fn key(self) -> &'static str {
+                match self { $(Self::$variant => $key),* }
+            }
+        }
+    };
+}
+
+limits! {
+    CpuWaiting       "compute.cpu.waiting_max"
+    ProgramsWaiting  "compute.local_program.waiting_max"
+    BufferBytes      "http.buffer_bytes_max"
+    BulkShare        "http.bulk_share_percent"
+    HeadBytes        "http.head_bytes_max"
+    Headers          "http.headers_max"
+    Reads            "http.reads_max"
+    UriBytes         "http.uri_bytes_max"
+    Writes           "http.writes_max"
+    // Also covers `idempotency.keys_max`, which is rarely set.
+    IdempotencyBytes     "idempotency.bytes_max"
+    LogReaders       "log.readers_max"
+    Proposals        "raft.proposals_max"
+    DataBytes        "storage.data_bytes_max"
+    DiskFree         "storage.disk_free_min"
+    Streams          "watch.streams_max"
+}
+
+/// Counts rejected requests by limit.
+pub(crate) struct RejectionCounters([IntCounter; Limit::ALL.len()]);
+
+impl RejectionCounters {
+    pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let rejected = IntCounterVec::new(
+            Opts::new(
+                "hearth_http_refused_total",
+                "Number of requests rejected because of a limit, by configuration key. If the \
+                 leader rejected the request, the key refers to the leader's configuration.",
+            ),
+            &["key"],
+        )?;
+        registry.register(Box::new(rejected.clone()))?;
+        // Create all counters up front, so that rates start at zero and no label lookup is needed
+        // later.
+        Ok(Self(std::array::from_fn(|limit| {
+            rejected.with_label_values(&[Limit::ALL[limit].key()])
+        })))
+    }
+
+    pub(super) fn record(&self, limit: Limit) {
+        self.0[limit as usize].inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{self, Task};
+
+    #[test]
+    fn every_limit_has_a_counter_and_a_configuration_key() {
+        let counters = RejectionCounters::register(&Registry::new()).unwrap();
+        let Ok(Task::Print(configuration)) =
+            config::load(["hearthd", "--print-config"].map(Into::into))
+        else {
+            panic!("--print-config did not print the configuration");
+        };
+        for (times, limit) in (1..).zip(Limit::ALL) {
+            let (section, name) = limit.key().split_once('.').unwrap();
+            let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();
+            let (keys, _) = keys.split_once("\n[").unwrap_or((keys, ""));
+            assert!(
+                keys.contains(&format!("\n{} = ", name.replace('.', "_"))),
+                "{section}.{name} is not a configuration key"
+            );
+            (0..times).for_each(|_| counters.record(*limit));
+        }
+        let counts: Vec<u64> = counters.0.iter().map(IntCounter::get).collect();
+        assert!(
+            counts.iter().copied().eq(1..=Limit::ALL.len() as u64),
+            "{counts:?}"
+        );
+    }
+}

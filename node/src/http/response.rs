@@ -1,0 +1,106 @@
+//! Helpers shared by responses: store headers, page limits, and the encoding of bytes.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use base64::display::Base64Display;
+use base64::prelude::BASE64_STANDARD;
+use hearth_raft::Store;
+use serde::{Serialize, Serializer};
+
+pub(crate) const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
+const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
+/// On local reads, an upper bound on the staleness of the response, in milliseconds.
+pub(crate) const HEARTH_STALENESS_MS: HeaderName = HeaderName::from_static("hearth-staleness-ms");
+/// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
+pub(crate) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+/// Expected number of headers in a data response. Preallocating them avoids rebuilding the map as
+/// it grows.
+const HEADER_CAPACITY: usize = 12;
+
+/// A response extension with the time spent waiting at the client's request, which is excluded from
+/// the node's latency.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RequestedWait(pub(crate) Duration);
+
+/// Returns the headers of a data response: the store revision it reflects and the current leader.
+pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
+    headers.insert(HEARTH_REVISION, HeaderValue::from(revision));
+    if let Some(leader) = store.leader()
+        && let Ok(leader) = HeaderValue::from_str(&leader.name)
+    {
+        headers.insert(HEARTH_LEADER, leader);
+    }
+    headers
+}
+
+/// Returns an upper bound of the length of `text` as a JSON string.
+pub(crate) fn json_string_bytes(text: impl AsRef<[u8]>) -> usize {
+    let text = text.as_ref();
+    // The longest escape is `\u0000`.
+    let escaped = text
+        .iter()
+        .filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\'))
+        .count();
+    text.len() + 5 * escaped + 2
+}
+
+/// Collects one page of at most `limit` items, stopping once their size reaches 4 MiB. Returns the
+/// items and their total size.
+pub(crate) fn take_page<T>(
+    items: impl Iterator<Item = T>,
+    limit: usize,
+    size_bytes: impl Fn(&T) -> usize,
+) -> (Vec<T>, usize) {
+    const PAGE_BYTES: usize = 4 * 1024 * 1024;
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for item in items.take(limit) {
+        bytes += size_bytes(&item);
+        page.push(item);
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+    }
+    (page, bytes)
+}
+
+/// Bytes that serialize as base64 (RFC 4648) in JSON, without an intermediate copy, and as a byte
+/// string in CBOR.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Base64<T>(pub(crate) T);
+
+impl<T: AsRef<[u8]>> Base64<T> {
+    /// Returns the length of the JSON encoding.
+    pub(crate) fn json_bytes(&self) -> usize {
+        self.0.as_ref().len().div_ceil(3) * 4 + 2
+    }
+}
+
+impl<T: AsRef<[u8]>> Serialize for Base64<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(self.0.as_ref());
+        }
+        serializer.collect_str(&Base64Display::new(self.0.as_ref(), &BASE64_STANDARD))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_bytes_matches_encoded_length() {
+        for bytes in 0..10_000 {
+            let value = Base64(vec![0xfb; bytes]);
+            let json = serde_json::to_string(&value).unwrap();
+            assert_eq!(json.len(), value.json_bytes());
+        }
+        assert_eq!(
+            serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),
+            "\"+/A=\""
+        );
+    }
+}

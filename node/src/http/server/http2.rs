@@ -1,0 +1,358 @@
+//! Cleartext HTTP/2 with prior knowledge (RFC 9113, section 3.3): concurrent requests on one
+//! connection, with the same responses as HTTP/1.
+//!
+//! The HTTP/1 connection limits also apply here. hyper limits concurrent requests and header size,
+//! and [`RequestBody`] enforces the body timeout. [`ActivityTracker`] tracks the rest: a connection
+//! is closed if it is idle, if the client stops reading a response, or if the client cancels
+//! requests at an abusive rate.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::CONTENT_LENGTH;
+use axum::http::{HeaderValue, Method, Request, Response};
+use bytes::{Buf, Bytes};
+use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::http::app::streams::IsStream;
+use crate::http::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
+use crate::http::server::connection::Connection;
+use crate::http::server::exchange::handle_request;
+use crate::http::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
+use crate::limits::RequestLimits;
+
+/// Maximum number of concurrent requests per connection. This is the minimum that RFC 9113
+/// recommends.
+const STREAMS_MAX: u32 = 100;
+/// Flow-control window per request and per connection, in bytes. Matches the HTTP/1 buffer size.
+const WINDOW_BYTES: u32 = 64 * 1024;
+/// Maximum number of bytes buffered per response while the client is not reading.
+const SEND_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of requests that a client may cancel per second before its connection is closed.
+/// A cancelled request costs the node more than the client.
+const RESETS_PER_SECOND_MAX: u32 = 200;
+/// Time that a client has to close the connection after GOAWAY.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves a connection until the client disconnects or times out, or until `stop` becomes true and
+/// all requests have completed.
+pub(super) async fn serve<S>(
+    stream: TimeoutStream<S>,
+    connection: Arc<Connection>,
+    mut stop: watch::Receiver<bool>,
+) -> hyper::Result<()>
+where
+    S: ClientStream + Send + 'static,
+{
+    connection.set_multiplexed();
+    let activity = Arc::new(ActivityTracker::new());
+    let builder = builder(&connection.server.limits);
+    let service = {
+        let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
+        service_fn(move |request| {
+            handle_stream(Arc::clone(&connection), Arc::clone(&activity), request)
+        })
+    };
+    let mut connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut closing_since = None;
+    loop {
+        let now = Instant::now();
+        let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
+            PendingEvent::WriteProgress { at, is_stream } if at <= now => {
+                if is_stream {
+                    connection.server.app.streams.record_write_timeout();
+                }
+                return Ok(());
+            }
+            PendingEvent::WriteProgress { at, .. } => at,
+            PendingEvent::Request { idle_since } => {
+                let at = match closing_since {
+                    None => idle_since + connection.idle_timeout(),
+                    Some(since) => idle_since.max(since) + GOAWAY_TIMEOUT,
+                };
+                if at <= now && closing_since.is_some() {
+                    return Ok(());
+                }
+                if at <= now {
+                    connection_future.as_mut().graceful_shutdown();
+                    closing_since = Some(now);
+                    continue;
+                }
+                at
+            }
+        };
+        tokio::select! {
+            result = connection_future.as_mut() => return result,
+            () = activity.too_many_resets.notified() => return Ok(()),
+            // Also completes if the sender is dropped.
+            _ = stop.wait_for(|stop| *stop), if closing_since.is_none() => {
+                connection_future.as_mut().graceful_shutdown();
+                closing_since = Some(Instant::now());
+            }
+            () = tokio::time::sleep_until(wake_at.min(now + TIMEOUT_CHECK_INTERVAL)) => {}
+        }
+    }
+}
+
+fn builder(limits: &RequestLimits) -> http2::Builder<TokioExecutor> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(u32::try_from(limits.head_bytes_max).unwrap_or(u32::MAX))
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_send_buf_size(SEND_BYTES_MAX);
+    builder
+}
+
+/// Handles one request on an HTTP/2 connection.
+async fn handle_stream(
+    connection: Arc<Connection>,
+    activity: Arc<ActivityTracker>,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let guard = RequestGuard::new(activity);
+    let body_timeout = connection.server.limits.body_timeout;
+    let is_head = request.method() == Method::HEAD;
+    let unread = Arc::<UnreadBodySlot>::default();
+    let request = request.map(|body| match body.is_end_stream() {
+        true => Body::empty(),
+        false => Body::new(RequestBody::new(body, body_timeout, Arc::clone(&unread))),
+    });
+    let mut response = handle_request(&connection, request).await;
+    if let Some(rest) = unread.take() {
+        // Dropping the body immediately would reset the stream after the response. RFC 9113,
+        // section 8.1, requires clients to read the response anyway, but curl 7.88 does not.
+        tokio::spawn(DrainLimits::LINGER.drain(rest));
+    }
+    if is_head {
+        // hyper omits the body of a HEAD response only for HTTP/1.
+        let body = std::mem::take(response.body_mut());
+        if let Some(bytes) = body.size_hint().exact() {
+            response
+                .headers_mut()
+                .entry(CONTENT_LENGTH)
+                .or_insert(HeaderValue::from(bytes));
+        }
+    }
+    let is_stream = response.extensions().get::<IsStream>().is_some();
+    Ok(response.map(|body| ResponseBody {
+        body,
+        guard,
+        is_stream,
+    }))
+}
+
+/// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
+struct ActivityTracker {
+    state: Mutex<State>,
+    too_many_resets: Notify,
+}
+
+struct State {
+    requests: usize,
+    /// Time at which the last request ended or the connection was opened.
+    idle_since: Instant,
+    /// Response chunks that the client has not fully read, by ID.
+    chunks: HashMap<u64, PendingChunk>,
+    next_chunk_id: u64,
+    /// Number of requests cancelled since `window_start`.
+    resets: u32,
+    window_start: Instant,
+}
+
+/// Response chunk that the client has not fully read.
+#[derive(Clone, Copy)]
+struct PendingChunk {
+    /// Time at which the client last read part of the chunk.
+    since: Instant,
+    is_stream: bool,
+}
+
+/// Event that a connection is waiting for.
+enum PendingEvent {
+    /// The client must read more of a response by `at`.
+    WriteProgress { at: Instant, is_stream: bool },
+    /// The next request.
+    Request { idle_since: Instant },
+}
+
+impl ActivityTracker {
+    fn new() -> Self {
+        let now = Instant::now();
+        let state = State {
+            requests: 0,
+            idle_since: now,
+            chunks: HashMap::new(),
+            next_chunk_id: 0,
+            resets: 0,
+            window_start: now,
+        };
+        Self {
+            state: Mutex::new(state),
+            too_many_resets: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the event that the connection is waiting for. A response may stall for
+    /// `write_timeout`.
+    fn pending_event(&self, write_timeout: Duration) -> PendingEvent {
+        let state = self.state();
+        match state.chunks.values().min_by_key(|chunk| chunk.since) {
+            Some(oldest) => PendingEvent::WriteProgress {
+                at: oldest.since + write_timeout,
+                is_stream: oldest.is_stream,
+            },
+            // A handler is still running. Handlers have their own timeouts.
+            None if state.requests > 0 => PendingEvent::WriteProgress {
+                at: Instant::now() + write_timeout,
+                is_stream: false,
+            },
+            None => PendingEvent::Request {
+                idle_since: state.idle_since,
+            },
+        }
+    }
+
+    fn record_reset(&self) {
+        let mut state = self.state();
+        if state.window_start.elapsed() > Duration::from_secs(1) {
+            (state.resets, state.window_start) = (0, Instant::now());
+        }
+        state.resets += 1;
+        if state.resets > RESETS_PER_SECOND_MAX {
+            self.too_many_resets.notify_one();
+        }
+    }
+}
+
+/// Guard that tracks a request from its headers until the whole response has been passed to hyper.
+struct RequestGuard {
+    activity: Arc<ActivityTracker>,
+    is_complete: bool,
+}
+
+impl RequestGuard {
+    fn new(activity: Arc<ActivityTracker>) -> Self {
+        activity.state().requests += 1;
+        Self {
+            activity,
+            is_complete: false,
+        }
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.activity.record_reset();
+        }
+        let mut state = self.activity.state();
+        state.requests -= 1;
+        state.idle_since = Instant::now();
+    }
+}
+
+/// Response body that reports its progress to the activity tracker.
+struct ResponseBody {
+    body: Body,
+    guard: RequestGuard,
+    is_stream: bool,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Chunk;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        self.guard.is_complete |= frame.is_none();
+        let (activity, is_stream) = (&self.guard.activity, self.is_stream);
+        let to_chunk = |bytes| Chunk::new(bytes, Arc::clone(activity), is_stream);
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        self.guard.is_complete |= self.body.is_end_stream();
+    }
+}
+
+/// Chunk of a response, dropped once its last byte has been sent to the client.
+struct Chunk {
+    bytes: Bytes,
+    activity: Arc<ActivityTracker>,
+    id: u64,
+}
+
+impl Chunk {
+    fn new(bytes: Bytes, activity: Arc<ActivityTracker>, is_stream: bool) -> Self {
+        let mut state = activity.state();
+        let id = state.next_chunk_id;
+        state.next_chunk_id += 1;
+        state.chunks.insert(
+            id,
+            PendingChunk {
+                since: Instant::now(),
+                is_stream,
+            },
+        );
+        drop(state);
+        Self {
+            bytes,
+            activity,
+            id,
+        }
+    }
+}
+
+impl Buf for Chunk {
+    fn remaining(&self) -> usize {
+        self.bytes.remaining()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.bytes.chunk()
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+        if let Some(pending) = self.activity.state().chunks.get_mut(&self.id) {
+            pending.since = Instant::now();
+        }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        let mut state = self.activity.state();
+        state.chunks.remove(&self.id);
+        state.idle_since = Instant::now();
+    }
+}

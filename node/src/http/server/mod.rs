@@ -1,0 +1,326 @@
+//! The HTTP server: connection handling, and the processing common to all requests that handlers
+//! never see.
+//!
+//! [`listener`] accepts connections. [`timeout_stream`] enforces timeouts on a connection's stream,
+//! and [`http2`] does so for multiplexed connections. [`exchange`] assigns a request ID, dispatches
+//! the request and records metrics. Before dispatch, [`HttpServer`] enforces the header limits,
+//! [`protocol`] rejects malformed or ambiguous requests, and [`hosts`] rejects cross-site writes.
+
+mod body;
+mod connection;
+mod cors;
+mod exchange;
+mod guarded_body;
+mod hosts;
+mod http2;
+pub(crate) mod listener;
+mod pause_detector;
+mod protocol;
+mod proxies;
+mod request_id;
+mod request_span;
+mod revocable;
+mod timeout_stream;
+
+use std::net::IpAddr;
+use std::sync::{Arc, Once};
+use std::time::{Duration, SystemTime};
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+
+use crate::addresses::TrustConfig;
+use crate::audit::AuditRecord;
+use crate::http::app::App;
+use crate::http::app::access::ClientIdentity;
+use crate::http::permissions::Permission;
+use crate::http::problem::{Code, PROBLEM_JSON, Problem};
+use crate::http::rejections::Limit;
+use crate::http::routes::{self, Route, Routes};
+use crate::http::server::cors::Cors;
+use crate::http::server::hosts::AllowedHosts;
+use crate::http::server::proxies::TrustedProxies;
+use crate::http::server::request_id::new_request_id;
+use crate::http::{endpoints, openapi};
+use crate::limits::RequestLimits;
+use crate::security::https::{ClientCertIdentity, Https};
+use crate::security::tokens::redact;
+
+/// State shared by all connections of one HTTP listener.
+pub(crate) struct HttpServer {
+    app: Arc<App>,
+    limits: RequestLimits,
+    routes: Routes,
+    cors: Cors,
+    hosts: AllowedHosts,
+    proxies: TrustedProxies,
+    /// TLS configuration, or `None` for plaintext.
+    https: Option<Arc<Https>>,
+    surface: ApiSurface,
+    node: HeaderValue,
+    /// Ensures that the warning about a peer connecting to this port is logged only once.
+    peer_warning: Once,
+}
+
+/// Set of endpoints that a listener serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ApiSurface {
+    /// All endpoints.
+    Full,
+    /// All except the admin endpoints, which have their own listener.
+    ClientOnly,
+}
+
+impl HttpServer {
+    /// Creates the server for a listener on `address`.
+    ///
+    /// # Errors
+    /// Fails if two handlers have the same method and path, or if an origin is not a valid header
+    /// value.
+    pub(crate) fn new(
+        app: Arc<App>,
+        limits: RequestLimits,
+        trust: TrustConfig,
+        https: Option<Arc<Https>>,
+        address: IpAddr,
+        surface: ApiSurface,
+    ) -> anyhow::Result<Arc<Self>> {
+        let metrics = |template: &str| app.http_metrics.route(template);
+        let (routes, operations) =
+            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, metrics)?;
+        app.set_openapi_document(openapi::json(operations, app.access.is_some())?);
+        let cors = Cors::new(&trust.cors_origins)?;
+        let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
+        let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
+        let proxies = TrustedProxies::new(trust.proxies);
+        let node = HeaderValue::from_str(&app.name)?;
+        let peer_warning = Once::new();
+        Ok(Arc::new(Self {
+            app,
+            limits,
+            routes,
+            cors,
+            hosts,
+            proxies,
+            https,
+            surface,
+            node,
+            peer_warning,
+        }))
+    }
+
+    /// Warns, once, that another node is using this port as a peer port. That node keeps retrying,
+    /// and is rejected like any other non-HTTP client.
+    fn warn_peer_on_http_port(&self) {
+        self.peer_warning.call_once(|| {
+            tracing::warn!(
+                "a peer connected to the http_listen port. Use the peer_listen port in \
+                 initial_cluster"
+            );
+        });
+    }
+
+    /// Routes and authorizes a request, and fills in `audit`. `client_identity` comes from the
+    /// connection's client certificate.
+    async fn respond(
+        &self,
+        client_identity: &ClientCertIdentity,
+        audit: &mut AuditRecord<'_>,
+        route: Option<&Route>,
+        mut request: Request,
+    ) -> Response {
+        if let Err(problem) = self.validate_headers(&request) {
+            return problem.into_response();
+        }
+        let Some(route) = route else {
+            if request.method() == Method::OPTIONS && request.uri().path() == "*" {
+                return routes::options_response(HeaderValue::from_static(
+                    "GET, HEAD, PUT, POST, DELETE, OPTIONS",
+                ));
+            }
+            let detail = format!("no endpoint at {}", request.uri().path());
+            return Problem::new(Code::NotFound, detail).into_response();
+        };
+        let is_preflight = cors::is_preflight(request.method(), request.headers());
+        if is_preflight && self.cors.allowed(request.headers()).is_some() {
+            return cors::preflight(route.allow());
+        }
+        let credentials = match route.permission(request.method()) {
+            Some(permission) => {
+                match self
+                    .authorize(
+                        permission,
+                        client_identity,
+                        audit,
+                        request.headers(),
+                        request.uri(),
+                    )
+                    .await
+                {
+                    Ok(credentials) => {
+                        audit.object = permission
+                            .is_audited()
+                            .then(|| redact(&request.uri().to_string()));
+                        credentials
+                    }
+                    Err(problem) => return problem.into_response(),
+                }
+            }
+            None => None,
+        };
+        let Some(credentials) = credentials else {
+            return route.handle(request, &self.app).await;
+        };
+        request.extensions_mut().insert(credentials.clone());
+        let request = revocable::bind_request(request, &self.app, &credentials);
+        revocable::bind_response(
+            route.handle(request, &self.app).await,
+            &self.app,
+            &credentials,
+        )
+    }
+
+    /// Authenticates and authorizes the caller. Returns `None` if authentication is disabled or the
+    /// endpoint is public.
+    async fn authorize(
+        &self,
+        permission: Permission,
+        client_identity: &ClientCertIdentity,
+        audit: &mut AuditRecord<'_>,
+        headers: &HeaderMap,
+        uri: &Uri,
+    ) -> Result<Option<ClientIdentity>, Problem> {
+        if self.surface == ApiSurface::ClientOnly && matches!(permission, Permission::Operator(_)) {
+            let detail = format!("{} is served only on http.admin_listen", uri.path());
+            return Err(Problem::new(Code::NotFound, detail));
+        }
+        let (Some(access), Some(_)) = (&self.app.access, permission.role()) else {
+            return Ok(None);
+        };
+        let credentials = access
+            .authenticate(headers, client_identity, audit.address, &self.app.store)
+            .await?;
+        audit.principal = Some(Arc::clone(&credentials.principal));
+        permission.check(access, &credentials, uri, headers)?;
+        Ok(Some(credentials))
+    }
+
+    /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
+    /// the headers.
+    fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
+        let RequestLimits {
+            uri_bytes_max,
+            headers_max,
+            ..
+        } = self.limits;
+        let uri_bytes = request
+            .uri()
+            .path_and_query()
+            .map_or(0, |uri| uri.as_str().len());
+        if uri_bytes > uri_bytes_max {
+            let detail =
+                format!("path and query: {uri_bytes} bytes exceeds the limit of {uri_bytes_max}");
+            return Err(Problem::new(Code::UriTooLong, detail).with_limit(Limit::UriBytes));
+        }
+        let headers = request.headers().len();
+        if headers > headers_max {
+            let detail = format!("the request has {headers} headers; the limit is {headers_max}");
+            return Err(Problem::new(Code::HeadersTooLarge, detail).with_limit(Limit::Headers));
+        }
+        let (method, uri, headers) = (request.method(), request.uri(), request.headers());
+        protocol::check(method, request.version(), uri, headers)?;
+        let host = protocol::host(uri, headers);
+        self.hosts.check(host)?;
+        match hosts::is_mutating(method, uri.path()) {
+            true => hosts::check_origin(headers, host, &self.cors),
+            false => Ok(()),
+        }
+    }
+
+    fn record_rejection(&self, limit: Option<Limit>) {
+        if let Some(limit) = limit {
+            self.app.http_metrics.rejections.record(limit);
+        }
+    }
+
+    /// Returns the serialized response to a request that hyper could not parse, of which only the
+    /// status is known. The response closes the connection.
+    fn reject(&self, status: StatusCode) -> Bytes {
+        let RequestLimits {
+            head_bytes_max,
+            headers_max,
+            header_timeout,
+            ..
+        } = self.limits;
+        let problem = match status {
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Problem::new(
+                Code::HeadersTooLarge,
+                format!(
+                    "request line and headers exceed the limit of {head_bytes_max} bytes or \
+                     {headers_max} headers"
+                ),
+            )
+            .with_limit(Limit::HeadBytes),
+            StatusCode::URI_TOO_LONG => Problem::new(
+                Code::UriTooLong,
+                format!(
+                    "path and query exceed the limit of {} bytes",
+                    self.limits.uri_bytes_max
+                ),
+            )
+            .with_limit(Limit::UriBytes),
+            StatusCode::REQUEST_TIMEOUT => Problem::new(
+                Code::ClientTimeout,
+                format!("request line and headers were not received within {header_timeout:?}"),
+            ),
+            _ => Problem::new(
+                Code::InvalidRequest,
+                "request line or headers are not valid HTTP/1.1, or contain a character that must \
+                 be encoded",
+            ),
+        };
+        self.serialize_problem(&problem, status)
+    }
+
+    /// Returns the serialized response to a plaintext request on a TLS port.
+    fn reject_plaintext(&self) -> Bytes {
+        let detail = "this port requires TLS. Use https://";
+        self.serialize_problem(
+            &Problem::new(Code::InvalidRequest, detail),
+            StatusCode::BAD_REQUEST,
+        )
+    }
+
+    fn serialize_problem(&self, problem: &Problem, status: StatusCode) -> Bytes {
+        let request_id = new_request_id();
+        let id = request_id.to_str().unwrap_or_default();
+        let body = problem.to_json(id);
+        self.routes
+            .unknown
+            .record(None, status, Duration::ZERO, None);
+        self.record_rejection(problem.limit());
+        tracing::debug!(
+            request_id = id,
+            status = status.as_u16(),
+            "rejected a malformed request"
+        );
+        let text = format!(
+            "HTTP/1.1 {status}\r\n\
+             content-type: {PROBLEM_JSON}\r\n\
+             content-length: {}\r\n\
+             connection: close\r\n\
+             cache-control: no-store\r\n\
+             date: {}\r\n\
+             hearth-node: {}\r\n\
+             hearth-request-id: {id}\r\n\
+             \r\n\
+             {body}",
+            body.len(),
+            httpdate::fmt_http_date(SystemTime::now()),
+            self.app.name,
+        );
+        Bytes::from(text)
+    }
+}

@@ -1,0 +1,246 @@
+//! The clock anchor: a persisted pair of wall clock and cluster clock readings, from which the
+//! cluster clock is recovered after all nodes have stopped.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::storage::disk::marker;
+
+/// Maximum plausible downtime of the entire cluster, long enough to cover a holiday. If the wall
+/// clock indicates more, it is assumed to be wrong, since a mistaken date is usually off by at
+/// least a month, and the downtime counts as zero. TTLs then last longer instead of all expiring at
+/// once.
+pub(crate) const DOWNTIME_MAX: Duration = Duration::from_secs(28 * 24 * 60 * 60);
+
+/// Maximum drift between the two clocks before the anchor is rewritten.
+const DRIFT_MAX_MS: u64 = 100;
+/// Maximum age of an anchor, because the time since it was written must stay below
+/// [`DOWNTIME_MAX`].
+const AGE_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+
+const MAGIC: &[u8; 8] = b"HEARTHC\x01";
+
+/// Simultaneous readings of the cluster clock and the wall clock, in milliseconds since the Unix
+/// epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ClockAnchor {
+    pub(crate) clock_ms: u64,
+    pub(crate) wall_ms: u64,
+}
+
+/// One node's estimate of the cluster clock after a full cluster restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ClockEstimate {
+    /// Milliseconds since the Unix epoch.
+    pub(crate) clock_ms: u64,
+    /// The downtime according to the wall clock, if it was ignored as implausible.
+    pub(crate) ignored_downtime: Option<Duration>,
+}
+
+impl ClockAnchor {
+    /// Reads the anchor at `path`, if there is one.
+    ///
+    /// # Errors
+    /// See [`marker::read`].
+    pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let numbers = marker::read(path, MAGIC)?;
+        Ok(numbers.map(|[clock_ms, wall_ms]| Self { clock_ms, wall_ms }))
+    }
+
+    /// Durably writes the anchor to `path`. Blocks on disk I/O.
+    pub(crate) fn write(self, path: &Path) -> io::Result<()> {
+        marker::write(path, MAGIC, [self.clock_ms, self.wall_ms])
+    }
+
+    /// Returns whether this anchor should replace `earlier` on disk.
+    pub(crate) fn should_replace(self, earlier: Option<Self>) -> bool {
+        let offset = |anchor: Self| i128::from(anchor.clock_ms) - i128::from(anchor.wall_ms);
+        earlier.is_none_or(|earlier| {
+            (offset(self) - offset(earlier)).unsigned_abs() >= u128::from(DRIFT_MAX_MS)
+                || self.clock_ms.saturating_sub(earlier.clock_ms) >= AGE_MAX_MS
+        })
+    }
+}
+
+/// Estimates the cluster clock at wall clock time `wall_ms` from the last `anchor` and the latest
+/// timestamp in the state, which is 0 if there is none.
+pub(crate) fn estimate(anchor: Option<ClockAnchor>, stamp_ms: u64, wall_ms: u64) -> ClockEstimate {
+    let anchor = match anchor {
+        Some(anchor) => anchor,
+        // A new cluster's clock starts at the wall clock.
+        None if stamp_ms == 0 => {
+            return ClockEstimate {
+                clock_ms: wall_ms,
+                ignored_downtime: None,
+            };
+        }
+        // A restored data directory has no anchor yet.
+        None => ClockAnchor {
+            clock_ms: stamp_ms,
+            wall_ms: stamp_ms,
+        },
+    };
+    let floor_ms = anchor.clock_ms.max(stamp_ms);
+    let elapsed_ms = wall_ms
+        .saturating_sub(anchor.wall_ms)
+        .saturating_sub(DRIFT_MAX_MS);
+    let clock_ms = anchor.clock_ms.saturating_add(elapsed_ms).max(floor_ms);
+    let downtime = Duration::from_millis(clock_ms - floor_ms);
+    match downtime < DOWNTIME_MAX {
+        true => ClockEstimate {
+            clock_ms,
+            ignored_downtime: None,
+        },
+        false => ClockEstimate {
+            clock_ms: floor_ms,
+            ignored_downtime: Some(downtime),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 24 * 60 * 60 * 1000;
+    /// Some time in 2026.
+    const BASE_MS: u64 = 20_500 * DAY;
+
+    #[test]
+    fn estimate_moves_only_forward_and_within_limit() {
+        let anchored = |clock_ms| {
+            Some(ClockAnchor {
+                clock_ms,
+                wall_ms: BASE_MS,
+            })
+        };
+        for (case, anchor, stamp_ms, wall_ms, clock_ms, ignored_days) in [
+            ("a new cluster", None, 0, BASE_MS, BASE_MS, None),
+            (
+                "a minute",
+                anchored(BASE_MS),
+                BASE_MS,
+                BASE_MS + 60_100,
+                BASE_MS + 60_000,
+                None,
+            ),
+            (
+                "a wall clock that is always an hour ahead",
+                anchored(BASE_MS - DAY / 24),
+                1,
+                BASE_MS + 1100,
+                BASE_MS - DAY / 24 + 1000,
+                None,
+            ),
+            (
+                "a day",
+                anchored(BASE_MS),
+                BASE_MS,
+                BASE_MS + DAY + 100,
+                BASE_MS + DAY,
+                None,
+            ),
+            (
+                "a wall clock an hour behind",
+                anchored(BASE_MS),
+                BASE_MS + 5,
+                BASE_MS - DAY / 24,
+                BASE_MS + 5,
+                None,
+            ),
+            (
+                "a dead clock battery",
+                anchored(BASE_MS),
+                BASE_MS + 5,
+                0,
+                BASE_MS + 5,
+                None,
+            ),
+            (
+                "a wall clock a year ahead",
+                anchored(BASE_MS),
+                BASE_MS + 100,
+                BASE_MS + 365 * DAY,
+                BASE_MS + 100,
+                Some(365),
+            ),
+            (
+                "a month ahead",
+                anchored(BASE_MS),
+                BASE_MS,
+                BASE_MS + 28 * DAY + 100,
+                BASE_MS,
+                Some(28),
+            ),
+            (
+                "writes after the anchor",
+                anchored(BASE_MS),
+                BASE_MS + DAY,
+                BASE_MS + DAY + 5100,
+                BASE_MS + DAY + 5000,
+                None,
+            ),
+            (
+                "restored, down for a day",
+                None,
+                BASE_MS,
+                BASE_MS + DAY + 100,
+                BASE_MS + DAY,
+                None,
+            ),
+            (
+                "restored, an hour behind",
+                None,
+                BASE_MS,
+                BASE_MS - DAY,
+                BASE_MS,
+                None,
+            ),
+        ] {
+            let estimate = estimate(anchor, stamp_ms, wall_ms);
+            let days = estimate
+                .ignored_downtime
+                .map(|downtime| (downtime.as_secs() + 60) / 86_400);
+            assert_eq!(
+                (estimate.clock_ms, days),
+                (clock_ms, ignored_days),
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn anchor_is_rewritten_on_drift_and_daily() {
+        let anchor = |clock_ms, wall_ms| ClockAnchor { clock_ms, wall_ms };
+        let earlier = Some(anchor(BASE_MS, BASE_MS + 7));
+        assert!(anchor(BASE_MS, BASE_MS).should_replace(None));
+        for (later, expected) in [
+            (anchor(BASE_MS + 5000, BASE_MS + 5007), false),
+            (anchor(BASE_MS + 5000, BASE_MS + 5106), false),
+            (anchor(BASE_MS + 5000, BASE_MS + 5107), true),
+            (anchor(BASE_MS + 5000, BASE_MS + 4907), true),
+            (anchor(BASE_MS + DAY - 1, BASE_MS + DAY + 6), false),
+            (anchor(BASE_MS + DAY, BASE_MS + DAY + 7), true),
+        ] {
+            assert_eq!(later.should_replace(earlier), expected, "{later:?}");
+        }
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let path = dir.path().join("clock");
+        assert_eq!(ClockAnchor::read(&path).unwrap(), None);
+        let anchor = ClockAnchor {
+            clock_ms: 258,
+            wall_ms: 3,
+        };
+        anchor.write(&path).unwrap();
+        assert_eq!(
+            std::fs::read(&path).unwrap()[..24],
+            *b"HEARTHC\x01\x02\x01\0\0\0\0\0\0\x03\0\0\0\0\0\0\0"
+        );
+        assert_eq!(ClockAnchor::read(&path).unwrap(), Some(anchor));
+    }
+}

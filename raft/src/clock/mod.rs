@@ -1,0 +1,5 @@
+//! The cluster clock and view freshness.
+
+pub(crate) mod anchor;
+pub(crate) mod cluster_clock;
+pub(crate) mod freshness;

@@ -1,0 +1,464 @@
+//! Client commands, as they are stored in the log.
+//!
+//! A [`Command`] is encoded once, on the node that receives the request. From then on it is passed
+//! around as shared bytes: over the peer connection to the leader, into the log, to the followers,
+//! and to the state machine, which decodes it and keeps a copy of the value.
+//!
+//! Layout, with little-endian integers:
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 1 | format |
+//! | 8 | the leader's clock, in milliseconds since the Unix epoch |
+//! | 8 | the leader's data quota, in bytes |
+//! | 2 | length of the envelope |
+//! | … | envelope: the [`WriteContext`] and the idempotency key; empty if both have their defaults |
+//! | … | operation |
+//!
+//! The clock and the quota have fixed offsets, so the leader can set them in a command that another
+//! node encoded. Replicas then reach the same result regardless of their own clocks and settings.
+
+pub(crate) mod check;
+pub(crate) mod context;
+pub(crate) mod level;
+pub(crate) mod op;
+pub(crate) mod reply;
+mod wire;
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::codec::{self, CodecError, FORMAT_V1};
+use crate::command::context::WriteContext;
+use crate::command::op::{Idempotency, IdempotencyKey, Op};
+use crate::command::wire::OpV1;
+
+/// The command format. Formats 1 to 3 are retired.
+const FORMAT: u8 = 4;
+/// The hash-check operation. It changes nothing except what is already due, and its entry gives all
+/// replicas a common log index at which to compare state. Clients cannot submit it.
+pub(crate) const HASH_CHECK: Op = Op::Expire { keys_max: 0 };
+/// Encoded form of the hash-check operation: the format, the operation tag and a key count of zero.
+const HASH_CHECK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
+const CLOCK_BYTES: std::ops::Range<usize> = 1..9;
+const QUOTA_BYTES: std::ops::Range<usize> = 9..17;
+const ENVELOPE_LENGTH_BYTES: std::ops::Range<usize> = 17..19;
+const HEADER_BYTES: usize = ENVELOPE_LENGTH_BYTES.end;
+
+/// An encoded operation with the leader's clock. Cheap to clone.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Command(Bytes);
+
+/// Decoded contents of a [`Command`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct DecodedCommand {
+    /// The leader's clock, in milliseconds since the Unix epoch.
+    pub(crate) clock_ms: u64,
+    /// The leader's data quota.
+    pub(crate) data_bytes_max: u64,
+    pub(crate) context: WriteContext,
+    /// Idempotency key and fingerprint, if the command must be applied only once.
+    pub(crate) idempotency: Option<Idempotency>,
+    /// The operation to apply.
+    pub(crate) op: Op,
+}
+
+impl Command {
+    /// Encodes `op` with the default context.
+    ///
+    /// # Errors
+    /// Returns [`CodecError::Malformed`] if the operation exceeds [`codec::RECORD_BYTES_MAX`].
+    pub fn encode(op: &Op) -> Result<Self, CodecError> {
+        // The operation is itself a record with a format byte: the header and the operation can
+        // then change independently.
+        Ok(Self(
+            codec::encode_with_prefix(&header(&[])?, "command", &OpV1::from(op))?.into(),
+        ))
+    }
+
+    /// Encodes `op` with `context`. Fails like [`Command::encode`].
+    pub(crate) fn encode_with(context: &WriteContext, op: &Op) -> Result<Self, CodecError> {
+        if *context == WriteContext::default() {
+            return Self::encode(op);
+        }
+        Ok(Self(
+            codec::encode_with_prefix(&preamble(context, None)?, "command", &OpV1::from(op))?
+                .into(),
+        ))
+    }
+
+    /// Encodes `op` so that it is applied once under `key`, and its reply is cached for `window`.
+    /// Fails like [`Command::encode`].
+    pub(crate) fn encode_once(
+        context: &WriteContext,
+        op: &Op,
+        key: &IdempotencyKey,
+        window: Duration,
+    ) -> Result<Self, CodecError> {
+        let op = codec::encode("command", &OpV1::from(op))?;
+        let mut fingerprint = xxh3_128(&op);
+        if !context.fences.is_empty() {
+            fingerprint ^= xxh3_128(&codec::encode("fences", &context.fences)?);
+        }
+        let idempotency = Idempotency {
+            key: key.scoped_to(context.principal.as_ref().map(|principal| &*principal.name)),
+            fingerprint,
+            window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
+        };
+        Ok(Self(
+            [preamble(context, Some(&idempotency))?, op].concat().into(),
+        ))
+    }
+
+    /// Wraps bytes from the log or a peer. They are decoded when applied, and validated by
+    /// [`Command::check`] before they enter the log.
+    ///
+    /// # Errors
+    /// Returns a [`CodecError`] if the bytes do not start with a command header.
+    pub(crate) fn from_bytes(bytes: Bytes) -> Result<Self, CodecError> {
+        match bytes.first() {
+            None => Err(CodecError::Empty { what: "command" }),
+            Some(&FORMAT) if bytes.len() > HEADER_BYTES => Ok(Self(bytes)),
+            Some(&FORMAT) => Err(CodecError::Empty { what: "command" }),
+            Some(&found) => Err(CodecError::UnknownFormat {
+                what: "command",
+                found,
+                known: FORMAT,
+            }),
+        }
+    }
+
+    /// Returns the encoded form.
+    pub(crate) fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Returns whether this command is [`HASH_CHECK`].
+    pub(crate) fn is_hash_check(&self) -> bool {
+        self.0[HEADER_BYTES..] == HASH_CHECK_RECORD
+    }
+
+    /// Sets the leader's clock, in milliseconds since the Unix epoch.
+    ///
+    /// Copies the bytes only if they are shared.
+    #[must_use]
+    pub(crate) fn with_clock(self, clock_ms: u64) -> Self {
+        self.with_field(CLOCK_BYTES, clock_ms)
+    }
+
+    /// Sets the leader's data quota. Copies the bytes only if they are shared.
+    #[must_use]
+    pub(crate) fn with_quota(self, data_bytes_max: u64) -> Self {
+        self.with_field(QUOTA_BYTES, data_bytes_max)
+    }
+
+    fn with_field(self, field: std::ops::Range<usize>, value: u64) -> Self {
+        let mut bytes = BytesMut::from(self.0);
+        bytes[field].copy_from_slice(&value.to_le_bytes());
+        Self(bytes.freeze())
+    }
+
+    /// Returns the idempotency key, if any. Fails like [`Command::decode`].
+    pub(crate) fn idempotency(&self) -> Result<Option<Idempotency>, CodecError> {
+        Ok(self.split()?.1)
+    }
+
+    /// Decodes the envelope, and returns it with the encoded operation.
+    fn split(&self) -> Result<(WriteContext, Option<Idempotency>, &[u8]), CodecError> {
+        let length = usize::from((&self.0[ENVELOPE_LENGTH_BYTES]).get_u16_le());
+        let (envelope, op) = self.0[HEADER_BYTES..]
+            .split_at_checked(length)
+            .ok_or_else(too_long)?;
+        let (context, idempotency) = if envelope.is_empty() {
+            Default::default()
+        } else {
+            codec::decode_v2("envelope", envelope)?
+        };
+        Ok((context, idempotency, op))
+    }
+
+    /// Decodes the command. The values share the command's memory, so a caller that keeps one
+    /// should copy it.
+    ///
+    /// # Errors
+    /// Returns a [`CodecError`] if the bytes are corrupt.
+    pub(crate) fn decode(&self) -> Result<DecodedCommand, CodecError> {
+        let (context, idempotency, op) = self.split()?;
+        Ok(DecodedCommand {
+            clock_ms: (&self.0[CLOCK_BYTES]).get_u64_le(),
+            data_bytes_max: (&self.0[QUOTA_BYTES]).get_u64_le(),
+            context,
+            idempotency,
+            op: codec::decode::<OpV1<'_>>("command", op)?.into_op(&self.0),
+        })
+    }
+}
+
+/// Returns a header with the clock at zero and an unlimited quota.
+fn header(envelope: &[u8]) -> Result<[u8; HEADER_BYTES], CodecError> {
+    let length = u16::try_from(envelope.len()).map_err(|_| too_long())?;
+    let mut header = [0; HEADER_BYTES];
+    header[0] = FORMAT;
+    header[QUOTA_BYTES].fill(u8::MAX);
+    header[ENVELOPE_LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    Ok(header)
+}
+
+/// Returns the header followed by the envelope.
+fn preamble(
+    context: &WriteContext,
+    idempotency: Option<&Idempotency>,
+) -> Result<Vec<u8>, CodecError> {
+    let envelope = codec::encode_v2("envelope", &(context, idempotency))?;
+    Ok([&header(&envelope)?[..], &envelope].concat())
+}
+
+fn too_long() -> CodecError {
+    CodecError::Malformed {
+        what: "envelope",
+        source: Box::new(bincode::ErrorKind::SizeLimit),
+    }
+}
+
+impl fmt::Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Command({} bytes)", self.0.len())
+    }
+}
+
+/// Prints only the size, because keys and values are user data and must not be logged.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU64;
+
+    use super::*;
+    use crate::command::op::{Condition, Precondition, Predicate, Txn, TxnOp};
+
+    fn ops() -> Vec<Op> {
+        vec![
+            Op::Put {
+                key: "a/b".into(),
+                value: Bytes::from_static(b"\0\xff"),
+                content_type: "x/y".into(),
+            },
+            Op::Delete {
+                key: "ключ".into()
+            },
+            Op::AgeAppend {
+                name: "Robert'); DROP TABLE ages;--".into(),
+                age: 31,
+            },
+            Op::AgeDelete {
+                name: "🔥".into()
+            },
+            Op::PutWith {
+                key: "k".into(),
+                value: Bytes::from_static(b"v"),
+                content_type: String::new(),
+                ttl_ms: NonZeroU64::new(1500),
+                only_if: vec![Precondition::Exists, Precondition::Revisions(vec![3])],
+            },
+            Op::DeleteIf {
+                key: "k".into(),
+                only_if: vec![Precondition::Absent, Precondition::NotRevisions(vec![])],
+            },
+            Op::DeletePrefix {
+                prefix: "p/".into(),
+            },
+            Op::Txn(Txn {
+                conditions: vec![
+                    Condition {
+                        key: "a".into(),
+                        test: Predicate::Expect(Precondition::Absent),
+                    },
+                    Condition {
+                        key: "b".into(),
+                        test: Predicate::Value(Bytes::from_static(b"\0")),
+                    },
+                ],
+                then: vec![
+                    TxnOp::Put {
+                        key: "a".into(),
+                        value: Bytes::from_static(b"1"),
+                        content_type: "t".into(),
+                        ttl_ms: None,
+                        session: Some(7),
+                    },
+                    TxnOp::Add {
+                        key: "n".into(),
+                        by: -1,
+                    },
+                ],
+                or_else: vec![
+                    TxnOp::Get { key: "a".into() },
+                    TxnOp::Delete { key: "b".into() },
+                ],
+            }),
+            Op::Expire { keys_max: 7 },
+            Op::AgeDeleteIf {
+                name: "n".into(),
+                only_if: vec![Precondition::Revisions(vec![3])],
+            },
+            Op::PutInSession {
+                key: "k".into(),
+                value: Bytes::from_static(b"v"),
+                content_type: "t".into(),
+                session: 7,
+                only_if: vec![Precondition::Held {
+                    lock: "l".into(),
+                    token: 9,
+                }],
+            },
+            Op::OpenSession {
+                ttl_ms: 10_000,
+                metadata: Bytes::from_static(b"{}"),
+            },
+            Op::EndSession {
+                session: 7,
+                expired: true,
+            },
+            Op::AcquireLock {
+                lock: "l".into(),
+                session: 7,
+                permits: 2,
+                value: Bytes::from_static(b"v"),
+                wait: true,
+            },
+            Op::ReleaseLock {
+                lock: "l".into(),
+                session: 7,
+            },
+            Op::CancelWait {
+                lock: "l".into(),
+                session: 7,
+                revision: 8,
+            },
+            Op::Add {
+                key: "n".into(),
+                by: -1,
+                only_if: vec![Precondition::Exists],
+            },
+            Op::CreateToken {
+                id: "i".into(),
+                name: "n".into(),
+                ttl_ms: None,
+                data: Bytes::from_static(b"{}"),
+            },
+            Op::RevokeToken {
+                name_or_id: "n".into(),
+            },
+        ]
+    }
+
+    fn once(op: &Op) -> Command {
+        Command::encode_once(
+            &Default::default(),
+            op,
+            &"order-1".parse().unwrap(),
+            Duration::from_secs(600),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn round_trip() {
+        for op in ops() {
+            let context = WriteContext {
+                bulk: true,
+                ..crate::state::tests::context_of("app")
+            };
+            let command = Command::encode_with(&context, &op)
+                .unwrap()
+                .with_clock(77)
+                .with_quota(88);
+            assert_eq!(
+                command.decode().unwrap(),
+                DecodedCommand {
+                    clock_ms: 77,
+                    data_bytes_max: 88,
+                    context,
+                    idempotency: None,
+                    op: op.clone()
+                }
+            );
+
+            let command = once(&op).with_clock(77);
+            let decoded = command.decode().unwrap();
+            let Idempotency { key, window_ms, .. } = decoded.idempotency.unwrap();
+            assert_eq!((decoded.clock_ms, decoded.op), (77, op));
+            assert_eq!((&*key, window_ms), ("order-1", 600_000));
+        }
+    }
+
+    /// `testing/golden/disk.txt` has the bytes of every operation.
+    #[test]
+    fn golden_bytes() {
+        let put = Command::encode(&ops()[0])
+            .unwrap()
+            .with_clock(258)
+            .with_quota(9);
+        let mut expected = vec![
+            4, 2, 1, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0,
+        ];
+        expected.extend([3, 0, 0, 0, 0, 0, 0, 0, b'a', b'/', b'b']);
+        expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 0, 0xff]);
+        expected.extend([3, 0, 0, 0, 0, 0, 0, 0, b'x', b'/', b'y']);
+        assert_eq!(put.bytes().as_ref(), expected);
+    }
+
+    #[test]
+    fn recognizes_hash_check_by_its_bytes() {
+        assert!(
+            Command::encode(&HASH_CHECK)
+                .unwrap()
+                .with_clock(77)
+                .is_hash_check()
+        );
+        assert!(!once(&HASH_CHECK).is_hash_check());
+        assert!(
+            ops()
+                .iter()
+                .all(|op| !Command::encode(op).unwrap().is_hash_check())
+        );
+    }
+
+    #[test]
+    fn fingerprints_are_stable_and_distinct() {
+        let fingerprint = |op: &Op| {
+            once(op)
+                .with_clock(9)
+                .decode()
+                .unwrap()
+                .idempotency
+                .unwrap()
+                .fingerprint
+        };
+        let all: Vec<u128> = ops().iter().map(fingerprint).collect();
+        assert_eq!(all, ops().iter().map(fingerprint).collect::<Vec<_>>());
+        for (at, value) in all.iter().enumerate() {
+            assert!(!all[..at].contains(value));
+        }
+    }
+
+    #[test]
+    fn rejects_truncated_commands() {
+        let both = ops()
+            .into_iter()
+            .flat_map(|op| [Command::encode(&op).unwrap(), once(&op)]);
+        for bytes in both.map(|command| command.bytes().clone()) {
+            for cut in 0..bytes.len() {
+                let truncated = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());
+                assert!(truncated.is_err(), "{cut} of {} bytes decoded", bytes.len());
+            }
+        }
+    }
+}

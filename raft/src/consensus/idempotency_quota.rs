@@ -1,0 +1,262 @@
+//! Quota for the responses cached in the idempotency table.
+//!
+//! Deduplicating a write requires its response to stay cached for the whole idempotency window. To
+//! guarantee that, a leader whose table is full rejects the write before proposing it. A write that
+//! has been proposed is always applied and cached, so in-flight writes (at most
+//! `raft.proposals_max`) may exceed the limit.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use crate::clock::cluster_clock::Clock;
+use crate::command::Command;
+use crate::command::context::principal_share;
+use crate::command::op::{Idempotency, IdempotencyKey};
+use crate::consensus::state_machine::StateHandle;
+use crate::state::contents::State;
+use crate::types::write_outcome::ProposeError;
+
+/// Limits from the `idempotency.*` settings.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdempotencyLimits {
+    /// Maximum memory for cached responses.
+    pub(crate) bytes_max: u64,
+    /// Maximum number of cached responses.
+    pub(crate) keys_max: u64,
+}
+
+/// Highest usage level that has been logged. Each level is logged once, until usage is low again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+enum WarningLevel {
+    Normal = 0,
+    /// A principal may have less than a fifth of its share left.
+    High = 1,
+    Full = 2,
+}
+
+/// Rejects writes whose responses could not be cached.
+pub(crate) struct IdempotencyQuota {
+    limits: IdempotencyLimits,
+    /// The last logged [`WarningLevel`].
+    warned: AtomicU8,
+}
+
+impl IdempotencyQuota {
+    pub(crate) fn new(limits: IdempotencyLimits) -> Self {
+        Self {
+            limits,
+            warned: AtomicU8::new(WarningLevel::Normal as u8),
+        }
+    }
+
+    /// Rejects `command` if its response must be cached and the table is full. Called on the
+    /// leader.
+    pub(crate) fn check(
+        &self,
+        published: &StateHandle,
+        clock: &Clock,
+        command: &Command,
+    ) -> Result<(), ProposeError> {
+        let (answers, bytes) = published.idempotency_usage();
+        let IdempotencyLimits {
+            bytes_max,
+            keys_max,
+        } = self.limits;
+        let usage_reaches = |percent: u64| {
+            answers >= keys_max.saturating_mul(percent) / 100
+                || bytes >= bytes_max.saturating_mul(percent) / 100
+        };
+        let may_be_full =
+            answers >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
+        if !may_be_full && !usage_reaches(50) {
+            // Check before storing, so that the common case only reads this cache line.
+            if self.warned.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
+                self.warned
+                    .store(WarningLevel::Normal as u8, Ordering::Relaxed);
+            }
+            return Ok(());
+        }
+        // The command was validated before this check.
+        let Ok(Some(idempotency)) = command.idempotency() else {
+            return Ok(());
+        };
+        let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
+        let is_full = |state: &State| {
+            state
+                .cached_responses
+                .key_usage
+                .limit_reached(principal, keys_max)
+                .is_some()
+                || state
+                    .cached_responses
+                    .byte_usage
+                    .limit_reached(principal, bytes_max)
+                    .is_some()
+        };
+        if !(may_be_full && published.with_state(is_full)) {
+            if usage_reaches(60) && self.should_warn(WarningLevel::High) {
+                tracing::warn!(answers, bytes, bytes_max, "{NEARLY_FULL_WARNING}");
+            }
+            return Ok(());
+        }
+        // The state's clock does not advance while writes are rejected.
+        let now_ms = clock.now_ms().unwrap_or(0);
+        match published
+            .with_state(|state| next_expiry_in_ms(state, &idempotency, now_ms.max(state.clock_ms)))
+        {
+            // Applying the command frees capacity, because it evicts expired responses.
+            None | Some(0) => Ok(()),
+            Some(ends_in_ms) => {
+                if self.should_warn(WarningLevel::Full) {
+                    tracing::warn!(
+                        principal,
+                        answers,
+                        bytes,
+                        bytes_max,
+                        ends_in_ms,
+                        "{FULL_WARNING}"
+                    );
+                }
+                Err(ProposeError::IdempotencyFull {
+                    entries: answers,
+                    expires_in_ms: ends_in_ms,
+                })
+            }
+        }
+    }
+
+    /// Records `level`, and returns whether it has not been logged yet.
+    fn should_warn(&self, level: WarningLevel) -> bool {
+        self.warned.fetch_max(level as u8, Ordering::Relaxed) < level as u8
+    }
+}
+
+const NEARLY_FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max is nearly reached; writes with an \
+    Idempotency-Key will soon be rejected. Raise the limit or shorten idempotency.window";
+const FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max has been reached; writes with an \
+    Idempotency-Key are rejected until cached responses expire after idempotency.window";
+
+/// Returns the milliseconds from `clock_ms` until the oldest cached response expires, or `None` if
+/// the write is a retry whose response is already cached.
+fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) -> Option<u64> {
+    if state
+        .cached_responses
+        .contains_unexpired(&idempotency.key, clock_ms)
+    {
+        return None;
+    }
+    let expires_at_ms = state
+        .cached_responses
+        .oldest_expires_at_ms()
+        .unwrap_or(clock_ms);
+    Some(expires_at_ms.saturating_sub(clock_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::clock::cluster_clock::BootTime;
+    use crate::command::op::Op;
+    use crate::state::tests::{age, apply_at};
+
+    fn write(key: &str) -> Command {
+        Command::encode_once(
+            &Default::default(),
+            &age("n", 1),
+            &key.parse().unwrap(),
+            Duration::from_secs(60),
+        )
+        .unwrap()
+    }
+
+    fn new_quota(bytes_max: u64, keys_max: u64) -> IdempotencyQuota {
+        IdempotencyQuota::new(IdempotencyLimits {
+            bytes_max,
+            keys_max,
+        })
+    }
+
+    #[test]
+    fn full_table_rejects_only_new_idempotent_writes() {
+        let mut state = State::default();
+        apply_at(&mut state, 1, 1000, write("a"));
+        apply_at(&mut state, 2, 11_000, write("b"));
+        let bytes = state.cached_responses.memory_bytes();
+        let published = StateHandle::new(Arc::new(state));
+        let another = write("c");
+        let clock = Clock::new(None);
+        for full in [
+            new_quota(bytes, u64::MAX),
+            new_quota(u64::MAX, 2),
+            new_quota(1, 1),
+        ] {
+            let result = full.check(&published, &clock, &another);
+            let Err(ProposeError::IdempotencyFull {
+                entries: 2,
+                expires_in_ms: 50_000,
+            }) = result
+            else {
+                panic!("{result:?}")
+            };
+            for accepted in [
+                // This response is already cached.
+                write("a"),
+                Command::encode(&Op::Delete { key: "k".into() }).unwrap(),
+            ] {
+                full.check(&published, &clock, &accepted).unwrap();
+            }
+        }
+        new_quota(bytes + 1, 3)
+            .check(&published, &clock, &another)
+            .unwrap();
+    }
+
+    /// The state's clock does not advance while every write is rejected.
+    #[test]
+    fn accepts_writes_once_oldest_response_expires() {
+        let mut state = State::default();
+        apply_at(&mut state, 1, 1000, write("a"));
+        let published = StateHandle::new(Arc::new(state));
+        let (full, another) = (new_quota(u64::MAX, 1), write("b"));
+        let check = |clock_ms| {
+            let clock = Clock::new(None);
+            clock.set_from_estimates(clock_ms, BootTime::now(), &[]);
+            full.check(&published, &clock, &another)
+        };
+        let error = check(31_000).unwrap_err();
+        assert!(
+            matches!(
+                error,
+                ProposeError::IdempotencyFull {
+                    expires_in_ms: 1..=30_000,
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
+        check(61_000).unwrap();
+    }
+
+    #[test]
+    fn warns_once_per_level_until_usage_drops() {
+        let quota = new_quota(1000, 1000);
+        assert!(quota.should_warn(WarningLevel::High) && !quota.should_warn(WarningLevel::High));
+        assert!(
+            quota.should_warn(WarningLevel::Full)
+                && !quota.should_warn(WarningLevel::Full)
+                && !quota.should_warn(WarningLevel::High)
+        );
+        let another = write("c");
+        quota
+            .check(
+                &StateHandle::new(Arc::new(State::default())),
+                &Clock::new(None),
+                &another,
+            )
+            .unwrap();
+        assert!(quota.should_warn(WarningLevel::High));
+    }
+}

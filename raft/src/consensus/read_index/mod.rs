@@ -1,0 +1,300 @@
+//! Read index: the log index that a linearizable read must wait for.
+//!
+//! **Overview.** A read index is valid if, at some point after the read started, a majority had not
+//! voted for a later leader. Nothing that the read must see can then have been committed elsewhere
+//! (Ongaro's dissertation, 6.4). The protocol therefore queries the vote that each node holds, and
+//! reads it from the log without going through the Raft core. A follower includes its own vote in
+//! its request. In a cluster of three, that vote and the leader's form a majority, so one round
+//! trip is enough. For its own reads, and in larger clusters, the leader queries the other voters.
+//!
+//! **Safety.**
+//! - A node grants a vote only after the log has it ([`CurrentVote`] changes before that), so a
+//!   node that holds the leader's vote has not helped to elect a later leader. Any two majorities
+//!   intersect.
+//! - Votes are sampled after the reads that they cover have started: by the follower before it
+//!   sends its request, by the leader when it receives the request, and by other voters when the
+//!   leader queries them.
+//! - The index covers everything that any node may have exposed: the entries that this leader has
+//!   applied, and hence acknowledged, and those that it advertised as committed, which followers
+//!   may have applied first
+//!   ([`AdvertisedCommitIndex`](crate::transport::peers::advertised_commit::AdvertisedCommitIndex)).
+//! - Entries committed by earlier leaders are covered by an entry that this leader committed in its
+//!   own term, with the same vote and in the same process ([`TermCommit`]). A restarted node still
+//!   holds its old vote, but does not lead with it and has no such confirmation.
+//!
+//! openraft's own read index would also be safe, but it counts only heartbeats that are
+//! acknowledged within the heartbeat interval, so it never succeeds over high-latency links.
+//!
+//! Leases are deliberately not used, so correctness does not depend on clocks.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftMetrics;
+
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::storage::log::current_vote::CurrentVote;
+use crate::threads::coalesce::Coalescer;
+use crate::transport::handshake::message::Channel;
+use crate::transport::peers::Peers;
+use crate::transport::rpc::message::{ReadRejectionV1, RequestV1, ResponseV1};
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::raft::{StoredMembership, TypeConfig};
+
+/// Time that the leader waits for the other voters' votes. Callers retry after it elapses.
+const VOTES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Delay before also querying the voters outside the previous quorum. It is many times a typical
+/// response time, yet too short for a caller to notice.
+const HEDGE_DELAY: Duration = Duration::from_millis(10);
+
+/// Proof that this node, as the leader with `vote`, has committed up to `index`, including an entry
+/// of its own term.
+#[derive(Debug, Clone, Copy)]
+struct TermCommit {
+    vote: VoteV1,
+    index: u64,
+}
+
+/// Provides read indexes on the leader, and reports the vote that this node holds.
+pub(crate) struct ReadIndex {
+    checker: Arc<QuorumChecker>,
+    coalesced: Coalescer<Result<u64, ReadRejectionV1>>,
+}
+
+struct QuorumChecker {
+    raft: Raft,
+    held_vote: Arc<CurrentVote>,
+    peers: Arc<Peers>,
+    published: StateHandle,
+    term_commit: Mutex<Option<TermCommit>>,
+    /// The last quorum that confirmed this node's leadership, including this node.
+    last_quorum: Mutex<BTreeSet<u64>>,
+}
+
+impl ReadIndex {
+    /// Starts the task that queries the other voters. The task stops when this value is dropped.
+    pub(crate) fn new(
+        raft: Raft,
+        held_vote: Arc<CurrentVote>,
+        peers: Arc<Peers>,
+        published: StateHandle,
+    ) -> Self {
+        let checker = Arc::new(QuorumChecker {
+            raft,
+            held_vote,
+            peers,
+            published,
+            term_commit: Mutex::default(),
+            last_quorum: Mutex::default(),
+        });
+        let shared = Arc::clone(&checker);
+        let coalesced = Coalescer::new(move || {
+            let checker = Arc::clone(&shared);
+            async move { checker.confirm_read_index().await }
+        });
+        Self { checker, coalesced }
+    }
+
+    /// Returns the vote that this node holds.
+    pub(crate) fn held_vote(&self) -> VoteV1 {
+        self.checker.held_vote.get()
+    }
+
+    /// Returns whether a majority of the known voters, not counting this node, follow the leader
+    /// that `vote` names.
+    pub(crate) async fn has_quorum_for(&self, vote: VoteV1) -> bool {
+        let membership = self.checker.membership();
+        let others = membership
+            .voter_ids()
+            .filter(|id| *id != self.checker.own_id());
+        let held = join_all(others.map(|id| self.checker.query_vote(&membership, id))).await;
+        let followers = held
+            .into_iter()
+            .filter(|(_, held)| held.is_some_and(|held| held.same_term_and_candidate(&vote)));
+        is_quorum(&membership, &followers.map(|(id, _)| id).collect())
+    }
+
+    /// Returns a read index for reads that started before this call. Concurrent callers share the
+    /// queries to other voters.
+    ///
+    /// # Errors
+    /// Returns [`ReadRejectionV1`] if this node is not the leader, or no majority confirmed its
+    /// leadership in time.
+    pub(crate) async fn get(&self) -> Result<u64, ReadRejectionV1> {
+        self.coalesced
+            .request()
+            .await
+            .unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
+    }
+
+    /// Like [`ReadIndex::get`], but without coalescing, for a caller that already batches reads.
+    pub(crate) async fn get_uncoalesced(&self) -> Result<u64, ReadRejectionV1> {
+        self.checker.confirm_read_index().await
+    }
+
+    /// Returns a read index for reads on `node`, which reported holding `vote` after they started.
+    /// Returns `None` unless the two nodes' votes form a quorum.
+    pub(crate) fn get_with_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
+        let term_commit = self.checker.current_term_commit()?;
+        if !vote.same_term_and_candidate(&term_commit.vote) {
+            return None;
+        }
+        let votes = BTreeSet::from([self.checker.own_id(), node]);
+        is_quorum(&self.checker.membership(), &votes).then(|| self.checker.index(term_commit))
+    }
+}
+
+impl QuorumChecker {
+    fn own_id(&self) -> u64 {
+        *self.raft.node_id()
+    }
+
+    /// Returns the recorded commit of this term, if it matches the vote that this node holds.
+    fn current_term_commit(&self) -> Option<TermCommit> {
+        let term_commit = *self
+            .term_commit
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        term_commit.filter(|term_commit| term_commit.vote == self.held_vote.get())
+    }
+
+    /// Returns an index that covers everything acknowledged, or exposed by any node, before this
+    /// call.
+    fn index(&self, term_commit: TermCommit) -> u64 {
+        term_commit
+            .index
+            .max(self.published.applied_index())
+            .max(self.peers.advertised_commit.index())
+    }
+
+    fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(
+            &self
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        )
+    }
+
+    async fn confirm_read_index(&self) -> Result<u64, ReadRejectionV1> {
+        let term_commit = match self.current_term_commit() {
+            Some(term_commit) => term_commit,
+            None => self.await_term_commit().await?,
+        };
+        let index = self.index(term_commit);
+        let membership = self.membership();
+        let mut votes = BTreeSet::from([self.own_id()]);
+        if is_quorum(&membership, &votes) {
+            return Ok(index);
+        }
+        // Query the previous quorum first, if it is still sufficient. Query the remaining voters if
+        // one of those fails or is slow.
+        let previous = self
+            .last_quorum
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let is_sufficient = is_quorum(&membership, &(&previous | &votes));
+        let others: Vec<u64> = membership
+            .voter_ids()
+            .filter(|id| *id != self.own_id())
+            .collect();
+        let (first, mut rest): (Vec<u64>, _) = others
+            .into_iter()
+            .partition(|id| !is_sufficient || previous.contains(id));
+        let query = |id| self.query_vote(&membership, id);
+        let mut pending: FuturesUnordered<_> = first.into_iter().map(query).collect();
+        let hedge_timer = tokio::time::sleep(HEDGE_DELAY);
+        tokio::pin!(hedge_timer);
+        loop {
+            tokio::select! {
+                Some((id, vote)) = pending.next() => {
+                    if vote.is_some_and(|vote| vote.same_term_and_candidate(&term_commit.vote)) {
+                        votes.insert(id);
+                        if is_quorum(&membership, &votes) {
+                            *self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner) = votes;
+                            return Ok(index);
+                        }
+                    } else {
+                        pending.extend(rest.drain(..).map(query));
+                    }
+                }
+                () = &mut hedge_timer, if !rest.is_empty() => pending.extend(rest.drain(..).map(query)),
+                else => return Err(ReadRejectionV1::NoQuorum),
+            }
+        }
+    }
+
+    /// Returns the vote that voter `id` holds, or `None` if it does not respond in time.
+    async fn query_vote(&self, membership: &StoredMembership, id: u64) -> (u64, Option<VoteV1>) {
+        let Some(member) = membership.membership().get_node(&id) else {
+            return (id, None);
+        };
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link.call(&RequestV1::CurrentVote, VOTES_TIMEOUT).await {
+            Ok(ResponseV1::CurrentVote(vote)) => (id, Some(vote)),
+            other => {
+                tracing::debug!(%member, response = ?other, "failed to get a voter's vote for a read index");
+                (id, None)
+            }
+        }
+    }
+
+    /// Waits until the first entry of this node's term is committed. Needed once each time the node
+    /// becomes the leader.
+    async fn await_term_commit(&self) -> Result<TermCommit, ReadRejectionV1> {
+        let vote = self.held_vote.get();
+        let decided = |metrics: &RaftMetrics<TypeConfig>| {
+            !is_leader_with(metrics, vote) || commit_index_in_term(metrics, vote).is_some()
+        };
+        let metrics = self
+            .raft
+            .wait(Some(VOTES_TIMEOUT))
+            .metrics(decided, "an entry of the current term is committed")
+            .await;
+        let metrics = metrics.map_err(|_| ReadRejectionV1::NoQuorum)?;
+        match commit_index_in_term(&metrics, vote).filter(|_| is_leader_with(&metrics, vote)) {
+            Some(index) => {
+                let term_commit = TermCommit { vote, index };
+                *self
+                    .term_commit
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner) = Some(term_commit);
+                Ok(term_commit)
+            }
+            None => Err(ReadRejectionV1::NotLeader(metrics.current_leader)),
+        }
+    }
+}
+
+/// Returns whether this node is the leader with `vote`.
+fn is_leader_with(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> bool {
+    metrics.state == ServerState::Leader && vote.committed && VoteV1::from(metrics.vote) == vote
+}
+
+/// Returns the commit index, if that entry belongs to the term of `vote`.
+fn commit_index_in_term(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> Option<u64> {
+    let last = metrics.cluster_committed.map(LogIdV1::from)?;
+    (last.term == vote.term).then_some(last.index)
+}
+
+/// Returns whether `votes` form a majority of the voters. During joint consensus, they must do so
+/// in both voter sets.
+pub(crate) fn is_quorum(membership: &StoredMembership, votes: &BTreeSet<u64>) -> bool {
+    let configs = membership.membership().get_joint_config();
+    !configs.is_empty()
+        && configs
+            .iter()
+            .all(|voters| voters.intersection(votes).count() * 2 > voters.len())
+}
+
+#[cfg(test)]
+mod tests;

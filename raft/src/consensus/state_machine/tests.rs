@@ -1,0 +1,240 @@
+use std::path::Path;
+
+use super::*;
+use crate::command::Command;
+use crate::command::op::Op;
+use crate::state::tests::{apply, put};
+use crate::types::raft::Entry;
+use crate::watch::history::HistoryLimits;
+
+/// Updates the state the same way as an applied batch.
+fn write(handle: &StateHandle, index: u64) {
+    let mut state = handle.lock().unwrap();
+    apply(&mut state, index, put("k", b"v"));
+    handle.publish_progress(&state);
+}
+
+/// Applies a batch and returns whether it published a view.
+fn batch_publishes_view(handle: &StateHandle, index: u64) -> bool {
+    write(handle, index);
+    handle.latest_view().is_some()
+}
+
+#[test]
+fn publishes_views_only_for_readers() {
+    let handle = StateHandle::new(Arc::new(State::default()));
+    assert!(!batch_publishes_view(&handle, 1));
+    assert_eq!(handle.view().revision(), 1);
+    assert!(batch_publishes_view(&handle, 2));
+    assert!(!batch_publishes_view(&handle, 3));
+    // The store's own periodic queries must not request a view.
+    assert_eq!(handle.applied_index(), 3);
+    assert_eq!(handle.next_expiry_ms(), u64::MAX);
+    assert_eq!(handle.clock_ms(), 1003);
+    assert!(handle.data_bytes() > 0);
+    assert_eq!(handle.with_state(State::revision), 3);
+    assert!(!batch_publishes_view(&handle, 4));
+    assert_eq!(handle.view().revision(), 4);
+}
+
+/// The read index is the leader's applied index, and any client that has seen a view may request
+/// it. The index must therefore never lag a view that was handed out, and a view must never lag the
+/// index.
+#[test]
+fn applied_index_and_views_stay_consistent() {
+    const ENTRIES: u64 = 100_000;
+    let handle = StateHandle::new(Arc::new(State::default()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| (1..=ENTRIES).for_each(|index| write(&handle, index)));
+        let mut index = 0;
+        while index < ENTRIES {
+            let view = handle.view();
+            assert!(
+                view.revision() >= index,
+                "view revision {} lags applied index {index}",
+                view.revision()
+            );
+            index = handle.applied_index();
+            assert!(
+                index >= view.revision(),
+                "applied index {index} lags view revision {}",
+                view.revision()
+            );
+        }
+    });
+}
+
+fn machine(dir: &Path) -> StateMachine {
+    let metrics = StateMetrics::register(&prometheus::Registry::new()).unwrap();
+    Checkpoints::create(dir).unwrap();
+    let (checkpoints, view) = Checkpoints::open(
+        dir,
+        metrics.checkpoint_duration_seconds.clone(),
+        metrics.checkpoint_written_unix_seconds.clone(),
+    )
+    .unwrap();
+    let handle = StateHandle::new(view);
+    let limits = HistoryLimits {
+        events_max: 1,
+        bytes_max: 1000,
+        backlog_bytes_max: 0,
+    };
+    let watches = Watches::new(limits, handle.applied_index());
+    StateMachine::new(handle, Arc::new(checkpoints), watches, metrics, None)
+}
+
+async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclusive<u64>) {
+    let entries = indexes.map(|index| {
+        let command = Command::encode(&put(&format!("k{index}"), b"v"))
+            .unwrap()
+            .with_clock(index);
+        let log_id = LogId::new_term_index(1, index);
+        Ok((
+            Entry {
+                log_id,
+                payload: EntryPayload::Normal(command),
+            },
+            None,
+        ))
+    });
+    machine
+        .apply(futures_util::stream::iter(entries))
+        .await
+        .unwrap();
+}
+
+/// openraft purges the log up to the snapshot that it is given (invariant 4). During startup, the
+/// snapshot must therefore exclude entries that were only replayed. After startup, a follower gets
+/// the latest state.
+#[tokio::test]
+async fn snapshot_during_startup_is_last_checkpoint() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut first = machine(dir.path());
+    assert!(first.get_current_snapshot().await.unwrap().is_none());
+    apply_entries(&mut first, 1..=2).await;
+    let built = first
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
+    assert_eq!(built.meta.last_log_id, Some(LogId::new_term_index(1, 2)));
+    apply_entries(&mut first, 3..=3).await;
+    drop(first);
+
+    let mut second = machine(dir.path());
+    apply_entries(&mut second, 3..=4).await;
+    let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(checkpoint.meta, built.meta);
+    // The checkpoint snapshot has no contents, so it can be neither sent nor installed.
+    assert!(checkpoint.snapshot.view().is_none());
+    assert!(
+        second
+            .install_snapshot(&checkpoint.meta, checkpoint.snapshot)
+            .await
+            .is_err()
+    );
+    assert_eq!(second.handle.applied_index(), 4);
+
+    second.handle.mark_started();
+    let newest = second.get_current_snapshot().await.unwrap().unwrap();
+    let view = Arc::clone(newest.snapshot.view().unwrap());
+    assert_eq!((view.revision(), view.meta()), (4, newest.meta));
+}
+
+/// A panic while applying leaves a partially applied entry, which must be neither written to disk
+/// nor sent to a peer.
+#[tokio::test]
+async fn partially_applied_state_is_not_persisted_or_sent() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut machine = machine(dir.path());
+    apply_entries(&mut machine, 1..=2).await;
+    machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
+    let handle = machine.handle.clone();
+    let panicking = std::thread::spawn(move || {
+        let mut state = handle.lock().unwrap();
+        apply(&mut state, 3, put("k", b"half"));
+        panic!("deliberate panic");
+    });
+    panicking.join().unwrap_err();
+    assert!(machine.handle.freeze().is_err());
+    assert!(
+        machine
+            .get_snapshot_builder()
+            .await
+            .build_snapshot()
+            .await
+            .is_err()
+    );
+    assert!(machine.get_current_snapshot().await.is_err());
+    assert_eq!(machine.checkpoints.last().revision(), 2);
+}
+
+/// An overwritten value must not stay in memory just because it was once read or checkpointed.
+#[tokio::test]
+async fn frees_overwritten_values() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut machine = machine(dir.path());
+    apply_entries(&mut machine, 1..=2).await;
+    let record = machine.handle.view().keys.get("k1").unwrap().clone();
+    machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
+    let command = Command::encode(&Op::Delete { key: "k1".into() })
+        .unwrap()
+        .with_clock(3);
+    for index in 3..=4 {
+        let log_id = LogId::new_term_index(1, index);
+        let entry = Entry {
+            log_id,
+            payload: EntryPayload::Normal(command.clone()),
+        };
+        machine
+            .apply(futures_util::stream::iter([Ok((entry, None))]))
+            .await
+            .unwrap();
+    }
+    assert_eq!(
+        record.ref_count(),
+        1,
+        "only this test should hold a reference"
+    );
+}
+
+/// Entries replayed at startup were already counted by the previous process.
+#[tokio::test]
+async fn counts_expired_keys_once() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut machine = machine(dir.path());
+    let put_with_ttl = Op::PutWith {
+        key: "k".into(),
+        value: Default::default(),
+        content_type: Default::default(),
+        ttl_ms: std::num::NonZeroU64::new(1),
+        only_if: Default::default(),
+    };
+    let ops = [put_with_ttl, Op::Expire { keys_max: 10 }].map(|op| Command::encode(&op).unwrap());
+    let mut counted = Vec::new();
+    for (index, command) in (1..=4).zip(ops.iter().cycle()) {
+        let log_id = LogId::new_term_index(1, index);
+        let payload = EntryPayload::Normal(command.clone().with_clock(index * 1000));
+        let entry = Ok((Entry { log_id, payload }, None));
+        machine
+            .apply(futures_util::stream::iter([entry]))
+            .await
+            .unwrap();
+        counted.push(machine.metrics.expired_keys.get());
+        if index == 2 {
+            machine.handle.mark_started();
+        }
+    }
+    assert_eq!(counted, [0, 0, 0, 1]);
+}

@@ -1,0 +1,173 @@
+//! Table-driven tests of the leader's automatic membership changes.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::membership::plan::AddressConflict;
+use crate::transport::handshake::registry::NodeAddresses;
+use crate::types::member::Member;
+
+/// Builds a view led by n1. The first `voters` members are voters, and the rest are learners
+/// eligible for promotion. Members in `down` are unreachable.
+fn make_view(voters: u64, members: u64, down: &[u64]) -> MembershipView {
+    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
+    MembershipView {
+        leader: 1,
+        membership_log_id: None,
+        members: Members {
+            voters: (1..=voters).collect(),
+            all: (1..=members).map(|id| (id, member(id))).collect(),
+        },
+        reachable: (1..=members).filter(|id| !down.contains(id)).collect(),
+        advertised: BTreeMap::new(),
+        lag_entries: (1..=members).map(|id| (id, 0)).collect(),
+        outdated: BTreeSet::new(),
+    }
+}
+
+fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)> {
+    let dead = dead.iter().copied().collect();
+    Autopilot {
+        dead,
+        auto_promote: true,
+        lag_max: 10,
+        view,
+    }
+    .next_change()
+}
+
+#[test]
+fn promotion_keeps_voter_count_odd() {
+    let cases = [
+        (make_view(1, 1, &[]), None),
+        (make_view(1, 2, &[]), None),
+        (make_view(1, 3, &[]), Some(3)),
+        (make_view(1, 3, &[3]), None),
+        (make_view(2, 3, &[]), Some(3)),
+        (make_view(3, 4, &[]), None),
+        (make_view(3, 5, &[]), Some(5)),
+        (make_view(1, 20, &[]), Some(VOTERS_MAX as u64)),
+        (make_view(7, 20, &[]), None),
+    ];
+    for (view, expected) in cases {
+        let voters = next_change(&view, &[]).map(|(_, next)| next.voters);
+        assert_eq!(
+            voters,
+            expected.map(|last| (1..=last).collect()),
+            "{:?}",
+            view.members.voters
+        );
+    }
+    let mut learner = make_view(1, 3, &[]);
+    learner.members.all.get_mut(&3).unwrap().role = Role::Learner;
+    assert_eq!(next_change(&learner, &[]), None);
+    let mut lagging = make_view(1, 3, &[]);
+    lagging.lag_entries.insert(2, 11);
+    assert_eq!(next_change(&lagging, &[]), None);
+}
+
+#[test]
+fn successor_takes_over_after_catching_up() {
+    let mut view = make_view(3, 4, &[3]);
+    view.members.all.get_mut(&4).unwrap().replaces = Some(3);
+    view.lag_entries.insert(4, 11);
+    assert_eq!(next_change(&view, &[]), None);
+    view.lag_entries.insert(4, 10);
+    let (reason, next) = next_change(&view, &[]).unwrap();
+    assert_eq!(reason, "n4 (id 4) replaces n3 (h3:1)");
+    assert_eq!(next.voters, BTreeSet::from([1, 2, 4]));
+    assert!(!next.all.contains_key(&3) && next.all[&4].replaces.is_none());
+    view.members.all.get_mut(&4).unwrap().reserved = true;
+    assert_eq!(next_change(&view, &[]), None);
+}
+
+/// A node started with `cluster.role = "learner"` and later promoted manually keeps its vote after
+/// losing its disk.
+#[test]
+fn successor_inherits_vote_regardless_of_role() {
+    for voters in [1, 3] {
+        let mut view = make_view(voters, 4, &[]);
+        let successor = view.members.all.get_mut(&4).unwrap();
+        (successor.role, successor.replaces) = (Role::Learner, Some(voters));
+        let (_, next) = next_change(&view, &[]).unwrap();
+        assert_eq!(next.voters, (1..voters).chain([4]).collect());
+        assert_eq!(next.all[&4].role, Role::Voter);
+    }
+    // A learner that replaces a learner remains a learner.
+    let mut view = make_view(3, 5, &[4]);
+    let successor = view.members.all.get_mut(&5).unwrap();
+    (successor.role, successor.replaces) = (Role::Learner, Some(4));
+    let (_, next) = next_change(&view, &[]).unwrap();
+    assert_eq!(
+        (next.voters, next.all[&5].role),
+        (view.members.voters.clone(), Role::Learner)
+    );
+}
+
+#[test]
+fn removes_dead_voter_only_if_three_voters_remain() {
+    let cases = [
+        (make_view(3, 3, &[3]), vec![3], None),
+        (make_view(3, 4, &[3]), vec![3], Some(vec![1, 2, 4])),
+        (make_view(4, 4, &[3]), vec![3], Some(vec![1, 2, 4])),
+        (make_view(5, 5, &[3, 4, 5]), vec![5], None),
+        (make_view(5, 5, &[5]), Vec::new(), None),
+    ];
+    for (view, dead, expected) in cases {
+        let voters =
+            next_change(&view, &dead).map(|(_, next)| next.voters.into_iter().collect::<Vec<_>>());
+        assert_eq!(voters, expected, "{:?}", view.reachable);
+    }
+}
+
+/// Has the three members announce the peer addresses in `announced`. Returns the addresses to be
+/// stored and the address conflicts.
+fn announce_addresses(announced: &[&str]) -> (Vec<String>, Vec<String>) {
+    let mut view = make_view(3, 3, &[]);
+    let addresses = |peer: &&str| NodeAddresses {
+        peer: (*peer).to_owned(),
+        http: String::new(),
+    };
+    view.advertised = (1..).zip(announced.iter().map(addresses)).collect();
+    let next = next_change(&view, &[]).map_or_else(|| view.members.clone(), |(_, next)| next);
+    assert_eq!(next.voters, view.members.voters);
+    let conflicts = view.address_conflicts().into_iter();
+    let conflicts = conflicts
+        .map(|AddressConflict { name, peer, other }| format!("{name} at {peer} of {other}"));
+    (
+        next.all.into_values().map(|member| member.peer).collect(),
+        conflicts.collect(),
+    )
+}
+
+#[test]
+fn stores_announced_address_unless_it_conflicts() {
+    let cases: [([&str; 3], [&str; 3], &[&str]); 6] = [
+        (["h1:1", "h2:1", "h3:1"], ["h1:1", "h2:1", "h3:1"], &[]),
+        (["h1:1", "new:1", "h3:1"], ["h1:1", "new:1", "h3:1"], &[]),
+        // Two members swap addresses.
+        (["h2:1", "h1:1", "h3:1"], ["h2:1", "h1:1", "h3:1"], &[]),
+        // All members were started with n1's configuration.
+        (
+            ["h1:1"; 3],
+            ["h1:1", "h2:1", "h3:1"],
+            &["n2 at h1:1 of n1", "n3 at h1:1 of n1"],
+        ),
+        (
+            ["new:1", "new:1", "h3:1"],
+            ["h1:1", "h2:1", "h3:1"],
+            &["n1 at new:1 of n2", "n2 at new:1 of n1"],
+        ),
+        // n2 cannot move, so n1 cannot take its address.
+        (
+            ["h2:1", "h3:1", "h3:1"],
+            ["h1:1", "h2:1", "h3:1"],
+            &["n1 at h2:1 of n2", "n2 at h3:1 of n3"],
+        ),
+    ];
+    for (announced, expected_addresses, expected_conflicts) in cases {
+        let (addresses, conflicts) = announce_addresses(&announced);
+        assert_eq!(addresses, expected_addresses, "{announced:?}");
+        assert_eq!(conflicts, expected_conflicts, "{announced:?}");
+    }
+}

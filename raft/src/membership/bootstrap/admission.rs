@@ -1,0 +1,199 @@
+//! Responses to bootstrap requests from empty nodes. The bootstrap node also tracks which members
+//! have joined.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::membership::bootstrap::policy::{
+    WAIT_LOG_INTERVAL, feature_level_for_version, format_members, majority, to_wire,
+};
+use crate::storage::disk::data_dir::{DataDir, Identity};
+use crate::transport::rpc::message::{BootstrapRequestV1, BootstrapResponseV1};
+use crate::types::member::Member;
+use crate::types::raft::StoredMembership;
+
+/// Delay before retrying to start the first term.
+const INITIALIZE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Handles bootstrap requests on a member. The bootstrap node invites and admits nodes. Other
+/// members only report that a cluster exists.
+pub(crate) struct BootstrapAdmission {
+    dir: Arc<DataDir>,
+    /// Locked during writes, so that no node is admitted before its admission is durable.
+    identity: Mutex<Identity>,
+    /// Publishes [`Identity::pending_members`] to waiting tasks.
+    pending_members: watch::Sender<Vec<u64>>,
+}
+
+impl BootstrapAdmission {
+    pub(crate) fn new(dir: Arc<DataDir>, identity: Identity) -> Self {
+        let (pending_members, _) = watch::channel(identity.pending_members.clone());
+        Self {
+            dir,
+            identity: Mutex::new(identity),
+            pending_members,
+        }
+    }
+
+    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol
+    /// `version`. `replicated` is the membership that this node has applied. Blocks on disk I/O
+    /// when it admits the node.
+    ///
+    /// # Errors
+    /// Fails if the node's version is too old for the cluster, or if the admission cannot be
+    /// persisted. In the latter case the node is not admitted and may retry.
+    pub(crate) fn handle_request(
+        &self,
+        name: &str,
+        version: u16,
+        request: &BootstrapRequestV1,
+        replicated: &StoredMembership,
+    ) -> io::Result<BootstrapResponseV1> {
+        // Poisoning is harmless: the identity is replaced atomically, and only after it has been
+        // persisted.
+        let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster_id = identity.cluster_id;
+        if identity.is_restored() {
+            return Ok(BootstrapResponseV1::Restored);
+        }
+        let is_invited = request.cluster_id == Some(cluster_id);
+        // Any node can send this request, so disclose the cluster ID only to nodes that may join.
+        let known_id = if is_invited { cluster_id } else { 0 };
+        if request.members != to_wire(&identity.initial_members) {
+            let members = format_members(&identity.initial_members);
+            return Ok(BootstrapResponseV1::FormedWith {
+                cluster_id: known_id,
+                members,
+            });
+        }
+        let caller_id = identity
+            .initial_members
+            .iter()
+            .find(|(_, member)| member.name == name);
+        let caller_id = caller_id
+            .map(|(id, _)| *id)
+            .filter(|id| *id != identity.node_id);
+        let Some(caller_id) = caller_id.filter(|_| identity.is_bootstrap_node()) else {
+            return Ok(BootstrapResponseV1::Member {
+                cluster_id: known_id,
+            });
+        };
+        // The ID is retired, even if the node was invited earlier. No leader would replicate to it.
+        if was_removed(caller_id, replicated) {
+            return Ok(BootstrapResponseV1::Lost {
+                cluster_id: known_id,
+            });
+        }
+        if !identity.pending_members.contains(&caller_id) {
+            return Ok(match is_invited {
+                true => BootstrapResponseV1::Admitted { cluster_id },
+                false => BootstrapResponseV1::Lost {
+                    cluster_id: known_id,
+                },
+            });
+        }
+        if feature_level_for_version(version) < identity.level {
+            let reason = format!(
+                "{name} runs an older release than the one that bootstrapped the cluster: upgrade \
+                 it first"
+            );
+            return Err(io::Error::other(reason));
+        }
+        if !is_invited {
+            return Ok(BootstrapResponseV1::Invited { cluster_id });
+        }
+        let mut joined = identity.clone();
+        joined.pending_members.retain(|id| *id != caller_id);
+        self.dir.write_identity(&joined).map_err(io::Error::other)?;
+        self.pending_members
+            .send_replace(joined.pending_members.clone());
+        *identity = joined;
+        Ok(BootstrapResponseV1::Admitted { cluster_id })
+    }
+
+    /// Starts the first term once a majority has joined. Returns when every initial member has
+    /// joined or been removed.
+    pub(crate) async fn finish_bootstrap(self: Arc<Self>, raft: Raft, published: StateHandle) {
+        let members = {
+            let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+            if !identity.is_bootstrap_node() {
+                return;
+            }
+            let at_level = |member: &Member| Member {
+                level: identity.level,
+                ..member.clone()
+            };
+            identity
+                .initial_members
+                .iter()
+                .map(|(id, member)| (*id, at_level(member)))
+                .collect::<Vec<_>>()
+        };
+        self.wait_for_members(
+            &members,
+            &published,
+            members.len() - majority(members.len()),
+        )
+        .await;
+        // An error means that Raft has stopped because the node is shutting down.
+        while let Ok(false) = raft.is_initialized().await {
+            let voters: BTreeMap<u64, Member> = members.iter().cloned().collect();
+            if let Err(error) = raft.initialize(voters).await {
+                tracing::warn!(%error, "cannot start the first term yet");
+                tokio::time::sleep(INITIALIZE_RETRY_DELAY).await;
+            }
+        }
+        self.wait_for_members(&members, &published, 0).await;
+    }
+
+    /// Waits until at most `absent_max` of `members` have yet to join, and logs their names
+    /// periodically.
+    async fn wait_for_members(
+        &self,
+        members: &[(u64, Member)],
+        published: &StateHandle,
+        absent_max: usize,
+    ) {
+        let mut joining = self.pending_members.subscribe();
+        let mut is_warning_due = false;
+        loop {
+            let replicated = published.with_state(|state| Arc::clone(&state.membership));
+            let absent = absent_members(members, &self.pending_members.borrow(), &replicated);
+            if absent.len() <= absent_max {
+                return;
+            }
+            if is_warning_due {
+                tracing::warn!(
+                    missing = format_members(&absent),
+                    "some initial members have not joined yet"
+                );
+            }
+            is_warning_due = tokio::time::timeout(WAIT_LOG_INTERVAL, joining.changed())
+                .await
+                .is_err();
+        }
+    }
+}
+
+/// Returns the `members` that have not joined but are still allowed to.
+pub(crate) fn absent_members(
+    members: &[(u64, Member)],
+    pending_members: &[u64],
+    replicated: &StoredMembership,
+) -> Vec<(u64, Member)> {
+    let absent = members
+        .iter()
+        .filter(|(id, _)| pending_members.contains(id) && !was_removed(*id, replicated));
+    absent.cloned().collect()
+}
+
+/// Returns whether the initial member `id` has been removed. The replicated membership is empty
+/// before the first term.
+fn was_removed(id: u64, replicated: &StoredMembership) -> bool {
+    replicated.nodes().next().is_some() && replicated.get_node(&id).is_none()
+}

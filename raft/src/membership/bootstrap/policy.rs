@@ -1,0 +1,132 @@
+//! The initial members of a cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::command::level::LEVEL_OLDEST;
+use crate::storage::disk::data_dir::DataDirError;
+use crate::transport::handshake::message;
+use crate::types::member::Member;
+use crate::types::membership_codec::MemberAddressV1;
+
+/// Interval between log messages while a node is waiting.
+pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Conditions for bootstrapping, in addition to the agreement of the other initial members.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BootstrapPolicy {
+    /// Whether to wait for
+    /// [`request_bootstrap`](crate::storage::disk::data_dir::request_bootstrap).
+    pub is_manual: bool,
+    /// Whether the caller restores a backup into an empty node without an operator's command.
+    pub restores_backup: bool,
+    /// Time to listen for members of an existing cluster before bootstrapping.
+    pub listen_for: Duration,
+}
+
+/// An error that prevents a node from bootstrapping or joining a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    /// The member list omits this node or contains a duplicate name.
+    #[error("initial_cluster: {0}")]
+    InvalidList(String),
+    /// Neither `join` nor `initial_cluster` is configured.
+    #[error(
+        "data_dir is empty, and neither join nor initial_cluster is set. If this node is already \
+         a member, its disk is lost or not mounted: mount the disk, or start it once with \
+         --rejoin and --join. To bootstrap a new cluster, set initial_cluster"
+    )]
+    NotConfigured,
+    /// The cluster already exists, but this node's data is missing.
+    #[error(
+        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its \
+         disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to \
+         replace member {local_name}"
+    )]
+    AlreadyFormed {
+        /// This node's name.
+        local_name: String,
+        /// Name of the node that reported the existing cluster.
+        name: String,
+        /// Peer address of that node.
+        peer: String,
+    },
+    /// The named node belongs to an existing cluster that expects a member at this node's address.
+    #[error(
+        "data_dir is empty, but {0} belongs to a cluster that has a member at this address: this \
+         node lost its disk. Mount its disk, or start it once with --rejoin --join HOST:PORT, the \
+         peer address of a running member. If that cluster was discarded, stop its nodes"
+    )]
+    KnownElsewhere(String),
+    /// The initial member at this peer address was restored or recovered, so the caller should join
+    /// it.
+    #[error("the member at {0} was restored. Start this node with --join {0}")]
+    Restored(String),
+    /// An existing cluster rejected this node's join request.
+    #[error("cannot join the cluster: {0}")]
+    JoinRejected(String),
+    /// The identity could not be written.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+}
+
+/// Assigns IDs to the configured members in name order, starting at 1.
+pub(crate) fn assign_ids(
+    name: &str,
+    list: &[Member],
+) -> Result<Vec<(u64, Member)>, BootstrapError> {
+    if list.is_empty() {
+        return Err(BootstrapError::NotConfigured);
+    }
+    let by_name: BTreeMap<&str, &Member> = list
+        .iter()
+        .map(|member| (member.name.as_str(), member))
+        .collect();
+    if by_name.len() != list.len() {
+        return Err(BootstrapError::InvalidList(
+            "a member name is listed twice".to_owned(),
+        ));
+    }
+    if !by_name.contains_key(name) {
+        let names = by_name.keys().copied().collect::<Vec<_>>().join(",");
+        return Err(BootstrapError::InvalidList(format!(
+            "this node ({name}) is not in the list ({names})"
+        )));
+    }
+    Ok((1..).zip(by_name.into_values().cloned()).collect())
+}
+
+/// Returns the highest feature level of a node that uses peer protocol `version`, or 0 for an
+/// unsupported version. Each new level needs a new protocol version and a match arm here.
+pub(crate) fn feature_level_for_version(version: u16) -> u16 {
+    match version {
+        message::VERSION_OLDEST.. => LEVEL_OLDEST,
+        _ => 0,
+    }
+}
+
+/// Returns the number of members needed to elect a leader.
+pub(crate) fn majority(members: usize) -> usize {
+    members / 2 + 1
+}
+
+/// Returns how many other members must deny belonging to a cluster to prove that none exists. Any
+/// existing cluster would include at least one of them.
+pub(crate) fn required_denials(members: usize) -> usize {
+    members.div_ceil(2).min(members.saturating_sub(1))
+}
+
+pub(crate) fn to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
+    members
+        .iter()
+        .map(|(id, member)| (*id, member.clone().into()))
+        .collect()
+}
+
+pub(crate) fn format_members(members: &[(u64, Member)]) -> String {
+    members
+        .iter()
+        .map(|(_, member)| format!("{}={}", member.name, member.peer))
+        .collect::<Vec<_>>()
+        .join(",")
+}

@@ -1,0 +1,175 @@
+//! Tests of member ID reservation and claiming.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::command::level::LEVEL_LATEST;
+
+/// Builds a view with the three voters n1, n2 and n3.
+fn make_view() -> MembershipView {
+    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
+    MembershipView {
+        leader: 1,
+        membership_log_id: None,
+        members: Members {
+            voters: (1..=3).collect(),
+            all: (1..=3).map(|id| (id, member(id))).collect(),
+        },
+        reachable: (1..=3).collect(),
+        advertised: BTreeMap::new(),
+        lag_entries: BTreeMap::new(),
+        outdated: BTreeSet::new(),
+    }
+}
+
+fn join_request(name: &str, reserved_id: Option<u64>) -> JoinRequest {
+    JoinRequest {
+        name: name.to_owned(),
+        peer: format!("{name}:1"),
+        http: format!("{name}:2"),
+        role: Role::Voter,
+        replaces: None,
+        reserved_id,
+        level: LEVEL_LATEST,
+    }
+}
+
+/// A node that starts with a different disk, for example because its volume was not mounted, gets a
+/// different ID.
+#[test]
+fn member_id_is_bound_to_one_disk() {
+    let first = plan_reservation(&make_view(), &join_request("n4", None), 200).unwrap();
+    let first = MembershipView {
+        members: first,
+        ..make_view()
+    };
+    let second = plan_reservation(&first, &join_request("n4", None), 201).unwrap();
+    assert_eq!(
+        second.all.keys().copied().collect::<Vec<_>>(),
+        [1, 2, 3, 201]
+    );
+    let second = MembershipView {
+        members: second,
+        ..make_view()
+    };
+    let rejection = plan_claim(&second, &join_request("n4", Some(200)), 200).unwrap_err();
+    let rejection = describe_rejection(&rejection, &join_request("n4", Some(200)));
+    assert!(
+        rejection.contains("superseded by another instance of n4"),
+        "{rejection}"
+    );
+
+    let joined = plan_claim(&second, &join_request("n4", Some(201)), 201)
+        .unwrap()
+        .unwrap();
+    assert!(!joined.all[&201].reserved && joined.all[&201].http == "n4:2");
+    let joined = MembershipView {
+        members: joined,
+        ..make_view()
+    };
+    assert_eq!(
+        plan_claim(&joined, &join_request("n4", Some(201)), 201),
+        Ok(None),
+        "a repeated claim must be a no-op"
+    );
+    let elsewhere = JoinRequest {
+        peer: "n9:1".to_owned(),
+        ..join_request("n4", Some(201))
+    };
+    let rejection = plan_claim(&joined, &elsewhere, 201)
+        .unwrap_err()
+        .to_string();
+    assert_eq!(
+        rejection,
+        "member ID 201 was already claimed by the node at n4:1"
+    );
+    let rejection = plan_reservation(&joined, &join_request("n4", None), 202)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        rejection.contains("n4 is already a member (ID 201)"),
+        "{rejection}"
+    );
+}
+
+#[test]
+fn manual_reservation_settings_are_kept() {
+    let manual = make_view()
+        .with_reserved_member("n4", "", Role::Learner, Some("n3"), 200)
+        .unwrap();
+    let manual = MembershipView {
+        members: manual,
+        ..make_view()
+    };
+    let next = plan_reservation(&manual, &join_request("n4", None), 201).unwrap();
+    let reserved = &next.all[&201];
+    assert_eq!(
+        (reserved.role, reserved.replaces, reserved.reserved),
+        (Role::Learner, Some(3), true)
+    );
+    assert!(!next.all.contains_key(&200));
+}
+
+/// A node started as a learner must never vote, even if its reservation did not specify that role.
+#[test]
+fn learner_role_from_reservation_or_request_wins() {
+    for (reserved_role, requested_role, expected) in [
+        (Role::Voter, Role::Voter, Role::Voter),
+        (Role::Voter, Role::Learner, Role::Learner),
+        (Role::Learner, Role::Voter, Role::Learner),
+        (Role::Learner, Role::Learner, Role::Learner),
+    ] {
+        let reserved = make_view()
+            .with_reserved_member("n4", "", reserved_role, None, 200)
+            .unwrap();
+        let reserved = MembershipView {
+            members: reserved,
+            ..make_view()
+        };
+        let request = JoinRequest {
+            role: requested_role,
+            ..join_request("n4", Some(200))
+        };
+        let joined = plan_claim(&reserved, &request, 200).unwrap().unwrap();
+        assert_eq!(
+            joined.all[&200].role, expected,
+            "{reserved_role:?}, {requested_role:?}"
+        );
+    }
+}
+
+#[test]
+fn joins_as_new_member_if_predecessor_was_removed() {
+    let replacing = |old: &str, name: &str| {
+        let request = JoinRequest {
+            replaces: Some(old.to_owned()),
+            ..join_request(name, None)
+        };
+        plan_reservation(&make_view(), &request, 200).map(|next| next.all[&200].replaces)
+    };
+    assert_eq!(replacing("n3", "n3"), Ok(Some(3)));
+    assert_eq!(replacing("n4", "n4"), Ok(None));
+    assert!(matches!(
+        replacing("n4", "n5"),
+        Err(ChangeError::UnknownMember { .. })
+    ));
+}
+
+/// Covers a reservation whose outcome the leader reported as unknown.
+#[test]
+fn undelivered_reservation_goes_to_next_request() {
+    let view = MembershipView {
+        members: plan_reservation(&make_view(), &join_request("n4", None), 200).unwrap(),
+        ..make_view()
+    };
+    // Reservation 150 was never committed.
+    let mut undelivered = BTreeSet::from([150, 200]);
+    assert_eq!(take_undelivered(&mut undelivered, &view, "n5"), None);
+    assert_eq!(undelivered, BTreeSet::from([200]));
+    assert_eq!(take_undelivered(&mut undelivered, &view, "n4"), Some(200));
+    assert_eq!(
+        take_undelivered(&mut undelivered, &view, "n4"),
+        None,
+        "the ID was already handed out"
+    );
+}

@@ -1,0 +1,721 @@
+//! Execution of membership changes on the leader.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::metrics::RaftMetrics;
+use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
+use tokio::time::Instant;
+
+use crate::command::Command;
+use crate::command::level::LEVEL_LATEST;
+use crate::command::op::{Op, Txn};
+use crate::consensus::elections::ElectionBlocker;
+use crate::consensus::proposer::LocalRaft;
+use crate::consensus::state_machine::Raft;
+use crate::membership::autopilot::Autopilot;
+use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
+use crate::storage::disk::data_dir::ID_MIN;
+use crate::transport::handshake::message::Channel;
+use crate::transport::handshake::registry::NodeAddresses;
+use crate::transport::peers::Peers;
+use crate::types::member::{Member, Role};
+use crate::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
+use crate::types::member_change_error::ChangeError;
+use crate::types::raft::{Membership, TypeConfig};
+
+/// Interval at which the leader checks for automatic membership changes.
+const TICK: Duration = Duration::from_millis(250);
+/// Delay before retrying while openraft is still completing the previous change.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Interval at which a non-leader checks with a peer that it is still a member.
+const MEMBERSHIP_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for that membership check.
+const MEMBERSHIP_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Options for automatic membership changes.
+#[derive(Debug, Clone)]
+pub struct MemberOptions {
+    /// The role that this node requests when it joins.
+    pub role: Role,
+    /// Whether the leader automatically promotes learners that have the voter role.
+    pub auto_promote: bool,
+    /// Maximum number of log entries by which a learner may lag and still be promoted.
+    pub promote_lag_entries: u64,
+    /// Time after which an unresponsive voter is removed. `None` disables removal.
+    pub remove_dead_after: Option<Duration>,
+}
+
+/// Executes membership changes, one at a time, while this node is the leader.
+pub(crate) struct MembershipManager {
+    raft: Raft,
+    peers: Arc<Peers>,
+    local: Arc<LocalRaft>,
+    options: MemberOptions,
+    election_timeout_min: Duration,
+    /// A member that has not responded for this long is considered unreachable.
+    reachable_within: Duration,
+    /// Held for the duration of a change.
+    change_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Description of the change in progress, reported to callers that time out waiting for the
+    /// lock.
+    current_change: Mutex<String>,
+    /// Reserved member IDs that were never delivered to a node because the reservation timed out.
+    pub(crate) undelivered_ids: Mutex<BTreeSet<u64>>,
+}
+
+impl MembershipManager {
+    pub(crate) fn new(
+        raft: Raft,
+        peers: Arc<Peers>,
+        local: Arc<LocalRaft>,
+        options: MemberOptions,
+        election_timeouts: (Duration, Duration),
+    ) -> Arc<Self> {
+        let (election_timeout_min, election_timeout_max) = election_timeouts;
+        Arc::new(Self {
+            raft,
+            peers,
+            local,
+            options,
+            election_timeout_min,
+            reachable_within: 2 * election_timeout_max,
+            change_lock: Arc::default(),
+            current_change: Mutex::default(),
+            undelivered_ids: Mutex::default(),
+        })
+    }
+
+    /// Applies or plans `request`, giving up at `deadline`.
+    ///
+    /// # Errors
+    /// Returns a [`ChangeError`], which is `NotLeader` if the request must be sent to another node.
+    pub(crate) async fn execute(
+        &self,
+        request: &ChangeRequest,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome, ChangeError> {
+        let lag_max = self.options.promote_lag_entries;
+        let change_guard = self
+            .lock_changes(&request.change.to_string(), deadline)
+            .await?;
+        let view = match request.change {
+            // A new member does not vote yet, so reachability is irrelevant. The member that it
+            // replaces may also never respond again.
+            Change::Add { .. } => self.view()?,
+            _ => self.fresh_view(deadline).await?,
+        };
+        let mut plan = view.plan(request, 0, lag_max)?;
+        let leader = self.member_name(&view, view.leader);
+        let mut outcome = ChangeOutcome {
+            before: view.summaries(&view.members),
+            after: view.summaries(&view.members),
+            leader_before: leader.clone(),
+            leader_after: leader,
+            revision: None,
+        };
+        if request.step == ChangeMode::Apply && matches!(request.change, Change::Add { .. }) {
+            let new_id = self.new_id(deadline).await?;
+            plan = view.plan(request, new_id, lag_max)?;
+        }
+        if let ChangePlan::Members(next) | ChangePlan::MembersAfterTransfer(next) = &plan {
+            outcome.after = view.summaries(next);
+        }
+        if request.step == ChangeMode::Plan {
+            return Ok(outcome);
+        }
+        match plan {
+            ChangePlan::Members(next) => {
+                outcome.revision = Some(self.replicate(change_guard, &view, next, deadline).await?);
+            }
+            ChangePlan::TransferLeadership(to) => {
+                let leader = self
+                    .transfer_leadership(&view, to, &BTreeSet::new(), deadline)
+                    .await?;
+                outcome.leader_after = self.member_name(&view, leader);
+            }
+            ChangePlan::MembersAfterTransfer(next) => {
+                let leaving = view
+                    .members
+                    .voters
+                    .difference(&next.voters)
+                    .copied()
+                    .collect();
+                let leader = self
+                    .transfer_leadership(&view, None, &leaving, deadline)
+                    .await?;
+                return Err(ChangeError::NotLeader(Some(leader)));
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Acquires the change lock. Callers must read the membership only after acquiring it.
+    ///
+    /// # Errors
+    /// Returns [`ChangeError::InProgress`] if another change still holds the lock at `deadline`.
+    pub(crate) async fn lock_changes(
+        &self,
+        description: &str,
+        deadline: Instant,
+    ) -> Result<tokio::sync::OwnedMutexGuard<()>, ChangeError> {
+        let change_guard =
+            tokio::time::timeout_at(deadline, Arc::clone(&self.change_lock).lock_owned()).await;
+        let mut current_change = self.current_change();
+        let change_guard =
+            change_guard.map_err(|_| ChangeError::InProgress(current_change.clone()))?;
+        description.clone_into(&mut current_change);
+        Ok(change_guard)
+    }
+
+    /// Returns the leader stickiness period, during which voters keep supporting a leader that they
+    /// no longer hear from.
+    pub(crate) fn leader_stickiness(&self) -> Duration {
+        self.reachable_within / 2
+    }
+
+    fn current_change(&self) -> MutexGuard<'_, String> {
+        // No code panics while holding this lock.
+        self.current_change
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn member_name(&self, view: &MembershipView, id: u64) -> String {
+        view.members
+            .all
+            .get(&id)
+            .map_or_else(|| format!("node {id}"), |member| member.name.clone())
+    }
+
+    /// Returns the leader's current view of the membership.
+    ///
+    /// # Errors
+    /// Returns `NotLeader` if this node is not the leader.
+    pub(super) fn view(&self) -> Result<MembershipView, ChangeError> {
+        self.view_within(self.reachable_within)
+    }
+
+    /// Returns the membership view, counting only members that responded within `silence_max` as
+    /// reachable.
+    fn view_within(&self, silence_max: Duration) -> Result<MembershipView, ChangeError> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        // A leader that has removed itself remains leader briefly, and openraft panics if it
+        // receives another change.
+        let is_voter = metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .any(|id| id == metrics.id);
+        if metrics.state != ServerState::Leader
+            || metrics.current_leader != Some(metrics.id)
+            || !is_voter
+        {
+            let leader = metrics
+                .current_leader
+                .filter(|leader| *leader != metrics.id);
+            return Err(ChangeError::NotLeader(leader));
+        }
+        let last = metrics.last_log_index.unwrap_or(0);
+        let matched = metrics.replication.iter().flatten();
+        let lag = |matched: u64| last.saturating_sub(matched);
+        let lag_entries = matched
+            .filter_map(|(id, at)| Some((*id, lag(at.as_ref()?.index))))
+            .collect();
+        let members = Members::from(metrics.membership_config.membership());
+        let others = members.all.keys().copied().filter(|id| *id != metrics.id);
+        let outdated = others
+            .filter(|id| self.peers.registry.may_lack_level(LEVEL_LATEST, *id))
+            .collect();
+        let reachable = reachable(&metrics, silence_max);
+        Ok(MembershipView {
+            leader: metrics.id,
+            membership_log_id: *metrics.membership_config.log_id(),
+            advertised: self.advertised_addresses(&reachable),
+            reachable,
+            lag_entries,
+            outdated,
+            members,
+        })
+    }
+
+    /// Returns a view based only on responses received from now on, once all members have responded
+    /// or timed out.
+    ///
+    /// [`MembershipManager::view`] would still count a member that just died, and a change that
+    /// depends on its vote would make the cluster unavailable. A newly elected leader also has not
+    /// heard from any member yet.
+    pub(super) async fn fresh_view(
+        &self,
+        deadline: Instant,
+    ) -> Result<MembershipView, ChangeError> {
+        let started = Instant::now();
+        // Leave time for the change itself, however long the election timeouts are.
+        let until = started
+            + self
+                .reachable_within
+                .min(deadline.saturating_duration_since(started) / 2);
+        loop {
+            let view = self.view_within(started.elapsed())?;
+            let mut expected = view
+                .members
+                .all
+                .iter()
+                .filter(|(_, member)| !member.reserved);
+            if expected.all(|(id, _)| view.reachable.contains(id)) || Instant::now() >= until {
+                return Ok(view);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Allocates a member ID that has never been used, derived from the log index of a no-op entry.
+    pub(crate) async fn new_id(&self, deadline: Instant) -> Result<u64, ChangeError> {
+        let noop = Command::encode(&Op::Txn(Txn::default()))
+            .map_err(|error| ChangeError::Impossible(error.to_string()))?;
+        match self.local.propose_until(noop, deadline).await {
+            Ok(written) => Ok(ID_MIN + written.revision),
+            // Whether or not the entry was committed, no member has this ID.
+            Err(_) => Err(ChangeError::NotLeader(None)),
+        }
+    }
+
+    /// Replicates `next` as the new membership and returns the log index of its entry. The change
+    /// continues even if the caller stops waiting. `change_guard` must have been held since before
+    /// `next` was planned. Nothing changes if the membership no longer matches `view`.
+    pub(super) async fn replicate(
+        &self,
+        change_guard: tokio::sync::OwnedMutexGuard<()>,
+        view: &MembershipView,
+        next: Members,
+        deadline: Instant,
+    ) -> Result<u64, ChangeError> {
+        let (changes, retain) = to_raft_changes(&view.members, next);
+        // The plan is only valid for the membership that it was based on.
+        let precondition = Precondition::LastMembershipLogId {
+            last_membership_log_id: view.membership_log_id,
+        };
+        let raft = self.raft.clone();
+        let task = tokio::spawn(async move {
+            let _change_guard = change_guard;
+            loop {
+                match raft
+                    .change_membership_if(changes.clone(), retain, [precondition.clone()])
+                    .await
+                {
+                    Ok(response) => return Ok(response.log_id.index),
+                    // The previous change is not committed yet, or this leader has not committed
+                    // any entry.
+                    Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                        ChangeMembershipError::InProgress(_)
+                        | ChangeMembershipError::UncommittedLeaderLog(_),
+                    ))) if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+                    Err(error) => return Err(error),
+                }
+            }
+        });
+        match tokio::time::timeout_at(deadline, task).await {
+            Ok(Ok(Ok(index))) => Ok(index),
+            Ok(Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))))) => {
+                Err(ChangeError::Impossible(error.to_string()))
+            }
+            Ok(Ok(Err(error))) => Err(ChangeError::OutcomeUnknown(error.to_string())),
+            Ok(Err(error)) => Err(ChangeError::OutcomeUnknown(error.to_string())),
+            Err(_) => Err(ChangeError::OutcomeUnknown(
+                "timed out waiting for a quorum to commit the change".to_owned(),
+            )),
+        }
+    }
+
+    /// Waits up to `timeout` for another node to become leader, and returns its ID.
+    async fn wait_for_successor(&self, timeout: Duration) -> Option<u64> {
+        let own_id = *self.raft.node_id();
+        let has_other_leader = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some_and(|id| id != own_id)
+        };
+        let changed = self
+            .raft
+            .wait(Some(timeout))
+            .metrics(has_other_leader, "another leader")
+            .await;
+        changed.ok().and_then(|metrics| metrics.current_leader)
+    }
+
+    /// Transfers leadership to another voter, preferring `to`, and returns the new leader's ID.
+    ///
+    /// openraft accepts any target, rejects writes from then on, and never abandons the target. If
+    /// the target does not take over, writes would be blocked until another node's election timeout
+    /// expires. This method therefore moves on to the next candidate quickly.
+    async fn transfer_leadership(
+        &self,
+        view: &MembershipView,
+        to: Option<u64>,
+        leaving: &BTreeSet<u64>,
+        deadline: Instant,
+    ) -> Result<u64, ChangeError> {
+        let check_target = |leader: u64| match to {
+            Some(to) if to != leader => Err(ChangeError::Impossible(format!(
+                "{} did not take over in time; {} is now the leader",
+                self.member_name(view, to),
+                self.member_name(view, leader)
+            ))),
+            _ => Ok(leader),
+        };
+        let mut candidates: Vec<u64> = view.members.voters.difference(leaving).copied().collect();
+        candidates.retain(|id| *id != view.leader && view.reachable.contains(id));
+        candidates.sort_by_key(|id| {
+            (
+                Some(*id) != to,
+                view.lag_entries.get(id).copied().unwrap_or(u64::MAX),
+            )
+        });
+        let mut was_attempted = false;
+        for candidate in &candidates {
+            let Some(member) = view.members.all.get(candidate) else {
+                continue;
+            };
+            let rejection = match self
+                .peers
+                .is_healthy(*candidate, &member.peer, self.election_timeout_min)
+                .await
+            {
+                Ok(true) => None,
+                // The candidate may just be busy. If it does not take over, the next one is tried
+                // shortly.
+                Err(_) if Some(*candidate) != to => None,
+                Ok(false) => Some(ChangeError::Impossible(format!(
+                    "{} cannot become leader: its data differs from the majority's",
+                    self.member_name(view, *candidate)
+                ))),
+                Err(_) => Some(ChangeError::Unreachable {
+                    member: self.member_name(view, *candidate),
+                }),
+            };
+            match rejection {
+                Some(rejection) if Some(*candidate) == to => return Err(rejection),
+                Some(_) => continue,
+                None => was_attempted = true,
+            }
+            if let Err(error) = self.raft.trigger().transfer_leader(*candidate).await {
+                return Err(ChangeError::OutcomeUnknown(error.to_string()));
+            }
+            if let Some(leader) = self.wait_for_successor(self.election_timeout_min).await {
+                return check_target(leader);
+            }
+        }
+        if !was_attempted {
+            return Err(ChangeError::Impossible(
+                "no other voter can become leader".to_owned(),
+            ));
+        }
+        // A candidate may still be persisting its vote.
+        match self
+            .wait_for_successor(deadline.saturating_duration_since(Instant::now()))
+            .await
+        {
+            Some(leader) => check_target(leader),
+            None => Err(ChangeError::OutcomeUnknown(
+                "no other voter took over in time".to_owned(),
+            )),
+        }
+    }
+
+    /// Runs membership maintenance for the lifetime of the node. See
+    /// [`crate::membership::autopilot`].
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Time at which each unresponsive voter was first found unreachable.
+        let mut unreachable_since: HashMap<u64, Instant> = HashMap::new();
+        let mut is_member = true;
+        let (mut last_probed_id, mut last_probed_at) = (0, Instant::now());
+        loop {
+            tick.tick().await;
+            self.publish_membership();
+            if is_member != self.removal_reason().is_none() {
+                is_member = !is_member;
+                match is_member {
+                    true => self.local.elections.unblock(ElectionBlocker::Removal),
+                    false => self.local.elections.block(ElectionBlocker::Removal),
+                }
+                match self.removal_reason() {
+                    Some(reason) => {
+                        tracing::warn!(reason, "this node is no longer a cluster member; stop it")
+                    }
+                    None => tracing::info!("this node is a cluster member again"),
+                }
+            }
+            let Ok(view) = self.view() else {
+                unreachable_since.clear();
+                if last_probed_at.elapsed() >= MEMBERSHIP_PROBE_INTERVAL {
+                    last_probed_at = Instant::now();
+                    last_probed_id = self.probe_membership(last_probed_id).await;
+                }
+                continue;
+            };
+            unreachable_since.retain(|id, _| !view.reachable.contains(id));
+            for id in view.members.voters.difference(&view.reachable) {
+                unreachable_since.entry(*id).or_insert_with(Instant::now);
+            }
+            if let Err(error) = self.maintain_once(&view, &unreachable_since).await {
+                tracing::warn!(%error, "automatic membership change failed; will retry");
+            }
+        }
+    }
+
+    /// Connects to the member with the next ID after `last` and returns that ID. The peer rejects
+    /// the handshake if this node has been removed.
+    ///
+    /// No peer contacts a removed node, and a learner has no other reason to contact a peer, so it
+    /// would otherwise wait for a leader forever.
+    async fn probe_membership(&self, last: u64) -> u64 {
+        let (membership, own_id) = (self.membership(), *self.raft.node_id());
+        let others = || membership.nodes().filter(|(id, _)| **id != own_id);
+        let Some((id, member)) = others()
+            .find(|(id, _)| **id > last)
+            .or_else(|| others().next())
+        else {
+            return 0;
+        };
+        let handshake = self.peers.handshake(Channel::Control, *id);
+        // `connect` records a rejection itself, and a timeout carries no information.
+        drop(
+            tokio::time::timeout(
+                MEMBERSHIP_PROBE_TIMEOUT,
+                self.peers.registry.connect(&member.peer, &handshake),
+            )
+            .await,
+        );
+        *id
+    }
+
+    async fn maintain_once(
+        &self,
+        view: &MembershipView,
+        unreachable_since: &HashMap<u64, Instant>,
+    ) -> Result<(), ChangeError> {
+        // A change already in progress takes precedence. Hold the lock until done, because a plan
+        // based on an older membership would undo concurrent changes.
+        let Ok(change_guard) = Arc::clone(&self.change_lock).try_lock_owned() else {
+            return Ok(());
+        };
+        let membership = self.membership();
+        let deadline = Instant::now() + self.reachable_within;
+        if membership.get_joint_config().len() > 1 {
+            // A previous leader did not complete this change.
+            "complete an interrupted change".clone_into(&mut self.current_change());
+            let index = self
+                .replicate(change_guard, view, resolve_joint(&membership), deadline)
+                .await?;
+            tracing::info!(index, "completed an interrupted membership change");
+            return Ok(());
+        }
+        self.warn_about_address_conflicts(view);
+        let remove_after = self.options.remove_dead_after;
+        let is_dead = |since: &Instant| remove_after.is_some_and(|after| since.elapsed() >= after);
+        let autopilot = Autopilot {
+            dead: unreachable_since
+                .iter()
+                .filter(|(_, since)| is_dead(since))
+                .map(|(id, _)| *id)
+                .collect(),
+            auto_promote: self.options.auto_promote,
+            lag_max: self.options.promote_lag_entries,
+            view,
+        };
+        let Some((description, next)) = autopilot.next_change() else {
+            return Ok(());
+        };
+        description.clone_into(&mut self.current_change());
+        if !next.voters.contains(&view.leader) {
+            // Let the next leader make the change, which avoids an election. Exclude voters that
+            // are also being replaced.
+            let leaving = view
+                .members
+                .all
+                .values()
+                .filter_map(|member| member.replaces)
+                .collect();
+            match self
+                .transfer_leadership(view, None, &leaving, deadline)
+                .await
+            {
+                Ok(leader) => {
+                    tracing::info!(
+                        leader,
+                        "transferred leadership so that this node can be removed: {description}"
+                    );
+                    return Ok(());
+                }
+                // No successor is available, so an election will follow the change.
+                Err(ChangeError::Impossible(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let index = self.replicate(change_guard, view, next, deadline).await?;
+        tracing::info!(index, "membership changed: {description}");
+        Ok(())
+    }
+
+    fn warn_about_address_conflicts(&self, view: &MembershipView) {
+        for AddressConflict { name, peer, other } in view.address_conflicts() {
+            if self
+                .peers
+                .registry
+                .log_throttle
+                .should_log(format!("{name} at {peer}"))
+            {
+                tracing::warn!(
+                    "{name} advertises {peer}, which is the address of {other}. Correct \
+                     peer_advertise on {name} and restart it"
+                );
+            }
+        }
+    }
+
+    /// Returns the addresses advertised by the members in `reachable_ids`. An unreachable member
+    /// may have moved since it last advertised.
+    fn advertised_addresses(&self, reachable_ids: &BTreeSet<u64>) -> BTreeMap<u64, NodeAddresses> {
+        let (own_id, processes) = (*self.raft.node_id(), &self.peers.registry);
+        let own = processes.introduction();
+        let own = NodeAddresses {
+            peer: own.peer,
+            http: own.http,
+        };
+        let own = (!own.peer.is_empty()).then_some((own_id, own));
+        let others = reachable_ids.iter().filter(|id| **id != own_id);
+        others
+            .filter_map(|id| Some((*id, processes.advertised_addresses(*id)?)))
+            .chain(own)
+            .collect()
+    }
+
+    /// Returns the peer address of member `id`.
+    pub(crate) fn address(&self, id: u64) -> Option<String> {
+        let advertised = self
+            .peers
+            .registry
+            .advertised_addresses(id)
+            .map(|addresses| addresses.peer);
+        advertised.or_else(|| {
+            self.membership()
+                .get_node(&id)
+                .map(|member| member.peer.clone())
+        })
+    }
+
+    fn membership(&self) -> Membership {
+        self.raft
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone()
+    }
+
+    /// Passes the current membership to the peer layer, which reports it to peers and uses it to
+    /// locate them.
+    fn publish_membership(&self) {
+        let stored = Arc::clone(
+            &self
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        );
+        self.peers.registry.record_membership(&stored);
+    }
+
+    /// Returns the reason why this node is no longer a member, or `None` if it still is as far as
+    /// it knows.
+    pub(crate) fn removal_reason(&self) -> Option<String> {
+        let stored = Arc::clone(
+            &self
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        );
+        let (id, index) = (
+            *self.raft.node_id(),
+            stored.log_id().map_or(0, |id| id.index),
+        );
+        // While catching up, a node replays memberships from before it joined.
+        let has_joined = index > id.saturating_sub(ID_MIN);
+        if has_joined && stored.nodes().next().is_some() && stored.get_node(&id).is_none() {
+            return Some(format!("removed at log index {index}"));
+        }
+        let rejecting_peers = self.peers.registry.rejecting_members();
+        match rejecting_peers.is_empty() {
+            true => None,
+            false => Some(format!(
+                "rejected as a non-member by {}",
+                rejecting_peers.join(", ")
+            )),
+        }
+    }
+}
+
+/// Returns the members that responded to the leader within `silence_max`, including the leader
+/// itself.
+fn reachable(metrics: &RaftMetrics<TypeConfig>, silence_max: Duration) -> BTreeSet<u64> {
+    let heard = metrics.heartbeat.iter().flatten();
+    let heard =
+        heard.filter(|(_, at)| at.is_some_and(|at| at.into_inner().elapsed() <= silence_max));
+    heard.map(|(id, _)| *id).chain([metrics.id]).collect()
+}
+
+/// Returns the openraft changes that lead from `old` to `next`, and whether voters that lose their
+/// vote are retained as members.
+///
+/// The records of departing voters are included in the joint configuration, so that a new leader
+/// that has to complete the change can tell which members stay.
+fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>, bool) {
+    let leaving = old.voters.iter().filter(|id| !next.all.contains_key(id));
+    let leaving: Vec<(u64, Member)> = leaving
+        .filter_map(|id| Some((*id, old.all.get(id)?.clone())))
+        .map(as_leaving)
+        .collect();
+    let retain = leaving.is_empty();
+    let mut all = next.all;
+    all.extend(leaving);
+    let changes = vec![
+        ChangeMembers::ReplaceAllNodes(all),
+        ChangeMembers::ReplaceAllVoters(next.voters),
+    ];
+    (ChangeMembers::Batch(changes), retain)
+}
+
+/// Marks a departing voter with the voter role, which distinguishes it from a demoted one with the
+/// learner role.
+fn as_leaving((id, member): (u64, Member)) -> (u64, Member) {
+    (
+        id,
+        Member {
+            role: Role::Voter,
+            ..member
+        },
+    )
+}
+
+/// Returns the membership that results from completing a joint configuration.
+fn resolve_joint(membership: &Membership) -> Members {
+    let mut members = Members::from(membership);
+    let before = membership
+        .get_joint_config()
+        .first()
+        .cloned()
+        .unwrap_or_default();
+    let voters = members.voters.clone();
+    members.all.retain(|id, member| {
+        voters.contains(id) || !before.contains(id) || member.role == Role::Learner
+    });
+    members
+}
+
+#[cfg(test)]
+mod tests;

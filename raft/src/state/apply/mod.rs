@@ -1,0 +1,633 @@
+//! Applies log entries and their operations to the state.
+
+use std::collections::{BTreeSet, HashSet};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+use smol_str::SmolStr;
+
+use crate::codec::CodecError;
+use crate::command::context::WriteContext;
+use crate::command::op::{CACHED_READ_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Txn, TxnOp};
+use crate::command::reply::{ApplyResult, Rejection, Reply, SessionError};
+use crate::command::{Command, DecodedCommand};
+use crate::mutation;
+use crate::state::ages::AgeList;
+use crate::state::contents::State;
+use crate::state::event::{Change, Changes};
+use crate::state::locks::LockRequest;
+use crate::state::record::{Metadata, Record};
+use crate::state::{hash, sessions};
+use crate::types::raft::{Entry, StoredMembership};
+
+/// Maximum number of expired cached responses that one `Expire` operation removes.
+const EXPIRED_RESPONSES_MAX: usize = 1024;
+/// Approximate size in bytes of the internal key of a session or lock queue entry.
+const INTERNAL_ROW_BYTES: usize = 64;
+/// A command grows the data by at most its own size plus this: the digits and media types of a
+/// transaction's counters, or the key and row header of an internal record.
+const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
+/// Grace period before an expired cached response triggers an `Expire` operation. Normally, later
+/// idempotent writes remove expired responses first.
+const RESPONSE_EXPIRY_GRACE_MS: u64 = 10_000;
+
+impl State {
+    /// Applies one entry, records the resulting key changes in `changes`, and returns the reply.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be decoded. The node must then stop, because skipping the
+    /// command would make the replicas diverge.
+    pub(crate) fn apply(
+        &mut self,
+        entry: Entry,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, CodecError> {
+        let log_id = entry.log_id;
+        changes.begin(log_id.index);
+        let applied = match entry.payload {
+            EntryPayload::Blank => Reply::Nothing.into(),
+            EntryPayload::Membership(membership) => {
+                self.membership = Arc::new(StoredMembership::new(Some(log_id), membership));
+                Reply::Nothing.into()
+            }
+            EntryPayload::Normal(command) => self.apply_command(changes, &command)?,
+        };
+        self.last_applied = Some(log_id);
+        self.dirty
+            .enforce_limit(self.keys.len() + self.ages.len() + self.cached_responses.len());
+        Ok(applied)
+    }
+
+    /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies
+    /// it.
+    fn apply_command(
+        &mut self,
+        changes: &mut Changes,
+        command: &Command,
+    ) -> Result<ApplyResult, CodecError> {
+        let DecodedCommand {
+            clock_ms,
+            data_bytes_max,
+            mut context,
+            idempotency,
+            op,
+        } = command.decode()?;
+        self.clock_ms = self.clock_ms.max(clock_ms);
+        changes.ordinary_writes += u64::from(!context.bulk);
+        if let Some(principal) = &context.principal
+            && let Err(rejection) = self.authorize(principal, &op)
+        {
+            return Ok(Reply::Rejected(rejection).into());
+        }
+        if let Some(idempotency) = &idempotency {
+            if let Some(replayed) = self.replay(idempotency)? {
+                return Ok(replayed);
+            }
+            context.read_bytes_max = context.read_bytes_max.min(CACHED_READ_BYTES_MAX);
+        }
+        let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
+        let reply = if context
+            .fences
+            .iter()
+            .any(|fence| self.holds_lock(&fence.lock, fence.token) != Some(true))
+        {
+            Reply::SessionFailed(SessionError::NotHeld)
+        } else if self.data_bytes + growth_bytes_max > data_bytes_max && self.writes_value(&op) {
+            self.apply_within_quota(changes, op, &context, data_bytes_max)
+        } else {
+            self.apply_op(changes, op, &context)
+        };
+        match &idempotency {
+            Some(idempotency) if !matches!(reply, Reply::Rejected(_)) => {
+                self.cache_reply(idempotency, changes.revision(), reply)
+            }
+            _ => Ok(reply.into()),
+        }
+    }
+
+    /// Applies `op` unless it grows the data beyond the quota.
+    fn apply_within_quota(
+        &mut self,
+        changes: &mut Changes,
+        op: Op,
+        context: &WriteContext,
+        data_bytes_max: u64,
+    ) -> Reply {
+        // After the quota was lowered, a write that does not grow the data still succeeds.
+        let allowed_bytes = self.data_bytes.max(data_bytes_max);
+        self.atomically(changes, |state, changes| {
+            let reply = state.apply_op(changes, op, context);
+            if state.data_bytes > allowed_bytes {
+                return Err(Reply::Rejected(Rejection::QuotaExceeded(data_bytes_max)));
+            }
+            Ok(reply)
+        })
+    }
+
+    /// Runs `apply`, and rolls its changes back if it fails.
+    pub(super) fn atomically(
+        &mut self,
+        changes: &mut Changes,
+        apply: impl FnOnce(&mut Self, &mut Changes) -> Result<Reply, Reply>,
+    ) -> Reply {
+        // The maps are persistent, so only the nodes that change are copied.
+        let (before, changes_before) = (self.clone(), changes.list.len());
+        match apply(self, changes) {
+            Ok(reply) => reply,
+            Err(reply) => {
+                // The touched keys stay dirty: checkpointing an unchanged key is harmless.
+                *self = Self {
+                    dirty: std::mem::take(&mut self.dirty),
+                    ..before
+                };
+                changes.list.truncate(changes_before);
+                reply
+            }
+        }
+    }
+
+    /// Applies `op` at the revision of `changes`.
+    pub(super) fn apply_op(
+        &mut self,
+        changes: &mut Changes,
+        op: Op,
+        context: &WriteContext,
+    ) -> Reply {
+        let principal = context.principal.as_ref();
+        match op {
+            Op::Put {
+                key,
+                value,
+                content_type,
+            } => Reply::Written {
+                created: self.put(changes, key, &value, &content_type, None),
+            },
+            Op::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                only_if,
+            } => {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
+                {
+                    return failed;
+                }
+                Reply::Written {
+                    created: self.put(changes, key, &value, &content_type, ttl_ms),
+                }
+            }
+            Op::Delete { key } => Reply::Deleted {
+                existed: self.remove(changes, &key, Change::Deleted),
+            },
+            Op::DeleteIf { key, only_if } => {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
+                {
+                    return failed;
+                }
+                Reply::Deleted {
+                    existed: self.remove(changes, &key, Change::Deleted),
+                }
+            }
+            Op::DeletePrefix { prefix } => self.delete_prefix(changes, &prefix),
+            Op::AgeAppend { name, age } => self.append_age(changes.revision(), name, age),
+            Op::AgeDelete { name } => self.delete_ages(&name),
+            Op::AgeDeleteIf { name, only_if } => {
+                let current = self.ages.get(name.as_str()).map(AgeList::revision);
+                match self.check_preconditions(current, &only_if) {
+                    Ok(()) => self.delete_ages(&name),
+                    Err(failed) => failed,
+                }
+            }
+            Op::Txn(txn) => self.apply_txn(changes, txn, context.read_bytes_max),
+            Op::Expire { keys_max } => self.expire(changes, keys_max),
+            Op::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
+                only_if,
+            } => match self.check_preconditions(self.revision_of_key(&key), &only_if) {
+                Ok(()) => self
+                    .put_in_session(changes, key, &value, &content_type, session)
+                    .map_or_else(Reply::SessionFailed, |created| Reply::Written { created }),
+                Err(failed) => failed,
+            },
+            Op::OpenSession {
+                ttl_ms,
+                metadata: about,
+            } => self.open_session(
+                changes,
+                principal.map_or("", |principal| &principal.name),
+                ttl_ms,
+                &about,
+            ),
+            Op::EndSession { session, expired } => self.end_session(changes, session, expired),
+            Op::AcquireLock {
+                lock,
+                session,
+                permits,
+                value,
+                wait,
+            } => {
+                let token_id = principal
+                    .and_then(|principal| principal.token_id.as_deref())
+                    .unwrap_or("");
+                let request = LockRequest {
+                    session,
+                    permits,
+                    value: &value,
+                    token_id,
+                };
+                self.acquire_lock(changes, &lock, request, wait)
+                    .unwrap_or_else(Reply::SessionFailed)
+            }
+            Op::ReleaseLock { lock, session } => self.release_lock(changes, &lock, session),
+            Op::CancelWait {
+                lock,
+                session,
+                revision,
+            } => self.cancel_wait(changes, &lock, session, revision),
+            Op::Add { key, by, only_if } => {
+                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
+                {
+                    return failed;
+                }
+                let rejected = |reason| Reply::TxnFailed {
+                    succeeded: true,
+                    operation: 0,
+                    reason,
+                };
+                self.add(changes, &key, by)
+                    .map_or_else(rejected, Reply::Added)
+            }
+            Op::CreateToken {
+                id,
+                name,
+                ttl_ms,
+                data,
+            } => self.create_token(changes, &id, &name, ttl_ms, &data),
+            Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
+        }
+    }
+
+    fn revision_of_key(&self, key: &str) -> Option<u64> {
+        self.keys.get(key).map(|record| record.revision)
+    }
+
+    fn delete_ages(&mut self, name: &str) -> Reply {
+        let existed = self.ages.contains_key(name);
+        self.remove_ages(name);
+        Reply::Deleted { existed }
+    }
+
+    /// Removes an age list.
+    pub(crate) fn remove_ages(&mut self, name: &str) {
+        if let Some(old) = self.ages.remove(name) {
+            self.data_bytes -= (name.len() + old.len()) as u64;
+            self.hash = self.hash.wrapping_sub(old.hash);
+            self.dirty.mark_ages(name, Some(&old));
+        }
+    }
+
+    /// Sets a key and returns whether it was created.
+    pub(crate) fn put(
+        &mut self,
+        changes: &mut Changes,
+        key: SmolStr,
+        value: &[u8],
+        content_type: &str,
+        ttl_ms: Option<NonZeroU64>,
+    ) -> bool {
+        // Add one millisecond, because both clock readings may have been rounded down and a key
+        // must never expire early.
+        let ttl_ms = ttl_ms
+            .filter(|_| !mutation::is("gone-early"))
+            .or(ttl_ms.and(NonZeroU64::new(100)));
+        let expires_at_ms =
+            ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms).saturating_add(1));
+        self.put_until(changes, key, value, content_type, expires_at_ms)
+    }
+
+    /// Sets a key with an absolute expiry time and returns whether it was created.
+    pub(super) fn put_until(
+        &mut self,
+        changes: &mut Changes,
+        key: SmolStr,
+        value: &[u8],
+        content_type: &str,
+        expires_at_ms: Option<NonZeroU64>,
+    ) -> bool {
+        let revision = changes.revision();
+        self.replace(changes, key, value, |old| Metadata {
+            content_type: crate::state::record::content_type(
+                content_type,
+                old.map(|old| &old.content_type),
+            ),
+            revision,
+            created_revision: old.map_or(revision, |old| old.created_revision),
+            expires_at_ms,
+            hash: 0,
+        })
+    }
+
+    /// Stores `value` under `key` and returns whether the key was created. `new` builds the
+    /// metadata from the previous record, if any.
+    pub(crate) fn replace(
+        &mut self,
+        changes: &mut Changes,
+        key: SmolStr,
+        value: &[u8],
+        new: impl FnOnce(Option<&Record>) -> Metadata,
+    ) -> bool {
+        let new = |old: Option<&Record>| Record::new(&key, new(old), value);
+        // Traverse the tree only once if the key exists, because its nodes are unlikely to be in
+        // the CPU cache.
+        let (record, old) = match self.keys.get_mut(key.as_str()) {
+            Some(slot) => {
+                let record = new(Some(slot));
+                let old = std::mem::replace(slot, record.clone());
+                (record, Some(old))
+            }
+            None => {
+                let record = new(None);
+                self.keys.insert(key.clone(), record.clone());
+                (record, None)
+            }
+        };
+        // Untrack the old record first. If both records have the same expiry time, the opposite
+        // order would remove the new record's entry from the expiry index.
+        if let Some(old) = &old {
+            self.untrack_record(&key, old);
+        }
+        self.track_record(&key, &record);
+        self.dirty.mark_key(&key, old.as_ref());
+        let created = old.is_none();
+        changes.record(key, Change::Put { record, created });
+        created
+    }
+
+    /// Removes `key`, records `change` as the reason, and returns whether the key existed.
+    pub(crate) fn remove(&mut self, changes: &mut Changes, key: &str, change: Change) -> bool {
+        let Some((key, old)) = self.keys.remove_with_key(key) else {
+            return false;
+        };
+        self.untrack_record(&key, &old);
+        self.dirty.mark_key(&key, Some(&old));
+        changes.record(key, change);
+        true
+    }
+
+    /// Adds a record to the data size, state hash, session usage and expiry index.
+    pub(crate) fn track_record(&mut self, key: &str, record: &Record) {
+        self.data_bytes += record_bytes(key, record);
+        self.hash = self.hash.wrapping_add(record.hash);
+        if let Some(owner) = sessions::owner_of(key, record) {
+            self.session_usage.add(owner, 1);
+        }
+        if let Some(expires_at_ms) = record.expires_at_ms {
+            self.expiries.insert((expires_at_ms, key.into()));
+        }
+    }
+
+    /// Reverses [`State::track_record`].
+    pub(crate) fn untrack_record(&mut self, key: &str, record: &Record) {
+        self.data_bytes -= record_bytes(key, record);
+        self.hash = self.hash.wrapping_sub(record.hash);
+        if let Some(owner) = sessions::owner_of(key, record) {
+            self.session_usage.subtract(owner, 1);
+        }
+        if let Some(expires_at_ms) = record.expires_at_ms {
+            self.expiries.remove(&(expires_at_ms, SmolStr::from(key)));
+        }
+    }
+
+    fn delete_prefix(&mut self, changes: &mut Changes, prefix: &str) -> Reply {
+        if self.count_prefix(prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
+            return Reply::PrefixTooLarge {
+                keys_max: PREFIX_KEYS_MAX as u64,
+            };
+        }
+        let keys: Vec<SmolStr> = self
+            .with_prefix(prefix)
+            .map(|(key, _)| key.clone())
+            .collect();
+        for key in &keys {
+            self.remove(changes, key, Change::Deleted);
+        }
+        Reply::PrefixDeleted {
+            keys: keys.len() as u64,
+        }
+    }
+
+    fn append_age(&mut self, revision: u64, name: String, age: u8) -> Reply {
+        self.data_bytes += 1;
+        if let Some(list) = self.ages.get_mut(name.as_str()) {
+            let name_hash = hash::of_name(&name, list.created_revision());
+            let hash = hash::of_age(name_hash, list.len(), age);
+            self.hash = self.hash.wrapping_add(hash);
+            list.hash = list.hash.wrapping_add(hash);
+            self.dirty.mark_ages(&name, Some(list));
+            list.push(age, revision);
+            return Reply::Written { created: false };
+        }
+        self.data_bytes += name.len() as u64;
+        let hash = hash::of_age(hash::of_name(&name, revision), 0, age);
+        self.hash = self.hash.wrapping_add(hash);
+        self.dirty.mark_ages(&name, None);
+        self.ages
+            .insert(name.into(), AgeList::new(age, revision, hash));
+        Reply::Written { created: true }
+    }
+
+    /// Removes up to `keys_max` expired keys: half of them the oldest, and half the newest, so that
+    /// a key does not wait for a backlog that expired before it.
+    fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
+        let oldest = self
+            .expired_keys(self.clock_ms)
+            .take(keys_max.div_ceil(2) as usize);
+        let newest = self
+            .expired_keys(self.clock_ms)
+            .rev()
+            .take(keys_max as usize / 2);
+        let expired: BTreeSet<_> = oldest.chain(newest).collect();
+        let keys: Vec<SmolStr> = expired.into_iter().map(|(_, key)| key.clone()).collect();
+        for key in &keys {
+            self.remove(changes, key, Change::Expired);
+        }
+        self.evict_expired_responses(EXPIRED_RESPONSES_MAX);
+        Reply::Expired {
+            keys: keys.len() as u64,
+        }
+    }
+
+    /// Returns the keys that have expired at `clock_ms`, earliest expiry first.
+    pub(crate) fn expired_keys(
+        &self,
+        clock_ms: u64,
+    ) -> impl DoubleEndedIterator<Item = &(NonZeroU64, SmolStr)> {
+        self.expiries
+            .range(..(NonZeroU64::MIN.saturating_add(clock_ms), SmolStr::default()))
+    }
+
+    /// Returns the next time at which [`Op::Expire`] has work to do, measured by
+    /// [`State::clock_ms`], or `u64::MAX` if nothing expires.
+    pub(crate) fn next_expiry_ms(&self) -> u64 {
+        let key_expiry = self
+            .expiries
+            .get_min()
+            .map(|(expires_at_ms, _)| expires_at_ms.get());
+        let response_expiry = self
+            .cached_responses
+            .oldest_expires_at_ms()
+            .map(|at| at.saturating_add(RESPONSE_EXPIRY_GRACE_MS));
+        key_expiry
+            .into_iter()
+            .chain(response_expiry)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Returns the number of bytes by which `op` would change [`State::data_bytes`]. For a
+    /// transaction, this is an estimate.
+    pub(crate) fn growth_bytes(&self, op: &Op) -> i64 {
+        match op {
+            Op::Put {
+                key,
+                value,
+                content_type,
+            }
+            | Op::PutWith {
+                key,
+                value,
+                content_type,
+                ..
+            } => self.growth_of_put(key, value.len(), content_type),
+            Op::PutInSession {
+                key,
+                value,
+                content_type,
+                ..
+            } => self.growth_of_put(key, value.len(), content_type),
+            Op::Add { key, .. } => self.growth_of_add(key),
+            // A retry must be able to learn that the lock was granted.
+            Op::AcquireLock { lock, session, .. }
+                if self.lock_entry_of(lock, *session).is_some() =>
+            {
+                0
+            }
+            Op::OpenSession {
+                metadata: value, ..
+            }
+            | Op::AcquireLock { value, .. }
+            | Op::CreateToken { data: value, .. } => signed(INTERNAL_ROW_BYTES + value.len()),
+            Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
+            Op::AgeAppend { name, .. } => signed(name.len() + 1),
+            Op::Txn(txn) => self.growth_of_txn(txn),
+            Op::Delete { .. }
+            | Op::DeleteIf { .. }
+            | Op::DeletePrefix { .. }
+            | Op::AgeDelete { .. }
+            | Op::AgeDeleteIf { .. }
+            | Op::EndSession { .. }
+            | Op::ReleaseLock { .. }
+            | Op::CancelWait { .. }
+            | Op::RevokeToken { .. }
+            | Op::Expire { .. } => 0,
+        }
+    }
+
+    /// Returns whether `op` writes a value of any size.
+    pub(crate) fn writes_value(&self, op: &Op) -> bool {
+        match op {
+            Op::Put { .. }
+            | Op::PutWith { .. }
+            | Op::PutInSession { .. }
+            | Op::OpenSession { .. }
+            | Op::AcquireLock { .. }
+            | Op::Add { .. }
+            | Op::CreateToken { .. }
+            | Op::AgeAppend { .. } => true,
+            Op::Txn(txn) => {
+                let is_write = |op: &TxnOp| matches!(op, TxnOp::Put { .. } | TxnOp::Add { .. });
+                self.selected_branch(txn).iter().any(is_write)
+            }
+            Op::Delete { .. }
+            | Op::DeleteIf { .. }
+            | Op::DeletePrefix { .. }
+            | Op::AgeDelete { .. }
+            | Op::AgeDeleteIf { .. }
+            | Op::EndSession { .. }
+            | Op::ReleaseLock { .. }
+            | Op::CancelWait { .. }
+            | Op::RevokeToken { .. }
+            | Op::Expire { .. } => false,
+        }
+    }
+
+    pub(crate) fn growth_of_put(&self, key: &str, value_bytes: usize, content_type: &str) -> i64 {
+        let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
+        signed(key.len() + value_bytes + content_type.len())
+            - i64::try_from(old).unwrap_or(i64::MAX)
+    }
+
+    fn growth_of_txn(&self, txn: &Txn) -> i64 {
+        // If a key is put several times, count only the last put, so that the existing value is
+        // subtracted only once.
+        let mut keys = HashSet::new();
+        let ops = self
+            .selected_branch(txn)
+            .iter()
+            .rev()
+            .filter(|op| match *op {
+                TxnOp::Put { key, .. } => keys.insert(key.as_str()),
+                TxnOp::Delete { .. } | TxnOp::Get { .. } | TxnOp::Add { .. } => true,
+            });
+        ops.map(|op| self.growth_of_txn_op(op)).sum()
+    }
+
+    /// Returns the operations of the branch that would be applied.
+    fn selected_branch<'a>(&self, txn: &'a Txn) -> &'a [TxnOp] {
+        if self.conditions_hold(txn) {
+            &txn.then
+        } else {
+            &txn.or_else
+        }
+    }
+
+    /// Checks all preconditions against a key or age list whose revision is `current`.
+    fn check_preconditions(
+        &self,
+        current: Option<u64>,
+        only_if: &[Precondition],
+    ) -> Result<(), Reply> {
+        let failed = only_if
+            .iter()
+            .find(|expect| !self.precondition_holds(expect, current));
+        match failed.filter(|_| !mutation::is("ignored-condition")) {
+            None => Ok(()),
+            Some(Precondition::Held { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
+            Some(_) => Err(Reply::PreconditionFailed { current }),
+        }
+    }
+
+    /// Returns whether a precondition holds for a key or age list whose revision is `current`.
+    pub(super) fn precondition_holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
+        expect.holds(current, |lock, token| {
+            self.holds_lock(lock, token) == Some(true)
+        })
+    }
+}
+
+/// Returns the number of bytes that a key counts towards the data quota.
+fn record_bytes(key: &str, record: &Record) -> u64 {
+    (key.len() + record.value().len() + record.content_type.len()) as u64
+}
+
+fn signed(bytes: usize) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests;

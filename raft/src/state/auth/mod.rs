@@ -1,0 +1,156 @@
+//! API tokens, and the authorization of commands.
+//!
+//! The node that receives a request verifies the secret, the role and the key prefixes, none of
+//! which change during a token's life. Revocation, expiry and session ownership depend on the log
+//! position, so they are checked here, when the command is applied.
+
+use std::num::NonZeroU64;
+
+use crate::command::context::Principal;
+use crate::command::op::{Op, TOKENS_MAX};
+use crate::command::reply::{Rejection, Reply};
+use crate::mutation;
+use crate::state::contents::State;
+use crate::state::event::{Change, Changes};
+use crate::state::record::Record;
+use crate::state::row::Row;
+
+/// The prefix of the internal keys that hold tokens, by ID.
+pub(crate) const TOKEN_PREFIX: &str = "\u{0}hearth/tokens/";
+/// An expired token is kept for 30 days, so that clients that still use it get a specific error.
+const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+
+/// A replicated API token.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredToken<'a> {
+    /// The public part of the token.
+    pub id: &'a str,
+    /// The name of its principal.
+    pub name: &'a str,
+    /// Expiry time, measured by [`State::clock_ms`].
+    pub expires_at_ms: Option<u64>,
+    /// The data of [`Op::CreateToken`].
+    pub data: &'a [u8],
+}
+
+impl<'a> StoredToken<'a> {
+    fn decode(id: &'a str, record: &'a Record) -> Self {
+        let Row {
+            number,
+            label: name,
+            data,
+        } = Row::decode(record);
+        Self {
+            id,
+            name,
+            expires_at_ms: (number != u64::MAX).then_some(number),
+            data,
+        }
+    }
+
+    /// Returns whether the token has expired at `clock_ms`.
+    pub fn has_expired(&self, clock_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|at_ms| at_ms <= clock_ms)
+    }
+}
+
+fn token_key(id: &str) -> String {
+    [TOKEN_PREFIX, id].concat()
+}
+
+impl State {
+    /// Returns the token with this ID, which may have expired.
+    pub fn token<'a>(&'a self, id: &'a str) -> Option<StoredToken<'a>> {
+        Some(StoredToken::decode(
+            id,
+            self.keys.get(token_key(id).as_str())?,
+        ))
+    }
+
+    /// Returns all tokens, including recently expired ones.
+    pub fn tokens(&self) -> impl Iterator<Item = StoredToken<'_>> {
+        self.with_prefix(TOKEN_PREFIX)
+            .map(|(key, record)| StoredToken::decode(&key[TOKEN_PREFIX.len()..], record))
+    }
+
+    /// Checks that the token with this ID is valid at `clock_ms`.
+    ///
+    /// # Errors
+    /// [`Rejection::TokenRevoked`] or [`Rejection::TokenExpired`].
+    pub fn check_token(&self, id: &str, clock_ms: u64) -> Result<(), Rejection> {
+        match self.token(id) {
+            None if !mutation::is("ignored-revocation") => Err(Rejection::TokenRevoked),
+            Some(token) if token.has_expired(clock_ms) => Err(Rejection::TokenExpired),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that `principal` is still valid and may use the sessions that `op` names.
+    pub(super) fn authorize(&self, principal: &Principal, op: &Op) -> Result<(), Rejection> {
+        if let Some(id) = &principal.token_id {
+            self.check_token(id, self.clock_ms)?;
+        }
+        let mut sessions = op.sessions().into_iter().filter_map(|id| self.session(id));
+        match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
+            Some(session) => Err(Rejection::ForeignSession(session.id)),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn create_token(
+        &mut self,
+        changes: &mut Changes,
+        id: &str,
+        name: &str,
+        ttl_ms: Option<NonZeroU64>,
+        data: &[u8],
+    ) -> Reply {
+        if self
+            .tokens()
+            .any(|token| token.name == name && !token.has_expired(self.clock_ms))
+        {
+            return Reply::Rejected(Rejection::TokenNameTaken);
+        }
+        if self.tokens().count() >= TOKENS_MAX {
+            let expired = self
+                .tokens()
+                .filter(|token| token.has_expired(self.clock_ms));
+            let Some(oldest) = expired.min_by_key(|token| token.expires_at_ms) else {
+                return Reply::Rejected(Rejection::TooManyTokens(TOKENS_MAX as u64));
+            };
+            self.remove(changes, &token_key(oldest.id), Change::Expired);
+        }
+        let expires_at_ms = ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms));
+        let row = Row {
+            number: expires_at_ms.map_or(u64::MAX, NonZeroU64::get),
+            label: name,
+            data,
+        };
+        let retain_until_ms = expires_at_ms.map(|at_ms| at_ms.saturating_add(EXPIRED_RETENTION_MS));
+        let created = self.put_until(
+            changes,
+            token_key(id).into(),
+            &row.encode(),
+            "",
+            retain_until_ms,
+        );
+        Reply::Written { created }
+    }
+
+    pub(super) fn revoke_token(&mut self, changes: &mut Changes, name_or_id: &str) -> Reply {
+        // Expired tokens may share the name.
+        let matching = self
+            .tokens()
+            .filter(|token| token.name == name_or_id || token.id == name_or_id);
+        let keys: Vec<String> = matching.map(|token| token_key(token.id)).collect();
+        for key in &keys {
+            self.remove(changes, key, Change::Deleted);
+        }
+        Reply::Deleted {
+            existed: !keys.is_empty(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

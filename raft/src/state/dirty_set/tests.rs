@@ -1,0 +1,163 @@
+use std::path::Path;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tempfile::TempDir;
+
+use super::*;
+use crate::command::Command;
+use crate::command::op::Op;
+use crate::state::contents::{State, View};
+use crate::state::event::Changes;
+use crate::state::tests::{age, apply, content, put, sample_state, state_after};
+use crate::storage::checkpoint::Checkpoints;
+use crate::testing::seed::seed;
+use crate::types::raft::Entry;
+
+fn open(dir: &Path) -> (Checkpoints, View) {
+    let duration =
+        prometheus::Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
+    Checkpoints::create(dir).unwrap();
+    Checkpoints::open(dir, duration, prometheus::IntGauge::new("w", "w").unwrap()).unwrap()
+}
+
+/// Every change is persisted, even if an item changes several times between two checkpoints.
+#[test]
+fn checkpoint_captures_all_changes() {
+    let mut rng = StdRng::seed_from_u64(seed());
+    let dir = TempDir::new().unwrap();
+    let (mut checkpoints, _) = open(dir.path());
+    let mut state = State::default();
+    let mut index = 0;
+    for round in 0..40 {
+        for _ in 0..rng.random_range(0..60) {
+            index += 1;
+            let (key, name) = (
+                format!("k{}", rng.random_range(0..20)),
+                format!("n{}", index % 3),
+            );
+            let value = vec![7; [0, 10, 4096, 4097, 9000, 20_000][rng.random_range(0..6)]];
+            let op = match rng.random_range(0..20) {
+                0..8 => put(&key, &value),
+                8..12 => Op::Delete { key: key.into() },
+                12 => Op::DeletePrefix {
+                    prefix: "k1".into(),
+                },
+                13..18 => age(&name, 9),
+                18 => Op::AgeDelete { name },
+                _ => {
+                    for _ in 0..1100 {
+                        apply(&mut state, index, age(&name, 5));
+                        index += 1;
+                    }
+                    age(&name, 6)
+                }
+            };
+            let command = match rng.random_range(0..3) {
+                // Use few keys and a short window, so that responses are constantly replaced and
+                // evicted.
+                0 => {
+                    let key = format!("i{}", rng.random_range(0..8)).parse().unwrap();
+                    Command::encode_once(&Default::default(), &op, &key, Duration::from_millis(20))
+                        .unwrap()
+                }
+                _ => Command::encode(&op).unwrap(),
+            };
+            let payload = openraft::EntryPayload::Normal(command.with_clock(1000 + index));
+            let entry = Entry {
+                log_id: LogId::new_term_index(1, index),
+                payload,
+            };
+            state.apply(entry, &mut Changes::default()).unwrap();
+        }
+        let frozen = state.freeze();
+        assert!(
+            frozen.has_changes_since(checkpoints.last().last_applied),
+            "round {round}"
+        );
+        checkpoints.write_blocking(frozen).unwrap();
+        if round % 8 == 7 {
+            checkpoints.compact_all(&state);
+        }
+        drop(checkpoints);
+        let (reopened, loaded) = open(dir.path());
+        assert_eq!(content(&loaded), content(&state), "round {round}");
+        checkpoints = reopened;
+        if round % 4 == 0 {
+            state = State::from_checkpointed(&loaded);
+        }
+    }
+}
+
+#[test]
+fn overwritten_item_is_recorded_once() {
+    let mut state = State::from_checkpointed(&state_after([put("k", b"1"), age("n", 1)]));
+    for index in 3..100 {
+        apply(&mut state, index, put("k", b"2"));
+        apply(&mut state, index, age("n", 2));
+    }
+    assert_eq!(state.dirty.len(), 2);
+    assert_eq!(
+        state.clone().dirty.len(),
+        0,
+        "a view must not track changes"
+    );
+    assert_eq!(state.freeze().dirty.len(), 2);
+    assert_eq!(state.dirty.len(), 0);
+}
+
+/// A dirty set that was abandoned, or that does not start at the last checkpoint, is ignored and
+/// the full state is written.
+#[test]
+fn writes_full_state_without_valid_dirty_set() {
+    let dir = TempDir::new().unwrap();
+    let reopen = |checkpoints: Checkpoints| {
+        drop(checkpoints);
+        open(dir.path())
+    };
+    let (checkpoints, _) = open(dir.path());
+    let mut state = sample_state();
+    checkpoints.write_blocking(state.freeze()).unwrap();
+
+    apply(&mut state, 8, put("large", b"small now"));
+    // This checkpoint is requested but never written.
+    drop(state.freeze());
+    apply(&mut state, 9, put("b", b"2"));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let (checkpoints, loaded) = reopen(checkpoints);
+    assert_eq!(content(&loaded), content(&state));
+
+    apply(&mut state, 10, Op::Delete { key: "a".into() });
+    state.dirty.abandoned = true;
+    apply(&mut state, 11, put("c", b"3"));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let (checkpoints, loaded) = reopen(checkpoints);
+    assert_eq!(content(&loaded), content(&state));
+
+    // The next checkpoint is incremental again.
+    apply(&mut state, 12, put("d", b"4"));
+    let frozen = state.freeze();
+    assert!(frozen.has_changes_since(checkpoints.last().last_applied));
+    checkpoints.write_blocking(frozen).unwrap();
+    assert_eq!(content(&reopen(checkpoints).1), content(&state));
+}
+
+#[test]
+fn abandons_tracking_on_overflow() {
+    let mut dirty = DirtySet::since(None);
+    for number in 0..=DIRTY_RECORDS_MAX {
+        dirty.mark_key(&format!("{number}").into(), None);
+        dirty.enforce_limit(0);
+        assert_eq!(dirty.abandoned, number == DIRTY_RECORDS_MAX);
+    }
+    assert_eq!(dirty.len(), 0);
+    dirty.mark_key(&"k".into(), None);
+    dirty.mark_ages("n", None);
+    assert_eq!(dirty.len(), 0);
+    // A larger state has a higher limit.
+    let mut dirty = DirtySet::since(None);
+    (0..=DIRTY_RECORDS_MAX).for_each(|number| dirty.mark_key(&format!("{number}").into(), None));
+    dirty.enforce_limit(2 * DIRTY_RECORDS_MAX);
+    assert!(!dirty.abandoned);
+}

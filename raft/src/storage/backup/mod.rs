@@ -1,0 +1,504 @@
+//! Backups: a copy of the entire store in one file.
+//!
+//! **Design.** A view of the state is frozen, which is free, and written item by item on a
+//! low-priority thread that is throttled to a 50 % duty cycle. A backup needs extra memory only for
+//! data that is overwritten in the meantime, and it blocks no request.
+//!
+//! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
+//! the state (see `contents`) and a checksum line.
+//!
+//! ```text
+//! hearth-backup 1                             format version
+//! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
+//! …                                           items
+//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of all bytes before the preceding newline
+//! ```
+//!
+//! The first and last lines have the same form in every format version, so any release can check
+//! that a file is intact. `hearth` does so without this crate (`client-cli/src/backup.rs`).
+//!
+//! **Contents.** Keys with their revisions and TTLs, age lists, and the cached responses for
+//! idempotency keys. The membership is not included, because a restored cluster is a new cluster.
+
+mod contents;
+
+use std::fs::{self, File};
+use std::future::Future;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::state::contents::{State, View};
+use crate::threads::background;
+use crate::types::id_codec::LogIdV1;
+
+/// Prefix of the first line, which is followed by the format version.
+const MAGIC: &str = "hearth-backup ";
+/// Format version that this release writes, and the newest that it reads.
+const FORMAT: u32 = 1;
+/// Maximum length of each of the first two lines.
+const LINE_BYTES_MAX: u64 = 4096;
+/// Prefix of the last line, including the preceding newline.
+const CHECKSUM_PREFIX: &str = "\nxxh3 ";
+/// Length of the last line, including both newlines.
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 32 + 1;
+
+/// Metadata that identifies the cluster and the state in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupHeader {
+    /// Version of Hearth that wrote the backup.
+    pub hearth: String,
+    /// Cluster ID in hexadecimal.
+    pub cluster_id: String,
+    /// Name of the node that wrote the backup.
+    pub node: String,
+    /// Log index of the last entry included.
+    pub revision: u64,
+    /// Term of the last entry included.
+    pub term: u64,
+    /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// Number of keys.
+    pub keys: u64,
+    /// Number of age lists.
+    pub names: u64,
+    /// Number of cached responses for idempotency keys.
+    pub answers: u64,
+    /// Total size of keys, values, content types, names and ages, in bytes.
+    pub data_bytes: u64,
+    /// State hash in hexadecimal. It is the same on every node at this revision.
+    pub state_hash: String,
+}
+
+/// An error reading or writing a backup. Each message is a single line that names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// An I/O operation failed.
+    #[error("{path}: {source}")]
+    Io {
+        /// Path of the file.
+        path: String,
+        /// Underlying error.
+        source: io::Error,
+    },
+    /// The file is not a Hearth backup.
+    #[error("{path} is not a Hearth backup")]
+    NotABackup {
+        /// Path of the file.
+        path: String,
+    },
+    /// The backup was written by a newer release.
+    #[error(
+        "{path} has backup format {found}, but this release supports only formats up to {FORMAT}. \
+         Use a newer Hearth"
+    )]
+    UnsupportedFormat {
+        /// Path of the file.
+        path: String,
+        /// Format version of the backup.
+        found: u32,
+    },
+    /// The end of the backup is missing.
+    #[error(
+        "{path} is truncated: the final checksum is missing. Use another copy or an older backup"
+    )]
+    Truncated {
+        /// Path of the file.
+        path: String,
+    },
+    /// The backup is corrupt.
+    #[error("{path} is damaged: {reason}. Use another copy or an older backup")]
+    Damaged {
+        /// Path of the file.
+        path: String,
+        /// Description and location of the corruption.
+        reason: String,
+    },
+}
+
+/// A frozen view of the state, ready to be written as a backup.
+#[derive(Debug)]
+pub struct Backup {
+    /// Metadata of the backup.
+    pub header: BackupHeader,
+    view: View,
+}
+
+impl Backup {
+    /// Creates a backup of `view`, taken on `node` of the cluster `cluster_id` at the cluster clock
+    /// time `clock_ms`.
+    pub(crate) fn new(view: View, cluster_id: u128, node: &str, clock_ms: u64) -> Self {
+        let header = BackupHeader {
+            hearth: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_id: format!("{cluster_id:032x}"),
+            node: node.to_owned(),
+            revision: view.revision(),
+            term: view.last_applied.map_or(0, |id| LogIdV1::from(id).term),
+            clock_ms,
+            keys: view.keys.len() as u64,
+            names: view.ages.len() as u64,
+            answers: view.cached_responses.len() as u64,
+            data_bytes: view.data_bytes,
+            state_hash: format!("{:016x}", view.hash),
+        };
+        Self { header, view }
+    }
+
+    /// Writes the backup to `out` on a low-priority thread. The future resolves once everything is
+    /// written.
+    ///
+    /// # Errors
+    /// Returns the first error from `out`.
+    pub fn write(
+        self,
+        mut out: impl Write + Send + 'static,
+    ) -> impl Future<Output = io::Result<()>> + Send {
+        background::run("backup", move || self.write_blocking(&mut out))
+    }
+
+    /// Durably saves the backup to `path`. It is written to a temporary file, verified and only
+    /// then renamed. Like [`Backup::write`], this runs on a low-priority thread.
+    ///
+    /// # Errors
+    /// Returns a [`BackupError`] if any step fails. The temporary file is then removed.
+    pub async fn save(self, path: PathBuf) -> Result<(), BackupError> {
+        let error_path = path.clone();
+        let saved = background::run("backup", move || {
+            let temp_path = with_suffix(&path, ".part");
+            let saved = self.save_blocking(&temp_path, &path);
+            if saved.is_err() {
+                // The partial file is useless and may have filled the disk.
+                drop(fs::remove_file(&temp_path));
+            }
+            Ok(saved)
+        });
+        saved.await.map_err(io_error_for(&error_path))?
+    }
+
+    fn save_blocking(&self, temp_path: &Path, path: &Path) -> Result<(), BackupError> {
+        let written = File::create(temp_path).and_then(|mut file| {
+            self.write_blocking(&mut file)?;
+            file.sync_all()
+        });
+        written.map_err(io_error_for(temp_path))?;
+        BackupReader::open(temp_path)?.check()?;
+        let renamed = fs::rename(temp_path, path).and_then(|()| match path.parent() {
+            Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
+            _ => File::open(".")?.sync_all(),
+        });
+        renamed.map_err(io_error_for(path))
+    }
+
+    fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
+        let mut out = ChecksumStream::new(out);
+        let header = serde_json::to_string(&self.header)?;
+        out.write_all(format!("{MAGIC}{FORMAT}\n{header}\n").as_bytes())?;
+        contents::write(&self.view, &mut out)?;
+        let ChecksumStream {
+            inner: out, hasher, ..
+        } = out;
+        out.write_all(checksum_line(&hasher).as_bytes())?;
+        out.flush()
+    }
+}
+
+/// Reads and verifies a backup in one pass, so the input may be a pipe or a download.
+pub struct BackupReader<R> {
+    /// The path or URL, for errors.
+    source: String,
+    /// Metadata of the backup. It is not verified until the rest has been read.
+    pub header: BackupHeader,
+    input: ChecksumStream<BufReader<R>>,
+}
+
+impl BackupReader<File> {
+    /// Opens the file at `path` and reads its header.
+    ///
+    /// # Errors
+    /// See [`BackupReader::new`].
+    pub fn open(path: &Path) -> Result<Self, BackupError> {
+        Self::new(
+            File::open(path).map_err(io_error_for(path))?,
+            path.display().to_string(),
+        )
+    }
+}
+
+impl<R: Read> BackupReader<R> {
+    /// Reads the header from `input`. `source` identifies the backup in errors.
+    ///
+    /// # Errors
+    /// The input fails, is not a backup, or has a newer format.
+    pub fn new(input: R, source: String) -> Result<Self, BackupError> {
+        let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
+        let first_line = input
+            .read_line()
+            .map_err(|error| input.classify_error(&source, error))?;
+        let format = str::from_utf8(&first_line)
+            .ok()
+            .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
+        match format {
+            Some(FORMAT) => {}
+            Some(found) => {
+                return Err(BackupError::UnsupportedFormat {
+                    path: source,
+                    found,
+                });
+            }
+            None => return Err(BackupError::NotABackup { path: source }),
+        }
+        let header = input
+            .read_line()
+            .and_then(|line| Ok(serde_json::from_slice(&line)?));
+        let header = header.map_err(|error| input.classify_error(&source, error))?;
+        Ok(Self {
+            source,
+            header,
+            input,
+        })
+    }
+
+    /// Verifies the rest of the backup, holding one item in memory at a time.
+    ///
+    /// # Errors
+    /// The input fails, or the backup is truncated or corrupt.
+    pub fn check(self) -> Result<(), BackupError> {
+        self.read_with(|input| contents::check(input))
+    }
+
+    /// Returns the state, without members. Errors are those of [`BackupReader::check`].
+    pub(crate) fn read(self) -> Result<State, BackupError> {
+        self.read_with(|input| contents::read(input))
+    }
+
+    fn read_with<T>(
+        self,
+        read_items: impl FnOnce(&mut ChecksumStream<BufReader<R>>) -> io::Result<T>,
+    ) -> Result<T, BackupError> {
+        let Self {
+            source, mut input, ..
+        } = self;
+        let result = read_items(&mut input).and_then(|items| {
+            let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
+            input.read_exact(&mut found)?;
+            if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "its checksum does not match",
+                ));
+            }
+            Ok(items)
+        });
+        result.map_err(|error| input.classify_error(&source, error))
+    }
+}
+
+/// A reader or writer that computes a checksum of all data passing through it.
+struct ChecksumStream<T> {
+    inner: T,
+    hasher: Xxh3,
+    /// Whether a read reached the end of the input.
+    is_at_end: bool,
+}
+
+impl<T> ChecksumStream<T> {
+    fn new(inner: T) -> Self {
+        Self {
+            inner,
+            hasher: Xxh3::new(),
+            is_at_end: false,
+        }
+    }
+}
+
+impl<R: BufRead> ChecksumStream<R> {
+    fn read_line(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        (&mut self.inner)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)?;
+        self.hasher.update(&line);
+        self.is_at_end = !line.ends_with(b"\n") && (line.len() as u64) < LINE_BYTES_MAX;
+        Ok(line)
+    }
+
+    /// Classifies an error that occurred while reading `source`.
+    fn classify_error(&self, source: &str, error: io::Error) -> BackupError {
+        let path = source.to_owned();
+        match error.kind() {
+            _ if self.is_at_end => BackupError::Truncated { path },
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => BackupError::Damaged {
+                path,
+                reason: error.to_string(),
+            },
+            _ => BackupError::Io {
+                path,
+                source: error,
+            },
+        }
+    }
+}
+
+impl<W: Write> Write for ChecksumStream<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<R: Read> Read for ChecksumStream<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..read]);
+        self.is_at_end = read == 0 && !buffer.is_empty();
+        Ok(read)
+    }
+}
+
+/// Formats the checksum line, including the preceding newline.
+fn checksum_line(hasher: &Xxh3) -> String {
+    format!("{CHECKSUM_PREFIX}{:032x}\n", hasher.digest128())
+}
+
+/// Appends `suffix` to the file name of `path`.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    let path = path.display().to_string();
+    move |source| BackupError::Io { path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::state::tests::sample_state;
+
+    fn sample() -> Backup {
+        Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000)
+    }
+
+    fn sample_file(dir: &TempDir) -> (PathBuf, Vec<u8>) {
+        let mut bytes = Vec::new();
+        sample().write_blocking(&mut bytes).unwrap();
+        (dir.path().join("b"), bytes)
+    }
+
+    fn read(path: &Path, bytes: &[u8]) -> Result<(State, BackupHeader), BackupError> {
+        fs::write(path, bytes).unwrap();
+        let reader = BackupReader::open(path)?;
+        let header = reader.header.clone();
+        Ok((reader.read()?, header))
+    }
+
+    #[test]
+    fn round_trips_state() {
+        let dir = TempDir::new().unwrap();
+        let (path, bytes) = sample_file(&dir);
+        let (state, header) = read(&path, &bytes).unwrap();
+        let original = sample_state();
+        assert_eq!(header, sample().header);
+        assert_eq!(
+            (state.hash, state.last_applied),
+            (original.hash, original.last_applied)
+        );
+        assert_eq!(state.keys, original.keys);
+        assert_eq!(
+            state.cached_responses.len(),
+            original.cached_responses.len()
+        );
+        BackupReader::open(&path).unwrap().check().unwrap();
+    }
+
+    #[test]
+    fn detects_bit_flips_and_truncation() {
+        let dir = TempDir::new().unwrap();
+        let (path, good) = sample_file(&dir);
+        // Test all of the framing but only a sample of the item bytes, which are verified as in any
+        // item stream.
+        let is_tested = |offset: &usize| {
+            *offset < 400 || *offset + 200 > good.len() || offset.is_multiple_of(61)
+        };
+        for offset in (0..good.len()).filter(is_tested) {
+            assert!(
+                read(&path, &good[..offset]).is_err(),
+                "truncation at {offset} was not detected"
+            );
+            let mut damaged = good.clone();
+            damaged[offset] ^= 1 << (offset % 7);
+            assert!(
+                read(&path, &damaged).is_err(),
+                "bit flip at {offset} was not detected by read"
+            );
+            assert!(
+                BackupReader::open(&path)
+                    .and_then(BackupReader::check)
+                    .is_err(),
+                "bit flip at {offset} was not detected by check"
+            );
+        }
+    }
+
+    #[test]
+    fn errors_describe_the_problem() {
+        let dir = TempDir::new().unwrap();
+        let (path, good) = sample_file(&dir);
+        let newer = [b"hearth-backup 7\n", &good[16..]].concat();
+        let mut flipped = good.clone();
+        flipped[good.len() / 2] ^= 1;
+        for (bytes, part) in [
+            (&b""[..], "is not a Hearth backup"),
+            (b"\xff\x00\x12", "is not a Hearth backup"),
+            (
+                &newer,
+                "has backup format 7, but this release supports only formats up to 1",
+            ),
+            (&good[..good.len() - 1], "is truncated"),
+            (&good[..good.len() / 2], "is truncated"),
+            (&good[..40], "is truncated"),
+            (&flipped, "is damaged: offset "),
+            (&[&good[..], b"x"].concat(), "is damaged: its checksum"),
+        ] {
+            let error = read(&path, bytes).unwrap_err().to_string();
+            assert!(
+                error.contains(part) && error.contains(path.to_str().unwrap()),
+                "{error}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn file_is_renamed_only_when_complete() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("b");
+        sample().save(path.clone()).await.unwrap();
+        assert_eq!(
+            read(&path, &fs::read(&path).unwrap()).unwrap().1,
+            sample().header
+        );
+        let invalid_path = dir.path().join("b").join("c");
+        assert!(
+            sample()
+                .save(invalid_path)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("b/c.part")
+        );
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,173 @@
+//! Writes all or part of a state into new bases.
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::state::contents::State;
+use crate::storage::checkpoint::base;
+use crate::storage::checkpoint::base::BaseWriter;
+use crate::storage::checkpoint::files::RemoveOnDrop;
+use crate::storage::checkpoint::manifest::BaseV1;
+use crate::storage::snapshot::items;
+use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV1, Position};
+use crate::threads::throttle::ThrottleControl;
+
+/// Minimum number of bases for a large state, so that compacting one base needs little space and
+/// time.
+const BASE_COUNT_MIN: u64 = 8;
+/// Smaller bases are not worth a directory, and larger ones take too long to compact.
+const BASE_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
+const BASE_BYTES_MAX: u64 = 64 << 20;
+
+/// Allocator of directories for new bases.
+pub(super) struct DirectoryAllocator<'a> {
+    pub(super) dir: &'a Path,
+    /// The next base number. Numbers are never reused.
+    pub(super) next: &'a AtomicU32,
+}
+
+/// Writes a sorted stream of items to a sequence of bases.
+pub(super) struct BaseBuilder<'a> {
+    directories: DirectoryAllocator<'a>,
+    urgency: &'a ThrottleControl,
+    /// See [`base_bytes`].
+    base_bytes: u64,
+    writer: Option<(u32, BaseWriter<'a>)>,
+    /// Start of the range of the current base.
+    from: (ItemKindV1, String),
+    /// The position of the last item.
+    last: (ItemKindV1, String),
+    staged: StagedBases,
+}
+
+/// Returns the target size of a base for a state of `data_bytes`.
+pub(super) fn base_bytes(data_bytes: u64) -> u64 {
+    (data_bytes / BASE_COUNT_MIN).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
+}
+
+impl<'a> BaseBuilder<'a> {
+    /// Creates a builder for the items from `from` onwards, in a state of `data_bytes`.
+    pub(super) fn new(
+        directories: DirectoryAllocator<'a>,
+        urgency: &'a ThrottleControl,
+        from: Position<'_>,
+        data_bytes: u64,
+    ) -> Self {
+        let from = (from.0, from.1.to_owned());
+        let base_bytes = base_bytes(data_bytes);
+        let (last, staged) = (from.clone(), StagedBases::default());
+        Self {
+            directories,
+            urgency,
+            base_bytes,
+            writer: None,
+            from,
+            last,
+            staged,
+        }
+    }
+
+    /// Returns whether the current base is full, so that the next item at a new position starts
+    /// another base.
+    pub(super) fn is_full(&self) -> bool {
+        self.writer
+            .as_ref()
+            .is_some_and(|(_, writer)| writer.bytes() >= self.base_bytes)
+    }
+
+    /// Finishes the last base and makes it durable.
+    pub(super) fn finish(mut self) -> io::Result<StagedBases> {
+        self.finish_base()?;
+        Ok(self.staged)
+    }
+
+    fn finish_base(&mut self) -> io::Result<()> {
+        let (number, files) = match self.writer.take() {
+            Some((number, writer)) => {
+                let (directory, files) = writer.finish()?;
+                self.staged.directories.push(directory);
+                (number, files)
+            }
+            None => (0, Vec::new()),
+        };
+        let from = std::mem::replace(&mut self.from, self.last.clone());
+        self.staged.bases.push(BaseV1 {
+            from,
+            journal: 0,
+            number,
+            files,
+        });
+        Ok(())
+    }
+}
+
+impl ItemSink for BaseBuilder<'_> {
+    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
+        let last = (self.last.0, &*self.last.1);
+        let position = item.position().filter(|position| *position >= last);
+        let position = position.ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the state items are out of order",
+            )
+        })?;
+        if position > last {
+            let is_full = self.is_full();
+            self.last.0 = position.0;
+            self.last.1.clear();
+            self.last.1.push_str(position.1);
+            if is_full {
+                self.finish_base()?;
+            }
+        }
+        let (_, writer) = match &mut self.writer {
+            Some(writer) => writer,
+            None => {
+                let number = self.directories.next.fetch_add(1, Ordering::Relaxed);
+                let path = base::path(self.directories.dir, number);
+                self.writer
+                    .insert((number, BaseWriter::create(path, self.urgency)?))
+            }
+        };
+        writer.put(item)
+    }
+}
+
+/// Durable bases that the manifest does not reference yet. They are removed on drop.
+#[derive(Default)]
+pub(super) struct StagedBases {
+    bases: Vec<BaseV1>,
+    directories: Vec<RemoveOnDrop>,
+}
+
+impl StagedBases {
+    /// Writes all of `state` to new bases.
+    pub(super) fn from_state(
+        directories: DirectoryAllocator<'_>,
+        urgency: &ThrottleControl,
+        state: &State,
+    ) -> io::Result<Self> {
+        let mut builder = BaseBuilder::new(directories, urgency, items::START, state.data_bytes);
+        for part in items::entries(state, items::START) {
+            part.write_to(&mut builder)?;
+        }
+        builder.finish()
+    }
+
+    /// Returns the manifest entries of the bases, marked as including `journal`.
+    pub(super) fn bases(&self, journal: u64) -> Vec<BaseV1> {
+        self.bases
+            .iter()
+            .map(|base| BaseV1 {
+                journal,
+                ..base.clone()
+            })
+            .collect()
+    }
+
+    /// Keeps the directories, now that the manifest references them.
+    pub(super) fn keep(self) {
+        self.directories.into_iter().for_each(RemoveOnDrop::keep);
+    }
+}

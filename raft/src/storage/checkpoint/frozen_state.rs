@@ -1,0 +1,91 @@
+//! A frozen view of the state, with the changes that its checkpoint must write.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::state::contents::{State, View};
+use crate::state::dirty_set::{CheckpointedList, DirtySet};
+use crate::storage::snapshot::items;
+use crate::storage::snapshot::items::{ItemSink, ItemV1, StateEntry};
+use crate::types::raft::LogId;
+
+impl State {
+    /// Returns a view for a checkpoint together with the current dirty set, and starts a new dirty
+    /// set for the next checkpoint.
+    pub(crate) fn freeze(&mut self) -> FrozenState {
+        let dirty = std::mem::replace(&mut self.dirty, DirtySet::since(self.last_applied));
+        FrozenState::new(Arc::new(self.clone()), dirty)
+    }
+}
+
+/// A view of the state and the changes that its checkpoint must write.
+#[derive(Debug)]
+pub(crate) struct FrozenState {
+    pub(crate) view: View,
+    pub(crate) dirty: DirtySet,
+}
+
+impl FrozenState {
+    /// Creates a frozen state. The live state must track its changes from this point on.
+    pub(crate) fn new(view: View, dirty: DirtySet) -> Self {
+        Self { view, dirty }
+    }
+
+    /// Returns whether the dirty set covers all changes since the checkpoint at `last`.
+    pub(crate) fn has_changes_since(&self, last: Option<LogId>) -> bool {
+        !self.dirty.abandoned && self.dirty.since == last
+    }
+
+    /// Writes every change to `sink`, in ascending order within each kind.
+    ///
+    /// # Errors
+    /// Propagates errors from `sink`.
+    pub(crate) fn write(&mut self, sink: &mut impl ItemSink) -> io::Result<()> {
+        let Self {
+            view,
+            dirty:
+                DirtySet {
+                    keys,
+                    age_lists: names,
+                    cached_responses: answers,
+                    ..
+                },
+        } = self;
+        keys.sort_unstable();
+        keys.dedup();
+        // The sort is stable, so deduplication keeps the earliest record for each name.
+        names.sort_by(|(a, _), (b, _)| a.cmp(b));
+        names.dedup_by(|(later, _), (first, _)| later == first);
+        answers.sort_unstable();
+        answers.dedup();
+
+        for key in keys {
+            match view.keys.get(key) {
+                Some(record) => StateEntry::Key(key, record).write_to(sink)?,
+                None => sink.put(&ItemV1::KeyRemoved { key })?,
+            }
+        }
+        for (name, checkpointed) in names {
+            match view.ages.get(name) {
+                Some(list) => {
+                    let is_same =
+                        |old: &CheckpointedList| old.created_revision == list.created_revision();
+                    items::write_ages(
+                        name,
+                        list,
+                        checkpointed.filter(is_same).map_or(0, |old| old.len),
+                        sink,
+                    )?;
+                }
+                None => sink.put(&ItemV1::AgesRemoved { name })?,
+            }
+        }
+        for entry in answers {
+            match view.cached_responses.get(entry.key()) {
+                Some(entry) => StateEntry::CachedResponse(entry).write_to(sink)?,
+                None => sink.put(&ItemV1::CachedResponseRemoved { key: entry.key() })?,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,719 @@
+//! The data directory and the identity of the node that owns it.
+//!
+//! ```text
+//! DIR/LOCK           locked while a process uses the directory
+//! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
+//! DIR/log/           Raft log and vote
+//! DIR/log-newest     marker that names the newest log segment
+//! DIR/state/         checkpoint: sled bases and journals of later changes
+//! DIR/clock          anchor between the wall clock and the cluster clock
+//! DIR/ballast        space reserved for deletes, votes and startup on a full disk
+//! ```
+//!
+//! The empty log and state are created before the identity. A directory that has an identity but
+//! lacks either of them has therefore lost data, and its node must not start as if it had never
+//! voted.
+//!
+//! A directory is never modified if it contains unrelated files, belongs to another node or is in
+//! use by another process. Files that file systems and desktops create automatically are ignored.
+//!
+//! Only the owner may access the directory, because anyone with access can read all values.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::MIGRATION_ADVICE;
+use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use crate::storage::disk::access::{check_writable, restrict_to_owner};
+use crate::storage::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
+use crate::storage::disk::marker;
+use crate::storage::disk::space::Ballast;
+use crate::threads::blocking::blocking;
+use crate::types::member::Member;
+
+/// The identity of this node. Once written, it never changes, except for the list of initial
+/// members that have not joined yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// Cluster ID, generated randomly at bootstrap. Never 0.
+    pub cluster_id: u128,
+    /// This node's Raft ID.
+    pub node_id: u64,
+    /// This node's name.
+    pub name: String,
+    /// Members with which the cluster was bootstrapped, by ID.
+    pub(crate) initial_members: Vec<(u64, Member)>,
+    /// On the bootstrap node, the initial members that have not joined yet. On any other node, the
+    /// node itself while it is invited but not yet participating. See
+    /// [`crate::membership::bootstrap`].
+    pub(crate) pending_members: Vec<u64>,
+    /// Initial feature level of the cluster. See [`crate::membership`].
+    pub(crate) level: u16,
+}
+
+/// The contents of `identity.json`, which is JSON so that it can be read without tools.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct IdentityFile {
+    /// Initial feature level of the cluster. A release that does not support it reports that and
+    /// refuses to start.
+    format: u16,
+    cluster_id: String,
+    node_id: u64,
+    name: String,
+    initial_members: Vec<MemberFile>,
+    to_found: Vec<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MemberFile {
+    id: u64,
+    name: String,
+    peer: String,
+}
+
+/// The reason why a data directory cannot be used. Every message is a single line that includes the
+/// remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    /// An I/O operation failed.
+    #[error("data_dir {path}: {source}")]
+    Io {
+        /// Path of the file or directory.
+        path: String,
+        /// Underlying error.
+        source: io::Error,
+    },
+    /// Another process holds the lock.
+    #[error(
+        "data_dir {path} is in use by another process. Stop that process, or give this node its \
+         own directory"
+    )]
+    InUse {
+        /// Path of the directory.
+        path: String,
+    },
+    /// The directory belongs to a node with a different name.
+    #[error(
+        "data_dir {path} belongs to node {found}, not to {configured}. Check the settings name \
+         and data_dir"
+    )]
+    OtherNode {
+        /// Path of the directory.
+        path: String,
+        /// Node name stored in the directory.
+        found: String,
+        /// Configured node name.
+        configured: String,
+    },
+    /// The directory contains files that do not belong to Hearth.
+    #[error(
+        "data_dir {path} is not a Hearth data directory and is not empty (found {found:?}); it \
+         was left untouched. Use an empty or new directory"
+    )]
+    NotEmpty {
+        /// Path of the directory.
+        path: String,
+        /// Name of one of the unrelated entries.
+        found: String,
+    },
+    /// The directory has a format that this build no longer reads.
+    #[error(
+        "data_dir {path} has format {found}, but this version requires at least format \
+         {LEVEL_OLDEST}; it was left untouched. {MIGRATION_ADVICE}"
+    )]
+    Outdated {
+        /// Path of the directory.
+        path: String,
+        /// The format in its identity file.
+        found: u16,
+    },
+    /// A bootstrap was requested for a node that has a cluster.
+    #[error(
+        "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without \
+         bootstrapping"
+    )]
+    Bootstrapped {
+        /// Path of the directory.
+        path: String,
+        /// The cluster in its identity file.
+        cluster_id: u128,
+    },
+    /// A restore into an empty directory was interrupted.
+    #[error(
+        "data_dir {path}: a restore into this directory was not completed. Run the restore again, \
+         or delete the contents of the directory"
+    )]
+    IncompleteRestore {
+        /// Path of the directory.
+        path: String,
+    },
+    /// The directory has a log or a state, but no identity.
+    #[error(
+        "{path}/identity.json is missing but the log or state is not empty, so the node cannot \
+         determine its identity. Restore the file. Otherwise, to recover the node, start it once \
+         with --rejoin, which moves the existing data aside and joins the node as its own \
+         replacement"
+    )]
+    IdentityMissing {
+        /// Path of the directory.
+        path: String,
+    },
+    /// The identity file is corrupt.
+    #[error(
+        "{path}: {reason}. The node cannot determine its identity. To recover, start it once with \
+         --rejoin, which moves the existing data aside and joins the node as its own replacement"
+    )]
+    Damaged {
+        /// Path of the file.
+        path: String,
+        /// Description of the problem.
+        reason: String,
+    },
+}
+
+/// A data directory that is locked by this process.
+#[derive(Debug)]
+pub(crate) struct DataDir {
+    path: PathBuf,
+    /// The locked `LOCK` file.
+    lock: File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process shares the descriptor, and with it the lock, until
+        // it calls exec.
+        if let Err(error) = flock(&self.lock, FlockOperation::Unlock) {
+            tracing::warn!(%error, "failed to unlock the data directory");
+        }
+    }
+}
+
+impl DataDir {
+    /// Returns the identity stored in `path`, or `None` if the directory is new. Fails if the
+    /// directory cannot be used by the node `name`. Modifies nothing.
+    pub(crate) fn inspect(path: &Path, name: &str) -> Result<Option<Identity>, DataDirError> {
+        let io_error = |source| DataDirError::Io {
+            path: path.display().to_string(),
+            source,
+        };
+        check_writable(path).map_err(io_error)?;
+        let entries = match fs::read_dir(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            entries => entries.map_err(io_error)?,
+        };
+        let identity = read_identity(path)?;
+        if let Some(Identity { name: found, .. }) = &identity
+            && found != name
+        {
+            return Err(DataDirError::OtherNode {
+                path: path.display().to_string(),
+                found: found.clone(),
+                configured: name.to_owned(),
+            });
+        }
+        if identity.is_some() || path.join(LOCK).exists() {
+            return Ok(identity);
+        }
+        for entry in entries {
+            let name = entry
+                .map_err(io_error)?
+                .file_name()
+                .to_string_lossy()
+                .into_owned();
+            if !is_system_entry(&name) && name != BOOTSTRAP {
+                return Err(DataDirError::NotEmpty {
+                    path: path.display().to_string(),
+                    found: name,
+                });
+            }
+        }
+        Ok(None)
+    }
+
+    /// Validates, creates if necessary and locks `path` for the node `name`. Also returns the
+    /// stored identity, or `None` if the directory is new.
+    pub(crate) fn open(path: &Path, name: &str) -> Result<(Self, Option<Identity>), DataDirError> {
+        let io_error = |path: &Path| {
+            let path = path.display().to_string();
+            move |source| DataDirError::Io { path, source }
+        };
+        // Validate before modifying anything.
+        let is_new = Self::inspect(path, name)?.is_none();
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path)
+            .map_err(io_error(path))?;
+        restrict_to_owner(path).map_err(io_error(path))?;
+        if is_new {
+            sync_ancestors(path).map_err(io_error(path))?;
+        }
+        let dir = Self::lock(path)?;
+        // Read the identity again now that the lock excludes other writers.
+        let identity = read_identity(path)?;
+        Ok((dir, identity))
+    }
+
+    /// Locks the existing directory `path` for this process without validating its contents.
+    pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
+        let io_error = |path: &Path| {
+            let path = path.display().to_string();
+            move |source| DataDirError::Io { path, source }
+        };
+        let lock_path = path.join(LOCK);
+        let lock = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&lock_path)
+            .map_err(io_error(&lock_path))?;
+        retry_while_locked_for(FORKED_CHILD_TIMEOUT, || {
+            Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?)
+        })
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => DataDirError::InUse {
+                path: path.display().to_string(),
+            },
+            _ => io_error(&lock_path)(error),
+        })?;
+        // Make the lock file durable before anything else is created. Without it, the directory
+        // would not be recognized as Hearth's.
+        File::open(path)
+            .and_then(|dir| dir.sync_all())
+            .map_err(io_error(path))?;
+        Ok(Self {
+            path: path.to_owned(),
+            lock,
+        })
+    }
+
+    /// Writes `identity`, durably and atomically.
+    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
+        let path = self.path.join(IDENTITY);
+        let json = identity.to_json();
+        Ballast::new(&self.path)
+            .retry_if_full(|| marker::write_atomically(&path, json.as_bytes()))
+            .map_err(|source| DataDirError::Io {
+                path: path.display().to_string(),
+                source,
+            })
+    }
+
+    /// Runs [`DataDir::write_identity`] on a blocking thread.
+    pub(crate) async fn write_identity_async(
+        self: &Arc<Self>,
+        identity: &Identity,
+    ) -> Result<(), DataDirError> {
+        let (dir, written) = (Arc::clone(self), identity.clone());
+        blocking(move || dir.write_identity(&written))
+            .await
+            .map_err(|error| DataDirError::Io {
+                path: self.path.display().to_string(),
+                source: io::Error::other(error),
+            })?
+    }
+
+    /// Returns the path of the directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the path of a subdirectory, creating it if necessary.
+    pub(crate) fn subdirectory(&self, name: &str) -> Result<PathBuf, DataDirError> {
+        let path = self.path.join(name);
+        fs::create_dir_all(&path).map_err(|source| DataDirError::Io {
+            path: path.display().to_string(),
+            source,
+        })?;
+        Ok(path)
+    }
+}
+
+/// Permits the node in `path`, which may be running, to bootstrap a cluster once.
+///
+/// The permission is a file in the data directory, so a node that loses its disk loses the
+/// permission too.
+///
+/// # Errors
+/// The directory already belongs to a cluster, holds other files, or cannot be written.
+pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
+    let path_text = || path.display().to_string();
+    if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
+        return Err(DataDirError::Bootstrapped {
+            path: path_text(),
+            cluster_id,
+        });
+    }
+    DataDir::inspect(path, "")?;
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .and_then(|()| File::create(path.join(BOOTSTRAP)).map(drop))
+        .map_err(|source| DataDirError::Io {
+            path: path_text(),
+            source,
+        })
+}
+
+/// Waits up to `timeout` for other processes to release the data directory, and logs a warning if
+/// that takes a while. Modifies nothing on disk.
+///
+/// A killed process releases its lock and addresses only after its memory has been freed, which
+/// takes seconds with a large data set. The directory may still be in use when this returns, in
+/// which case [`crate::store::Store::open`] fails.
+pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
+    // Without a lock file, the directory has never been used. `DataDir::open` reports any other
+    // error.
+    let Ok(lock) = File::open(path.join(LOCK)) else {
+        return;
+    };
+    let started = Instant::now();
+    let mut has_warned = false;
+    while flock(&lock, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK) {
+        if started.elapsed() >= timeout {
+            return;
+        }
+        if !has_warned && started.elapsed() >= FORKED_CHILD_TIMEOUT {
+            has_warned = true;
+            tracing::warn!(
+                "data_dir {} is still in use by another process; waiting up to {timeout:?} for it \
+                 to exit",
+                path.display()
+            );
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+pub(crate) const LOCK: &str = "LOCK";
+/// Subdirectory that holds the Raft log.
+pub(crate) const LOG: &str = "log";
+/// Subdirectory that holds the checkpoint.
+pub(crate) const STATE: &str = "state";
+/// File that anchors the cluster clock to the wall clock.
+pub(crate) const CLOCK: &str = "clock";
+
+/// File that records why this node is out of service. See [`crate::storage::quarantine`].
+pub(crate) const QUARANTINE: &str = "quarantine";
+/// File that records a log regression, with the ID of the member that detected it.
+pub(crate) const LOG_REGRESSION: &str = "shortened";
+/// Marks a cluster that was bootstrapped by mistake; see [`crate::store::background::superseded`].
+pub(crate) const SUPERSEDED: &str = "superseded";
+/// An empty file that permits one bootstrap; see [`request_bootstrap`].
+pub(crate) const BOOTSTRAP: &str = "bootstrap";
+pub(crate) const IDENTITY: &str = "identity.json";
+
+/// Returns whether an entry with this name is created by the file system or desktop environment, as
+/// opposed to being user data.
+pub(crate) fn is_system_entry(name: &str) -> bool {
+    const NAMES: [&str; 16] = [
+        // Quotas and snapshots of ext4, XFS, ZFS, btrfs and network storage
+        "lost+found",
+        "aquota.user",
+        "aquota.group",
+        "quota.user",
+        "quota.group",
+        ".zfs",
+        ".snapshot",
+        ".snapshots",
+        "~snapshot",
+        ".glusterfs",
+        // Desktop environments
+        ".DS_Store",
+        ".Trashes",
+        ".fseventsd",
+        ".Spotlight-V100",
+        ".directory",
+        // Directories tracked in Git
+        ".gitkeep",
+    ];
+    // Files deleted while open on NFS or FUSE, and per-user trash directories.
+    const PREFIXES: [&str; 3] = [".nfs", ".fuse_hidden", ".Trash-"];
+    NAMES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+impl Identity {
+    /// Returns whether this node may participate in Raft.
+    pub(crate) fn has_joined(&self) -> bool {
+        !self.pending_members.contains(&self.node_id)
+    }
+
+    /// Returns whether this is the bootstrap node, which admits the other initial members.
+    pub(crate) fn is_bootstrap_node(&self) -> bool {
+        self.initial_members
+            .first()
+            .is_some_and(|(id, _)| *id == self.node_id)
+    }
+
+    /// Returns whether this node joined an existing cluster or is a reserved member of one.
+    pub(crate) fn joined_after_bootstrap(&self) -> bool {
+        self.node_id >= ID_MIN
+    }
+
+    /// Returns whether this node created its cluster by a restore or recovery. A node that joined
+    /// knows other members.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.joined_after_bootstrap() && self.initial_members.len() == 1
+    }
+
+    pub(crate) fn to_json(&self) -> String {
+        let file = IdentityFile {
+            format: self.level,
+            cluster_id: format!("{:032x}", self.cluster_id),
+            node_id: self.node_id,
+            name: self.name.clone(),
+            initial_members: self
+                .initial_members
+                .iter()
+                .map(|(id, member)| MemberFile {
+                    id: *id,
+                    name: member.name.clone(),
+                    peer: member.peer.clone(),
+                })
+                .collect(),
+            to_found: self.pending_members.clone(),
+        };
+        // Strings, numbers and lists always serialise.
+        let mut json = serde_json::to_string_pretty(&file).unwrap_or_default();
+        json.push('\n');
+        json
+    }
+
+    fn from_json(json: &str) -> Result<Self, String> {
+        let file: IdentityFile = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        if !(1..=LEVEL_LATEST).contains(&file.format) {
+            return Err(format!(
+                "format {} is not supported; a newer Hearth wrote it",
+                file.format
+            ));
+        }
+        let cluster_id =
+            u128::from_str_radix(&file.cluster_id, 16).map_err(|error| error.to_string())?;
+        let member = |member: MemberFile| (member.id, Member::new(member.name, member.peer));
+        Ok(Self {
+            cluster_id,
+            node_id: file.node_id,
+            name: file.name,
+            initial_members: file.initial_members.into_iter().map(member).collect(),
+            pending_members: file.to_found,
+            level: file.format,
+        })
+    }
+}
+
+/// Syncs the ancestors of `dir`, some of which may have been created for it by this start or by an
+/// interrupted one.
+fn sync_ancestors(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    let device = fs::metadata(&dir)?.dev();
+    for ancestor in dir.ancestors().skip(1) {
+        // Stop at the mount point, because nothing on the outer file system was created for `dir`.
+        if fs::metadata(ancestor)?.dev() != device {
+            break;
+        }
+        match File::open(ancestor) {
+            // This process cannot sync the directory, so it must have existed already.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
+            opened => opened?.sync_all()?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the name of the node that owns the data directory, or `None` if it has no owner yet.
+/// Modifies nothing on disk.
+///
+/// # Errors
+/// Fails if the identity file is unreadable or corrupt.
+pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
+    Ok(read_identity(dir)?.map(|identity| identity.name))
+}
+
+pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
+    let path = dir.join(IDENTITY);
+    let damaged = |reason| DataDirError::Damaged {
+        path: path.display().to_string(),
+        reason,
+    };
+    match fs::read_to_string(&path) {
+        Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
+            // Distinct from damage, which `--rejoin` would move aside.
+            Identity {
+                level: found @ ..LEVEL_OLDEST,
+                ..
+            } => Err(DataDirError::Outdated {
+                path: dir.display().to_string(),
+                found,
+            }),
+            identity => Ok(Some(identity)),
+        },
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // A single flipped bit can make the file invalid UTF-8.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(damaged(error.to_string())),
+        Err(source) => Err(DataDirError::Io {
+            path: path.display().to_string(),
+            source,
+        }),
+    }
+}
+
+/// Lowest ID of a member added after bootstrap. The initial members are numbered by the sort order
+/// of their names.
+pub(crate) const ID_MIN: u64 = 101;
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn identity() -> Identity {
+        Identity {
+            cluster_id: 0xabc,
+            node_id: 1,
+            name: "n1".into(),
+            initial_members: vec![(1, Member::new("n1", "h:1"))],
+            pending_members: vec![],
+            level: LEVEL_OLDEST,
+        }
+    }
+
+    #[test]
+    fn inherited_descriptor_does_not_keep_directory_locked() {
+        let path = tempfile::tempdir().unwrap();
+        let dir = DataDir::lock(path.path()).unwrap();
+        let _inherited = dir.lock.try_clone().unwrap();
+        drop(dir);
+        DataDir::lock(path.path()).unwrap();
+    }
+
+    #[test]
+    fn golden_file() {
+        let json = identity().to_json();
+        assert_eq!(
+            json.split_whitespace().collect::<String>(),
+            r#"{"format":5,"cluster_id":"00000000000000000000000000000abc","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
+        );
+        assert_eq!(Identity::from_json(&json).unwrap(), identity());
+        let newer = Identity {
+            level: LEVEL_LATEST + 1,
+            ..identity()
+        };
+        assert!(
+            Identity::from_json(&newer.to_json())
+                .unwrap_err()
+                .contains("a newer Hearth wrote it")
+        );
+    }
+
+    #[test]
+    fn directory_is_exclusive_to_one_node() {
+        let parent = TempDir::new().unwrap();
+        let path = parent.path().join("data");
+        let (dir, found) = DataDir::open(&path, "n1").unwrap();
+        assert_eq!(found, None);
+        let in_use = DataDir::open(&path, "n1").unwrap_err().to_string();
+        assert!(in_use.contains("in use by another process"), "{in_use}");
+        dir.write_identity(&identity()).unwrap();
+        drop(dir);
+        assert_eq!(DataDir::open(&path, "n1").unwrap().1, Some(identity()));
+        let other = DataDir::open(&path, "n2").unwrap_err().to_string();
+        assert!(other.contains("belongs to node n1, not to n2"), "{other}");
+    }
+
+    #[tokio::test]
+    async fn waits_for_directory_to_be_released() {
+        let parent = TempDir::new().unwrap();
+        let path = parent.path().join("data");
+        wait_for_data_dir(&path, Duration::MAX).await;
+        assert!(!path.exists());
+        let (dir, _) = DataDir::open(&path, "n1").unwrap();
+        wait_for_data_dir(&path, Duration::from_millis(1)).await;
+        assert!(DataDir::open(&path, "n1").is_err());
+        let release = async {
+            tokio::task::yield_now().await;
+            drop(dir);
+        };
+        tokio::join!(wait_for_data_dir(&path, Duration::MAX), release);
+        DataDir::open(&path, "n1").unwrap();
+    }
+
+    #[test]
+    fn leaves_unrelated_directory_untouched() {
+        let dir = TempDir::new().unwrap();
+        fs::write(dir.path().join("notes.txt"), "mine").unwrap();
+        let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
+        assert!(
+            error.contains("is not empty (found \"notes.txt\")"),
+            "{error}"
+        );
+        let names: Vec<_> = fs::read_dir(dir.path())
+            .unwrap()
+            .map(|e| e.unwrap().file_name())
+            .collect();
+        assert_eq!(names, ["notes.txt"]);
+
+        let error = DataDir::open(&dir.path().join("notes.txt"), "n1")
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("notes.txt: Not a directory"), "{error}");
+    }
+
+    #[test]
+    fn ignores_system_entries() {
+        let dir = TempDir::new().unwrap();
+        for name in ["lost+found", ".snapshot", ".Trash-1000"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        for name in [".nfs00000000001", ".DS_Store"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        assert_eq!(DataDir::open(dir.path(), "n1").unwrap().1, None);
+    }
+
+    #[test]
+    fn directory_is_accessible_only_to_owner() {
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let parent = TempDir::new().unwrap();
+        let (new, existing) = (parent.path().join("new"), parent.path().join("existing"));
+        fs::create_dir(&existing).unwrap();
+        fs::set_permissions(&existing, fs::Permissions::from_mode(0o755)).unwrap();
+        for path in [new, existing] {
+            DataDir::open(&path, "n1").unwrap();
+            assert_eq!(mode(&path), 0o700);
+        }
+    }
+
+    #[test]
+    fn corrupt_identity_is_not_replaced() {
+        let cases: [&[u8]; 5] = [
+            b"",
+            b"{}",
+            b"{\"format\":9}",
+            b"null",
+            b"{\"name\":\"\xee1\"}",
+        ];
+        for content in cases {
+            let dir = TempDir::new().unwrap();
+            fs::write(dir.path().join(IDENTITY), content).unwrap();
+            let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
+            assert!(error.contains("cannot determine its identity"), "{error}");
+            assert_eq!(fs::read(dir.path().join(IDENTITY)).unwrap(), content);
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! Atomically replaces the contents of a data directory. After a crash, the directory holds the old
+//! data, the new data, or an intermediate state that the next start turns into the new data.
+//!
+//! ```text
+//! DIR/new.part/       is being written and is not yet committed
+//! DIR/new-TIME/       is committed; the old data is being moved aside
+//! DIR/placing-TIME/   the old data is aside; the new data is being moved into place
+//! DIR/aside-TIME/     the old data, kept for the operator; never read or deleted
+//! ```
+//!
+//! Each step consists of a few renames and can be repeated safely. Everything happens inside the
+//! data directory, because it may be a mount point that cannot be renamed. The only extra space
+//! needed is that of the new data.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use crate::storage::disk::data_dir::{
+    CLOCK, DataDir, DataDirError, IDENTITY, LOG, LOG_REGRESSION, QUARANTINE, STATE, SUPERSEDED,
+    read_identity,
+};
+
+/// The files that make up a node. The identity is moved out first and moved in last.
+const NODE_FILES: [&str; 8] = [
+    IDENTITY,
+    LOG,
+    "log-newest",
+    STATE,
+    CLOCK,
+    QUARANTINE,
+    LOG_REGRESSION,
+    SUPERSEDED,
+];
+pub(crate) const STAGING_DIR: &str = "new.part";
+const NEW_PREFIX: &str = "new-";
+const PLACING_PREFIX: &str = "placing-";
+const ASIDE_PREFIX: &str = "aside-";
+
+/// A directory in which the replacement for a node's data is written. Removed on drop unless
+/// committed.
+pub(crate) struct StagingDir {
+    dir: Arc<DataDir>,
+    path: PathBuf,
+}
+
+impl StagingDir {
+    /// Creates an empty staging directory, removing any that a killed process left behind.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub(crate) fn create(dir: Arc<DataDir>) -> io::Result<Self> {
+        let path = dir.path().join(STAGING_DIR);
+        remove(&path)?;
+        fs::create_dir(&path)?;
+        Ok(Self { dir, path })
+    }
+
+    /// Returns the path of the staging directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Durably replaces the node's data with the staged data. Returns the new location of the old
+    /// data, if there was any.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. If the error occurs after the commit point, the next start completes
+    /// the replacement.
+    pub(crate) fn commit(self) -> io::Result<Option<PathBuf>> {
+        let time = humantime::format_rfc3339_seconds(SystemTime::now())
+            .to_string()
+            .replace(['-', ':'], "");
+        sync(&self.path)?;
+        fs::rename(
+            &self.path,
+            self.dir.path().join(format!("{NEW_PREFIX}{time}")),
+        )?;
+        sync(self.dir.path())?;
+        complete_pending(self.dir.path())?;
+        let aside = self.dir.path().join(format!("{ASIDE_PREFIX}{time}"));
+        Ok(aside.exists().then_some(aside))
+    }
+}
+
+impl Drop for StagingDir {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.path) {
+            // The next attempt removes it.
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove the staging directory");
+        }
+    }
+}
+
+/// Completes a replacement that was interrupted after its commit point, and discards one that was
+/// interrupted earlier. Call it before a node reads its data directory `dir`.
+///
+/// # Errors
+/// Returns [`DataDirError::IncompleteRestore`] if the directory contains only uncommitted staged
+/// data, because the node would otherwise start empty.
+pub(crate) fn finish_interrupted(dir: &Path) -> Result<(), DataDirError> {
+    let io_error = |source| DataDirError::Io {
+        path: dir.display().to_string(),
+        source,
+    };
+    let unfinished = dir.join(STAGING_DIR);
+    let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
+    if pending.is_none() && !unfinished.exists() {
+        return Ok(());
+    }
+    // An outdated directory must stay untouched. Other errors may be the corruption that the
+    // replacement repairs.
+    for path in std::iter::once(dir).chain(pending.as_deref()) {
+        if let Err(outdated @ DataDirError::Outdated { .. }) = read_identity(path) {
+            return Err(outdated);
+        }
+    }
+    let _lock = DataDir::lock(dir)?;
+    complete_pending(dir).map_err(io_error)?;
+    match NODE_FILES.iter().any(|part| dir.join(part).exists()) {
+        true => remove(&unfinished).map_err(io_error),
+        false => Err(DataDirError::IncompleteRestore {
+            path: dir.display().to_string(),
+        }),
+    }
+}
+
+/// Returns the directory and timestamp of a committed replacement that has not been completed.
+fn find_pending(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if let Some(time) = name
+            .strip_prefix(NEW_PREFIX)
+            .or_else(|| name.strip_prefix(PLACING_PREFIX))
+        {
+            return Ok(Some((entry.path(), time.to_owned())));
+        }
+    }
+    Ok(None)
+}
+
+/// Performs the remaining steps of a committed replacement.
+fn complete_pending(dir: &Path) -> io::Result<()> {
+    let Some((new, time)) = find_pending(dir)? else {
+        return Ok(());
+    };
+    let placing = dir.join(format!("{PLACING_PREFIX}{time}"));
+    if new != placing {
+        let aside = dir.join(format!("{ASIDE_PREFIX}{time}"));
+        for part in NODE_FILES.iter().filter(|part| dir.join(part).exists()) {
+            fs::create_dir_all(&aside)?;
+            fs::rename(dir.join(part), aside.join(part))?;
+        }
+        if aside.exists() {
+            sync(&aside)?;
+        }
+        sync(dir)?;
+        fs::rename(&new, &placing)?;
+        sync(dir)?;
+    }
+    for part in NODE_FILES
+        .iter()
+        .rev()
+        .filter(|part| placing.join(part).exists())
+    {
+        fs::rename(placing.join(part), dir.join(part))?;
+        // Sync after each rename, so that the identity appears only once all other files are in
+        // place.
+        sync(dir)?;
+    }
+    fs::remove_dir_all(&placing)?;
+    sync(dir)
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn fill(dir: &Path, content: &str) {
+        for part in NODE_FILES {
+            fs::write(dir.join(part), content).unwrap();
+        }
+    }
+
+    fn content(dir: &Path) -> Vec<String> {
+        NODE_FILES
+            .iter()
+            .map(|part| fs::read_to_string(dir.join(part)).unwrap_or_default())
+            .collect()
+    }
+
+    /// Returns the expected contents after a replacement: the new files, and the old files that
+    /// were moved aside.
+    fn all_new() -> (Vec<String>, Vec<String>) {
+        (
+            vec!["new".into(); NODE_FILES.len()],
+            vec!["old".into(); NODE_FILES.len()],
+        )
+    }
+
+    #[test]
+    fn commit_replaces_data_and_keeps_old_copy() {
+        let dir = TempDir::new().unwrap();
+        fill(dir.path(), "old");
+        fs::write(dir.path().join("backup"), "not a part").unwrap();
+        let lock = Arc::new(DataDir::lock(dir.path()).unwrap());
+        drop(StagingDir::create(Arc::clone(&lock)).unwrap());
+        assert_eq!(
+            content(dir.path()),
+            ["old"; NODE_FILES.len()],
+            "an abandoned replacement changed the data"
+        );
+        let staging = StagingDir::create(lock).unwrap();
+        fill(staging.path(), "new");
+        let aside = staging.commit().unwrap().unwrap();
+        assert_eq!((content(dir.path()), content(&aside)), all_new());
+        let mut remaining: Vec<_> = fs::read_dir(dir.path())
+            .unwrap()
+            .map(|e| e.unwrap().file_name())
+            .collect();
+        remaining.retain(|name| !NODE_FILES.contains(&name.to_str().unwrap()));
+        remaining.sort();
+        assert_eq!(
+            remaining,
+            [
+                "LOCK",
+                aside.file_name().unwrap().to_str().unwrap(),
+                "backup"
+            ]
+        );
+    }
+
+    /// A crash after any rename is completed on restart. A crash before the commit point leaves the
+    /// old data.
+    #[test]
+    fn crash_at_any_point_leaves_old_or_new_data() {
+        for done in 0..=2 * NODE_FILES.len() {
+            let dir = TempDir::new().unwrap();
+            let (dir, aside) = (dir.path(), dir.path().join("aside-T"));
+            let new = if done < NODE_FILES.len() {
+                dir.join("new-T")
+            } else {
+                dir.join("placing-T")
+            };
+            fs::create_dir_all(&new).unwrap();
+            fs::create_dir_all(&aside).unwrap();
+            fill(dir, "old");
+            fill(&new, "new");
+            for part in NODE_FILES.iter().take(done) {
+                fs::rename(dir.join(part), aside.join(part)).unwrap();
+            }
+            for part in NODE_FILES
+                .iter()
+                .rev()
+                .take(done.saturating_sub(NODE_FILES.len()))
+            {
+                fs::rename(new.join(part), dir.join(part)).unwrap();
+            }
+            finish_interrupted(dir).unwrap();
+            assert_eq!((content(dir), content(&aside)), all_new());
+            assert!(!new.exists() && find_pending(dir).unwrap().is_none());
+        }
+
+        let dir = TempDir::new().unwrap();
+        let unfinished = dir.path().join(STAGING_DIR);
+        fs::create_dir(&unfinished).unwrap();
+        let error = finish_interrupted(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("was not completed"), "{error}");
+        fill(dir.path(), "old");
+        finish_interrupted(dir.path()).unwrap();
+        assert!(!unfinished.exists() && content(dir.path()) == ["old"; NODE_FILES.len()]);
+        finish_interrupted(&dir.path().join("nowhere")).unwrap();
+    }
+}

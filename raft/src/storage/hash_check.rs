@@ -1,0 +1,205 @@
+//! Hash checks: recomputes the hash of the entire state at a log index common to all replicas.
+//!
+//! **Design.** [`State::hash`] is maintained incrementally, so it cannot detect memory corruption.
+//! A *hash-check entry* ([`HASH_CHECK`](crate::command::HASH_CHECK)) is a log entry that changes
+//! nothing. Each replica takes a view right after applying it and hashes the view's contents. Two
+//! replicas are equal if both hashes match at the same entry.
+//!
+//! **Resource use.** Only the latest hash check matters, so a new one cancels the previous one. The
+//! view is released as soon as hashing ends, so it retains only the data overwritten in the
+//! meantime. Hashing runs on a low-priority thread that sleeps for as long as it works.
+//!
+//! **Known limitation.** As in [`State::hash`], the reply inside a cached response is not hashed.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::state::contents::{State, View};
+use crate::state::{hash, record};
+use crate::storage::snapshot::items;
+use crate::storage::snapshot::items::StateEntry;
+use crate::threads::background;
+use crate::threads::throttle::{Throttle, ThrottleControl};
+
+/// Number of keys, age lists and cached responses hashed between throttle checks.
+const ENTRIES_PER_CHECK: usize = 64;
+
+/// The two hashes of a state. They are equal unless memory is corrupt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct StateDigest {
+    /// The hash recomputed from the contents.
+    pub(crate) recomputed: u64,
+    /// The incrementally maintained hash.
+    pub(crate) incremental: u64,
+}
+
+impl StateDigest {
+    /// Returns whether the contents match what was written.
+    pub(crate) fn is_consistent(self) -> bool {
+        self.recomputed == self.incremental
+    }
+}
+
+/// The progress of a hash check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum HashStatus {
+    /// The hash is being computed.
+    InProgress,
+    Done(StateDigest),
+    /// Hashing failed for the given reason.
+    Failed(String),
+}
+
+/// Tracks the latest hash check. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct HashChecks(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// The log index and status of the latest hash check.
+    latest: Mutex<Option<(u64, HashStatus)>>,
+    urgency: ThrottleControl,
+}
+
+impl HashChecks {
+    /// Starts hashing `view`, the state right after a hash-check entry, in the background.
+    pub(crate) fn start(&self, view: View) {
+        let (checks, index) = (self.clone(), view.revision());
+        self.with_latest(|newest| *newest = Some((index, HashStatus::InProgress)));
+        let hashing = background::run("state-hash", move || {
+            Ok(digest(&view, &checks.0.urgency, || {
+                checks.status_at(index).is_some()
+            }))
+        });
+        let checks = self.clone();
+        tokio::spawn(async move {
+            let hashing = match hashing.await {
+                Ok(Some(digest)) => HashStatus::Done(digest),
+                // A newer hash check has superseded this one.
+                Ok(None) => return,
+                Err(error) => HashStatus::Failed(error.to_string()),
+            };
+            checks.with_latest(|newest| {
+                if let Some((newest, state)) = newest
+                    && *newest == index
+                {
+                    *state = hashing;
+                }
+            });
+        });
+    }
+
+    /// Returns the status of the hash check at log index `index`, or `None` if the latest check is
+    /// not at that index.
+    pub(crate) fn status_at(&self, index: u64) -> Option<HashStatus> {
+        self.with_latest(|newest| {
+            newest
+                .as_ref()
+                .filter(|(at, _)| *at == index)
+                .map(|(_, hashing)| hashing.clone())
+        })
+    }
+
+    /// Returns whether the latest hash check is still running.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.with_latest(|newest| matches!(newest, Some((_, HashStatus::InProgress))))
+    }
+
+    fn with_latest<T>(&self, f: impl FnOnce(&mut Option<(u64, HashStatus)>) -> T) -> T {
+        // Nothing in this file panics while it holds the lock.
+        f(&mut self.0.latest.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Hashes all of `view`. Returns `None` if `should_continue` returns false first.
+fn digest(
+    view: &State,
+    urgency: &ThrottleControl,
+    should_continue: impl Fn() -> bool,
+) -> Option<StateDigest> {
+    let mut throttle = Throttle::new(urgency);
+    let mut recomputed = 0_u64;
+    for (number, entry) in items::entries(view, items::START).enumerate() {
+        recomputed = recomputed.wrapping_add(match entry {
+            StateEntry::Key(key, record) => record::hash_of(key, record, record.value()),
+            StateEntry::Ages(name, list) => hash::of_list(name, list),
+            StateEntry::CachedResponse(response) => hash::of_cached_response(response),
+        });
+        if number % ENTRIES_PER_CHECK == 0 {
+            throttle.pause();
+            if !should_continue() {
+                return None;
+            }
+        }
+    }
+    Some(StateDigest {
+        recomputed,
+        incremental: view.hash,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::state::record::{Metadata, Record};
+    use crate::state::tests::sample_state;
+
+    /// Returns a copy of `state` with one bit flipped in the value of `key`.
+    fn with_bit_flip(state: &State, key: &str) -> State {
+        let mut state = state.clone();
+        let slot = state.keys.get_mut(key).unwrap();
+        let mut value = slot.value().to_vec();
+        value[0] ^= 1;
+        *slot = Record::new(key, Metadata::clone(slot), &value);
+        state
+    }
+
+    async fn wait_for_digest(checks: &HashChecks, index: u64) -> StateDigest {
+        loop {
+            match checks.status_at(index).unwrap() {
+                HashStatus::InProgress => tokio::time::sleep(Duration::from_millis(1)).await,
+                HashStatus::Done(digest) => return digest,
+                HashStatus::Failed(reason) => panic!("{reason}"),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn bit_flip_changes_only_recomputed_hash() {
+        let state = sample_state();
+        let (index, checks) = (state.revision(), HashChecks::default());
+        checks.start(Arc::new(state.clone()));
+        let healthy = wait_for_digest(&checks, index).await;
+        assert!(
+            healthy.is_consistent() && healthy.incremental == state.hash,
+            "{healthy:?}"
+        );
+        checks.start(Arc::new(with_bit_flip(&state, "a")));
+        let corrupt = wait_for_digest(&checks, index).await;
+        assert!(
+            !corrupt.is_consistent() && corrupt.incremental == healthy.incremental,
+            "{corrupt:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn new_hash_check_supersedes_previous() {
+        let mut state = sample_state();
+        let checks = HashChecks::default();
+        let first = state.revision();
+        checks.start(Arc::new(state.clone()));
+        crate::state::tests::apply(&mut state, first + 1, crate::state::tests::put("b", b"2"));
+        checks.start(Arc::new(state));
+        assert_eq!(checks.status_at(first), None);
+        assert!(wait_for_digest(&checks, first + 1).await.is_consistent());
+    }
+
+    #[test]
+    fn hashing_stops_when_cancelled() {
+        assert_eq!(
+            digest(&sample_state(), &ThrottleControl::default(), || false),
+            None
+        );
+    }
+}

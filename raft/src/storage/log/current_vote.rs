@@ -1,0 +1,29 @@
+//! This node's current vote, for readers that must not wait for the log.
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::types::id_codec::VoteV1;
+
+/// The last vote passed to the log. It is updated before the vote is durable, and therefore before
+/// the vote takes effect: a node grants a vote or starts a term only once the vote is on disk.
+#[derive(Debug)]
+pub(crate) struct CurrentVote(Mutex<VoteV1>);
+
+impl CurrentVote {
+    /// Wraps `vote`. `None` is represented as a vote for node 0 in term 0.
+    pub(crate) fn new(vote: Option<VoteV1>) -> Self {
+        Self(Mutex::new(vote.unwrap_or(VoteV1 {
+            term: 0,
+            node_id: 0,
+            committed: false,
+        })))
+    }
+
+    pub(crate) fn set(&self, vote: VoteV1) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+    }
+
+    pub(crate) fn get(&self) -> VoteV1 {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,331 @@
+//! An index of the on-disk location of each log entry, and a cache of recent entries.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use crate::storage::log::records::Record;
+use crate::storage::log::segment::Segment;
+use crate::storage::log::{frame, records};
+use crate::types::id_codec::LogIdV1;
+use crate::types::payload_codec::payload_bytes;
+use crate::types::raft::Entry;
+
+/// A position in the log files. Positions are ordered by write order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    /// Segment number.
+    pub(super) segment: u32,
+    /// Offset within the segment, in bytes.
+    pub(super) offset: u64,
+}
+
+/// The location of an entry's record. Every unpurged entry needs one of these 24-byte slots,
+/// regardless of its age.
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    term: u64,
+    segment: u32,
+    offset: u32,
+    /// Length of the record in bytes, excluding sector tags.
+    len: u32,
+}
+
+impl Slot {
+    fn end(self) -> u64 {
+        frame::end_of(u64::from(self.offset), u64::from(self.len))
+    }
+
+    fn position(self) -> Position {
+        Position {
+            segment: self.segment,
+            offset: u64::from(self.offset),
+        }
+    }
+}
+
+/// Maximum size of a single read, unless one entry is larger.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum number of entries for which a lookup preallocates memory.
+const PREALLOCATED_ENTRIES_MAX: usize = 512;
+
+/// The unpurged log entries, with contiguous indexes. The most recent ones are cached in memory:
+/// all that have not been written to a file yet, and as many earlier ones as fit in `memory_bytes`.
+#[derive(Debug)]
+pub(super) struct EntryIndex {
+    /// Index of the first slot.
+    first: u64,
+    slots: VecDeque<Slot>,
+    /// Cached entries, which correspond to the last slots.
+    recent: VecDeque<Entry>,
+    recent_bytes: u64,
+    memory_bytes: u64,
+    /// Position up to which the log has been written to files.
+    written: Position,
+}
+
+impl EntryIndex {
+    pub(super) fn new(memory_bytes: u64) -> Self {
+        Self {
+            first: 0,
+            slots: VecDeque::new(),
+            recent: VecDeque::new(),
+            recent_bytes: 0,
+            memory_bytes,
+            written: Position {
+                segment: 0,
+                offset: 0,
+            },
+        }
+    }
+
+    /// Returns the index of the first entry or, if there is none, of the next one.
+    pub(super) fn first(&self) -> u64 {
+        self.first
+    }
+
+    /// Returns the index that follows the last entry.
+    pub(super) fn next(&self) -> u64 {
+        self.first + self.slots.len() as u64
+    }
+
+    pub(super) fn last(&self) -> Option<LogIdV1> {
+        self.slots.back().map(|slot| LogIdV1 {
+            term: slot.term,
+            index: self.next() - 1,
+        })
+    }
+
+    /// Removes all entries. The next entry will have the index `first`.
+    pub(super) fn reset(&mut self, first: u64) {
+        self.truncate(self.first);
+        self.first = first;
+    }
+
+    /// Appends an entry whose record starts at `position` and is `len` bytes long, excluding sector
+    /// tags.
+    ///
+    /// # Errors
+    /// Returns `InvalidInput` if its index does not follow the last one. The very first entry may
+    /// have any index, because openraft's test suite starts at 1.
+    pub(super) fn push(&mut self, entry: Entry, position: Position, len: u32) -> io::Result<()> {
+        if self.next() == 0 {
+            self.first = entry.log_id.index;
+        }
+        if entry.log_id.index != self.next() {
+            let reason = format!(
+                "cannot append entry {}: the next index is {}",
+                entry.log_id.index,
+                self.next()
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        }
+        let offset = u32::try_from(position.offset).map_err(io::Error::other)?;
+        let term = LogIdV1::from(entry.log_id).term;
+        self.slots.push_back(Slot {
+            term,
+            segment: position.segment,
+            offset,
+            len,
+        });
+        self.recent_bytes += payload_bytes(&entry.payload);
+        self.recent.push_back(entry);
+        self.evict_over_budget();
+        Ok(())
+    }
+
+    /// Removes the entry at `index` and all later entries.
+    pub(super) fn truncate(&mut self, index: u64) {
+        let keep = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.slots.truncate(keep);
+        while self
+            .recent
+            .back()
+            .is_some_and(|entry| entry.log_id.index >= index)
+        {
+            self.evict_one(VecDeque::pop_back);
+        }
+        self.first = self.first.min(index);
+    }
+
+    /// Removes the entries up to and including `index`.
+    pub(super) fn purge(&mut self, index: u64) {
+        let purged = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.slots.drain(..purged.min(self.slots.len()));
+        while self
+            .recent
+            .front()
+            .is_some_and(|entry| entry.log_id.index <= index)
+        {
+            self.evict_one(VecDeque::pop_front);
+        }
+        self.first = self.first.max(index + 1);
+        // Release the excess capacity (24 bytes per entry) left by a burst or a long catch-up.
+        if self.slots.capacity() > 4 * self.slots.len().max(1024) {
+            self.slots.shrink_to(2 * self.slots.len());
+        }
+        if self.recent.capacity() > 4 * self.recent.len().max(1024) {
+            self.recent.shrink_to(2 * self.recent.len());
+        }
+    }
+
+    /// Records that the log has been written to files up to `end`.
+    pub(super) fn set_written(&mut self, end: Position) {
+        self.written = end;
+        self.evict_over_budget();
+    }
+
+    fn evict_over_budget(&mut self) {
+        while self.recent_bytes > self.memory_bytes {
+            let oldest = self.slots.len() - self.recent.len();
+            match self.slots.get(oldest) {
+                Some(slot) if slot.position() < self.written => self.evict_one(VecDeque::pop_front),
+                _ => return,
+            }
+        }
+    }
+
+    fn evict_one(&mut self, pop: impl FnOnce(&mut VecDeque<Entry>) -> Option<Entry>) {
+        if let Some(entry) = pop(&mut self.recent) {
+            self.recent_bytes -= payload_bytes(&entry.payload);
+        }
+    }
+
+    /// Looks up the existing entries with `from <= index < to`, up to a total of `bytes_max` but at
+    /// least one.
+    pub(super) fn find(
+        &self,
+        from: u64,
+        to: u64,
+        bytes_max: u64,
+        segments: &VecDeque<Segment>,
+    ) -> EntryLookup {
+        let from = from.max(self.first);
+        let to = to.min(self.next());
+        let recent = self.next() - self.recent.len() as u64;
+        let cached_count =
+            usize::try_from(to.saturating_sub(from.max(recent))).unwrap_or(usize::MAX);
+        let mut found = EntryLookup {
+            on_disk: Vec::new(),
+            recent: Vec::with_capacity(cached_count.min(PREALLOCATED_ENTRIES_MAX)),
+        };
+        let (mut bytes, mut any) = (0, false);
+        let mut exceeds_limit = |entry_bytes: u64| {
+            bytes += entry_bytes;
+            std::mem::replace(&mut any, true) && bytes > bytes_max
+        };
+        for index in from..to {
+            let slot_index = usize::try_from(index - self.first).unwrap_or(usize::MAX);
+            if index >= recent {
+                let slot_index = slot_index - (self.slots.len() - self.recent.len());
+                let Some(entry) = self.recent.get(slot_index) else {
+                    break;
+                };
+                if exceeds_limit(payload_bytes(&entry.payload)) {
+                    break;
+                }
+                found.recent.push(entry.clone());
+            } else {
+                let Some(slot) = self.slots.get(slot_index) else {
+                    break;
+                };
+                if exceeds_limit(u64::from(slot.len)) {
+                    break;
+                }
+                found.add_on_disk(index, *slot, segments);
+            }
+        }
+        found
+    }
+}
+
+/// The result of a lookup: entries that must be read from disk, followed by cached entries.
+pub(super) struct EntryLookup {
+    on_disk: Vec<Run>,
+    recent: Vec<Entry>,
+}
+
+/// Consecutive entries in one segment that are fetched with a single read.
+struct Run {
+    file: Option<Segment>,
+    first: u64,
+    slots: Vec<Slot>,
+}
+
+impl EntryLookup {
+    fn add_on_disk(&mut self, index: u64, slot: Slot, segments: &VecDeque<Segment>) {
+        if let Some(run) = self.on_disk.last_mut()
+            && let Some(first) = run.slots.first()
+            && first.segment == slot.segment
+            && slot.end() - u64::from(first.offset) <= READ_BYTES_MAX
+        {
+            run.slots.push(slot);
+        } else {
+            let file = segments
+                .iter()
+                .find(|segment| segment.number == slot.segment)
+                .cloned();
+            self.on_disk.push(Run {
+                file,
+                first: index,
+                slots: vec![slot],
+            });
+        }
+    }
+
+    /// Reads the entries that are on disk and returns all entries. Blocks on disk I/O, so it must
+    /// not be called with the log's lock held.
+    ///
+    /// # Errors
+    /// Returns the I/O error, or `InvalidData` if a record is corrupt. Both include the file and
+    /// offset.
+    pub(super) fn read(self) -> io::Result<Vec<Entry>> {
+        if self.on_disk.is_empty() {
+            return Ok(self.recent);
+        }
+        let mut entries = Vec::new();
+        for run in self.on_disk {
+            run.read(&mut entries)?;
+        }
+        entries.extend(self.recent);
+        Ok(entries)
+    }
+}
+
+impl Run {
+    fn read(self, entries: &mut Vec<Entry>) -> io::Result<()> {
+        let (Some(first), Some(last)) = (self.slots.first(), self.slots.last()) else {
+            return Ok(());
+        };
+        let Some(file) = &self.file else {
+            let reason = format!(
+                "log: entry {} is in segment {}, which no longer exists",
+                self.first, first.segment
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        };
+        let start = u64::from(first.offset);
+        let mut bytes = vec![0; usize::try_from(last.end() - start).map_err(io::Error::other)?];
+        file.file
+            .read_exact_at(&mut bytes, start)
+            .map_err(|error| file.annotate_error(start, &error))?;
+        let mut record = Vec::new();
+        for (slot, index) in self.slots.iter().zip(self.first..) {
+            let offset = u64::from(slot.offset);
+            let buffer_index = |at: u64| usize::try_from(at - start).unwrap_or(usize::MAX);
+            record.clear();
+            frame::strip_tags(
+                offset,
+                &bytes[buffer_index(offset)..buffer_index(slot.end())],
+                &mut record,
+            )
+            .map_err(|at| file.corruption_error(at, "invalid sector tag"))?;
+            match records::read(&record).map_err(|error| file.annotate_error(offset, &error))? {
+                (Record::Entry(entry), _) if entry.log_id.index == index => entries.push(entry),
+                _ => return Err(file.corruption_error(offset, &format!("expected entry {index}"))),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Tracks the in-flight fdatasync so that other threads can observe it. The writer thread cannot
+//! report a stall while it is blocked on the disk.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The start time of the in-flight write and fdatasync. At most one is in flight at a time.
+#[derive(Debug)]
+pub(crate) struct InFlightSync {
+    created: Instant,
+    /// Start time in nanoseconds since `created`, or 0 if no sync is in flight. Read on every
+    /// write.
+    started_ns: AtomicU64,
+}
+
+impl Default for InFlightSync {
+    fn default() -> Self {
+        Self {
+            created: Instant::now(),
+            started_ns: AtomicU64::new(0),
+        }
+    }
+}
+
+impl InFlightSync {
+    /// Records the start of a sync. The sync ends when the returned guard is dropped.
+    pub(crate) fn begin(self: &Arc<Self>) -> SyncGuard {
+        let started = Instant::now();
+        let ns = u64::try_from(started.duration_since(self.created).as_nanos()).unwrap_or(u64::MAX);
+        self.started_ns.store(ns.max(1), Ordering::Relaxed);
+        SyncGuard {
+            in_flight_sync: Arc::clone(self),
+            started,
+        }
+    }
+
+    /// Returns how long the current sync has been in flight, if there is one.
+    pub(crate) fn elapsed(&self) -> Option<Duration> {
+        match self.started_ns.load(Ordering::Relaxed) {
+            0 => None,
+            ns => Some(
+                self.created
+                    .elapsed()
+                    .saturating_sub(Duration::from_nanos(ns)),
+            ),
+        }
+    }
+}
+
+/// Guard that marks an fdatasync as in flight until it is dropped.
+#[derive(Debug)]
+pub(crate) struct SyncGuard {
+    in_flight_sync: Arc<InFlightSync>,
+    started: Instant,
+}
+
+impl SyncGuard {
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+impl Drop for SyncGuard {
+    fn drop(&mut self) {
+        self.in_flight_sync.started_ns.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Detects when the log has been blocked on the disk for longer than a timeout.
+#[derive(Clone)]
+pub(crate) struct StallDetector {
+    in_flight_sync: Arc<InFlightSync>,
+    pub(crate) timeout: Duration,
+}
+
+impl StallDetector {
+    pub(crate) fn new(in_flight_sync: Arc<InFlightSync>, timeout: Duration) -> Self {
+        Self {
+            in_flight_sync,
+            timeout,
+        }
+    }
+
+    /// Returns how long the log has been blocked, if that exceeds the timeout.
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
+        self.in_flight_sync
+            .elapsed()
+            .filter(|elapsed| *elapsed > self.timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_elapsed_time_until_guard_is_dropped() {
+        let in_flight_sync = Arc::new(InFlightSync::default());
+        assert_eq!(in_flight_sync.elapsed(), None);
+        let guard = in_flight_sync.begin();
+        std::thread::sleep(Duration::from_millis(5));
+        assert!(in_flight_sync.elapsed().unwrap() >= Duration::from_millis(5));
+        assert!(in_flight_sync.elapsed().unwrap() <= guard.elapsed());
+        drop(guard);
+        assert_eq!(in_flight_sync.elapsed(), None);
+    }
+}

@@ -1,0 +1,474 @@
+//! On-disk storage for the Raft log and the vote.
+//!
+//! **Design.** Typed records are appended to segment files of `segment_bytes` each, using group
+//! commit. At most one fdatasync is in flight. All records that arrive in the meantime are written
+//! together as one *frame* and share the next fdatasync. A slower disk yields larger groups, and no
+//! timer is involved. Segments are preallocated with zeros, so an fdatasync only has to write data,
+//! not metadata. The position of every entry is kept in memory, along with a cache of recent
+//! entries.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `frame` | record framing that distinguishes a torn write from corruption |
+//! | `records` | record types and their encoding |
+//! | `segment`, `newest` | segment files, and the marker that identifies the newest one |
+//! | `entries` | entry positions and the cache of recent entries |
+//! | `wal` | in-memory log state and the groups waiting to be written |
+//! | `writer` | the thread that writes the groups |
+//! | `recovery` | validation and replay of the segments at startup |
+//!
+//! **Invariants.**
+//! - A record is reported durable only after the fdatasync that covers it has returned (design
+//!   invariant 1). Entries are readable earlier, so replication does not wait for the local disk.
+//! - Votes and log records pass through a single queue in the order openraft submitted them, so
+//!   they are never reordered. See openraft's `docs::protocol::io_ordering`.
+//! - A failed or short write, or a failed fsync, of records is never retried. The failure is
+//!   permanent: every waiter and every later call receives it, openraft stops, and the node shuts
+//!   down (invariant 6). Startup rewrites the last frame, because the previous process may have
+//!   exited after such a failure. Pages that it failed to sync remain readable and are marked
+//!   clean.
+//! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full,
+//!   appends block until space is available.
+//! - Startup only discards a last frame that was torn by a crash. Any other corruption is an error
+//!   that reports the file and offset (invariant 7). Except through the marker, a disk that loses
+//!   the entire last frame is indistinguishable from one that never received it.
+//! - A missing segment is detected. Frames are numbered consecutively across segments. A log
+//!   without its newest segment would merely look shorter, so the `log-newest` marker next to the
+//!   directory records a segment and its durable length. The marker is written before anything in
+//!   the next segment is reported durable.
+//! - The log is purged only as far as openraft requests, and openraft only purges entries covered
+//!   by a durable checkpoint (invariant 4, see [`crate::state`]). A segment is deleted only after
+//!   the purge record is durable.
+//!
+//! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in
+//! the next group, and losing it only delays applying entries after a restart. Segments are not
+//! recycled, because recovery would have to distinguish old contents from new.
+//!
+//! **Why not `raft-log`.** That crate extends the file on every append, so each fdatasync also
+//! writes the new file length. It also treats a length that points past the end of a file as a torn
+//! write.
+
+pub(crate) mod current_vote;
+mod entries;
+mod frame;
+pub(crate) mod in_flight_sync;
+pub(crate) mod metrics;
+mod records;
+mod recovery;
+mod segment;
+mod segment_marker;
+mod shared;
+#[cfg(test)]
+mod simulated;
+mod wal;
+mod writer;
+
+use std::fmt::Debug;
+use std::fs::File;
+use std::io;
+use std::ops::{Bound, Deref, RangeBounds};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::thread::JoinHandle;
+
+use openraft::OptionalSend;
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use prometheus::{Histogram, HistogramOpts, Registry};
+use rustix::fs::{FlockOperation, flock};
+
+use crate::storage::disk::lock::retry_while_locked;
+use crate::storage::disk::space::Ballast;
+use crate::storage::log::current_vote::CurrentVote;
+use crate::storage::log::in_flight_sync::InFlightSync;
+use crate::storage::log::segment::{Segment, write_exact};
+use crate::storage::log::segment_marker::SegmentMarker;
+use crate::storage::log::shared::SharedLog;
+use crate::storage::log::wal::{Waiter, Wal};
+use crate::storage::log::writer::Writer;
+use crate::telemetry::stages::StageTracker;
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::raft::{Entry, LogId, TypeConfig, Vote};
+
+/// Size limits of the log, in bytes.
+#[derive(Debug, Clone)]
+pub struct LogOptions {
+    /// Size at which a segment is closed and a new one started. Disk space is reclaimed one segment
+    /// at a time.
+    pub segment_bytes: u64,
+    /// Maximum size of the cache of recent entries, not counting entries that have not been written
+    /// yet.
+    pub memory_bytes: u64,
+    /// Maximum size of one read for replication. A single larger entry is still returned.
+    pub read_bytes_max: u64,
+}
+
+impl Default for LogOptions {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 32 << 20,
+            memory_bytes: 8 << 20,
+            read_bytes_max: 1 << 20,
+        }
+    }
+}
+
+/// The log storage for openraft. Clones serve as log readers. Dropping the last clone closes the
+/// files and releases the directory lock.
+#[derive(Clone)]
+pub struct LogStore {
+    shared: Arc<LogStoreInner>,
+}
+
+/// State owned jointly by all clones of [`LogStore`]. The writer thread only holds the inner
+/// `shared`.
+struct LogStoreInner {
+    shared: Arc<SharedLog>,
+    writer: Option<JoinHandle<()>>,
+    /// Directory lock that keeps other processes, and earlier instances in this process, from
+    /// writing the files.
+    _lock: File,
+}
+
+impl Deref for LogStoreInner {
+    type Target = SharedLog;
+
+    fn deref(&self) -> &SharedLog {
+        &self.shared
+    }
+}
+
+impl Drop for LogStoreInner {
+    fn drop(&mut self) {
+        self.shared.lock().closing = true;
+        self.shared.work.notify_one();
+        if let Some(writer) = self.writer.take()
+            && writer.join().is_err()
+        {
+            tracing::error!("the log writer thread panicked");
+        }
+    }
+}
+
+impl LogStore {
+    /// Creates an empty log in `dir` unless one already exists. The directory must exist.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn create(dir: &Path) -> io::Result<()> {
+        let newest_path = segment_marker::path(dir);
+        if SegmentMarker::read(&newest_path)?.is_some() {
+            return Ok(());
+        }
+        let _lock = lock(dir)?;
+        // Existing segments belong either to a log that lost its marker, or to an attempt that
+        // crashed before writing the marker. The latter leaves only an empty first segment. `open`
+        // distinguishes the two cases.
+        let files = segment::files(dir)?;
+        let newest = files.keys().next_back().copied().unwrap_or(1);
+        let unfinished = files.values().try_fold(true, |all, path| {
+            Ok::<_, io::Error>(all && is_all_zeros(path)?)
+        })?;
+        if unfinished {
+            let segment = Segment::create(dir, 1)?;
+            write_exact(&segment.file, &wal::initial_frame()?.bytes, 0)?;
+        }
+        segment::sync(dir)?;
+        SegmentMarker {
+            segment: newest,
+            durable_end: 0,
+        }
+        .write(&newest_path)
+    }
+
+    /// Opens the log in `dir`, discarding a torn last write.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if a record is corrupt or a file is missing, or any file system error.
+    pub fn open(dir: &Path, options: &LogOptions, registry: &Registry) -> io::Result<Self> {
+        let lock = match lock(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the directory is missing",
+                ));
+            }
+            lock => lock?,
+        };
+        let newest_path = segment_marker::path(dir);
+        let recovered = recovery::recover(dir, &newest_path, options.memory_bytes)?;
+        // A killed process may have left unsynced writes, and openraft treats everything it reads
+        // now as durable. The removal of a torn frame must also be durable before its space is
+        // reused.
+        segment::sync(dir)?;
+        let segment = recovered.newest.clone();
+        // The marker may still point to the previous segment, and its offset is stale.
+        SegmentMarker {
+            segment: segment.number,
+            durable_end: segment.end,
+        }
+        .write(&newest_path)?;
+
+        let fsync_seconds = Histogram::with_opts(
+            HistogramOpts::new(
+                "hearth_raft_fsync_duration_seconds",
+                "Time from submitting a group of log records to the disk until fdatasync returns.",
+            )
+            .buckets(prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?),
+        )
+        .map_err(io::Error::other)?;
+        registry
+            .register(Box::new(fsync_seconds.clone()))
+            .map_err(io::Error::other)?;
+
+        let current_vote = Arc::new(CurrentVote::new(recovered.hard_state.vote));
+        let shared = Arc::new(SharedLog {
+            wal: Mutex::new(Wal::new(recovered, options.segment_bytes)?),
+            work: Condvar::new(),
+            read_bytes_max: options.read_bytes_max,
+            fsync_seconds,
+            in_flight_sync: Arc::default(),
+            current_vote,
+            stages: OnceLock::new(),
+        });
+        let ballast = Ballast::new(dir.parent().unwrap_or(dir));
+        let writer = Writer {
+            dir: dir.to_owned(),
+            newest_path,
+            segment,
+            ballast,
+        };
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            tokio::spawn(writer.run_simulated(Arc::clone(&shared)));
+            return Ok(Self {
+                shared: Arc::new(LogStoreInner {
+                    shared,
+                    writer: None,
+                    _lock: lock,
+                }),
+            });
+        }
+        let writer = std::thread::Builder::new()
+            .name("raft-log".to_owned())
+            .spawn({
+                let shared = Arc::clone(&shared);
+                move || writer.run(&shared)
+            })?;
+        Ok(Self {
+            shared: Arc::new(LogStoreInner {
+                shared,
+                writer: Some(writer),
+                _lock: lock,
+            }),
+        })
+    }
+
+    /// Returns whether nothing has ever been written to the log.
+    pub fn is_blank(&self) -> bool {
+        let wal = self.shared.lock();
+        wal.hard_state.vote.is_none() && wal.last().is_none()
+    }
+
+    /// Returns the ID of the last purged entry.
+    pub fn purged(&self) -> Option<LogId> {
+        self.shared.lock().hard_state.purged.map(LogId::from)
+    }
+
+    /// Returns the size of the log on disk, in bytes.
+    pub fn disk_bytes(&self) -> u64 {
+        self.shared
+            .lock()
+            .segments
+            .iter()
+            .map(|segment| segment.bytes)
+            .sum()
+    }
+
+    /// Returns the index up to which the log must be purged for the remaining segments to fit in
+    /// `bytes_max`, or 0 if they already fit.
+    pub(crate) fn purge_index_for_size(&self, bytes_max: u64) -> u64 {
+        let wal = self.shared.lock();
+        let mut bytes: u64 = wal.segments.iter().map(|segment| segment.bytes).sum();
+        let mut last = 0;
+        for segment in &wal.segments {
+            if bytes <= bytes_max {
+                break;
+            }
+            bytes -= segment.bytes;
+            last = segment.last_index.unwrap_or(last);
+        }
+        last
+    }
+
+    /// Enables reporting of each fdatasync to `stages`.
+    pub(crate) fn enable_tracing(&self, stages: Arc<StageTracker>) {
+        // A second call would pass the same value, so it can be ignored.
+        drop(self.shared.stages.set(stages));
+    }
+
+    /// Returns the error that permanently stopped writes, if any.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.shared
+            .lock()
+            .check()
+            .err()
+            .map(|error| error.to_string())
+    }
+
+    /// Returns the tracker of in-flight fdatasync calls.
+    pub(crate) fn in_flight_sync(&self) -> Arc<InFlightSync> {
+        Arc::clone(&self.shared.in_flight_sync)
+    }
+
+    /// Returns a handle to this node's current vote.
+    pub(crate) fn current_vote(&self) -> Arc<CurrentVote> {
+        Arc::clone(&self.shared.current_vote)
+    }
+
+    /// Applies `change` to the log and waits until it and all earlier changes are durable.
+    async fn update_and_sync(
+        &self,
+        change: impl FnOnce(&mut Wal) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (done, durable) = tokio::sync::oneshot::channel();
+        self.shared.update(|wal| {
+            change(wal)?;
+            wal.add_waiter(Waiter::Signal(done));
+            Ok(())
+        })?;
+        durable
+            .await
+            .map_err(|_| io::Error::other("the log writer stopped"))
+            .flatten()
+    }
+
+    /// Reads the entries with `from <= index < to`, up to `bytes_max` bytes but at least one entry.
+    fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
+        let found = {
+            let wal = self.shared.lock();
+            wal.entries.find(from, to, bytes_max, &wal.segments)
+        };
+        found.read()
+    }
+}
+
+/// Locks the directory, waiting for a previous owner that is still shutting down.
+fn lock(dir: &Path) -> io::Result<File> {
+    let lock = File::open(dir)?;
+    retry_while_locked(|| Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))?;
+    Ok(lock)
+}
+
+/// Returns whether the file contains only zeros.
+fn is_all_zeros(path: &Path) -> io::Result<bool> {
+    Ok(std::fs::read(path)?.iter().all(|byte| *byte == 0))
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let (from, to) = bounds(&range);
+        self.read(from, to, u64::MAX)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start, end, self.shared.read_bytes_max)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.shared.lock().hard_state.vote.map(Vote::from))
+    }
+}
+
+/// Converts `range` to half-open bounds.
+fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let from = match range.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(index) => index.saturating_add(1),
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    (from, to.max(from))
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let wal = self.shared.lock();
+        Ok(LogState {
+            last_purged_log_id: wal.hard_state.purged.map(LogId::from),
+            last_log_id: wal.last().map(LogId::from),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let vote = VoteV1::from(*vote);
+        self.update_and_sync(|wal| {
+            // Publish the vote before it can take effect.
+            self.shared.current_vote.set(vote);
+            wal.save_vote(vote)
+        })
+        .await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let mut wal = self.shared.lock();
+        wal.check()?;
+        // After installing a snapshot, openraft may commit past the end of the local log. In that
+        // case the state machine itself records the progress.
+        if let Some(committed) = committed.map(LogIdV1::from)
+            && wal.last() >= Some(committed)
+        {
+            wal.save_committed(committed);
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.shared.lock().hard_state.committed.map(LogId::from))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        self.shared.update(|wal| {
+            entries
+                .into_iter()
+                .try_for_each(|entry| wal.append(entry))?;
+            wal.add_waiter(Waiter::Raft(callback));
+            Ok(())
+        })
+    }
+
+    /// Waits until the truncation is durable. A later append would also sync it, but the next
+    /// operation may be a snapshot install, which bypasses the log. A node cannot start if it has
+    /// the snapshot on disk while the log still holds conflicting entries.
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
+        let next = last_log_id.map_or(0, |id| id.index + 1);
+        let nothing_to_truncate = self.shared.lock().entries.next() <= next;
+        if nothing_to_truncate {
+            return Ok(());
+        }
+        self.update_and_sync(|wal| wal.truncate(next)).await
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.shared.update(|wal| wal.purge(log_id.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,361 @@
+//! Log record types and their encoding.
+//!
+//! ```text
+//! byte 0        kind
+//! byte 1..5     body length, little-endian
+//! byte 5..9     CRC-32 of kind, length and body
+//! byte 9..      body, starting with its own format byte
+//! ```
+
+use std::io;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
+use crate::storage::log::frame::Frame;
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::payload_codec::{payload_from_parts, payload_parts};
+use crate::types::raft::Entry;
+
+/// The persistent log state other than the entries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct HardState {
+    pub(crate) vote: Option<VoteV1>,
+    pub(crate) committed: Option<LogIdV1>,
+    pub(crate) purged: Option<LogIdV1>,
+}
+
+/// The first record of each segment: the log state at the end of the preceding segments, which may
+/// have been deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PriorStateV1 {
+    pub(crate) vote: Option<VoteV1>,
+    pub(crate) committed: Option<LogIdV1>,
+    pub(crate) purged: Option<LogIdV1>,
+    /// ID of the last entry, even if it was purged.
+    pub(crate) last: Option<LogIdV1>,
+}
+
+/// A decoded log record.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Record {
+    PriorState(PriorStateV1),
+    Entry(Entry),
+    Vote(VoteV1),
+    Committed(LogIdV1),
+    /// Removal of all entries from this index onward.
+    Truncated(u64),
+    Purged(LogIdV1),
+}
+
+const PRIOR_STATE: u8 = 1;
+const ENTRY: u8 = 2;
+const VOTE: u8 = 3;
+const COMMITTED: u8 = 4;
+const TRUNCATED: u8 = 5;
+const PURGED: u8 = 6;
+
+const HEADER_BYTES: usize = 9;
+const HEADER_BYTES_U32: u32 = 9;
+/// Size of an entry header: format byte, payload kind, term and index.
+const ENTRY_HEADER_BYTES: usize = 1 + 1 + 8 + 8;
+/// Maximum size of a record body. It allows for the entry header because a transaction can use the
+/// full command size limit.
+const BODY_BYTES_MAX: u64 = RECORD_BYTES_MAX + ENTRY_HEADER_BYTES as u64;
+
+fn put(frame: &mut Frame, kind: u8, body: [&[u8]; 2]) -> io::Result<u32> {
+    let bytes = body[0].len() + body[1].len();
+    let len = u32::try_from(bytes)
+        .ok()
+        .filter(|len| u64::from(*len) <= BODY_BYTES_MAX)
+        .ok_or_else(|| too_long(bytes))?;
+    let mut header = [0; HEADER_BYTES];
+    header[0] = kind;
+    header[1..5].copy_from_slice(&len.to_le_bytes());
+    let checksum = checksum(&header[..5], body);
+    header[5..].copy_from_slice(&checksum.to_le_bytes());
+    frame.put(&header);
+    body.iter().for_each(|chunk| frame.put(chunk));
+    Ok(HEADER_BYTES_U32 + len)
+}
+
+fn checksum(header: &[u8], body: [&[u8]; 2]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(header);
+    body.iter().for_each(|chunk| hasher.update(chunk));
+    hasher.finalize()
+}
+
+fn put_small<T: Serialize>(
+    frame: &mut Frame,
+    kind: u8,
+    record_name: &'static str,
+    record: &T,
+) -> io::Result<()> {
+    put(frame, kind, [&codec::encode(record_name, record)?, &[]]).map(drop)
+}
+
+pub(super) fn put_prior_state(frame: &mut Frame, prior_state: &PriorStateV1) -> io::Result<()> {
+    put_small(frame, PRIOR_STATE, "prior log state", prior_state)
+}
+
+pub(super) fn put_vote(frame: &mut Frame, vote: &VoteV1) -> io::Result<()> {
+    put_small(frame, VOTE, "vote", vote)
+}
+
+pub(super) fn put_committed(frame: &mut Frame, committed: &LogIdV1) -> io::Result<()> {
+    put_small(frame, COMMITTED, "committed log ID", committed)
+}
+
+pub(super) fn put_truncated(frame: &mut Frame, from: u64) -> io::Result<()> {
+    put_small(frame, TRUNCATED, "truncation", &from)
+}
+
+pub(super) fn put_purged(frame: &mut Frame, purged: &LogIdV1) -> io::Result<()> {
+    put_small(frame, PURGED, "purged log ID", purged)
+}
+
+/// Appends `entry` to `frame` and returns the record length in bytes, excluding sector tags.
+pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
+    let (kind, payload) = payload_parts(&entry.payload)?;
+    let id = LogIdV1::from(entry.log_id);
+    let mut header = [0; ENTRY_HEADER_BYTES];
+    header[0] = FORMAT_V1;
+    header[1] = kind;
+    header[2..10].copy_from_slice(&id.term.to_le_bytes());
+    header[10..].copy_from_slice(&id.index.to_le_bytes());
+    put(frame, ENTRY, [&header, &payload])
+}
+
+/// Decodes the first record in `bytes` and returns it with its encoded length. Ignores any bytes
+/// after it.
+///
+/// # Errors
+/// Returns `InvalidData` if the record is corrupt or truncated.
+pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
+    let (header, rest) = bytes
+        .split_first_chunk::<HEADER_BYTES>()
+        .ok_or_else(|| invalid("truncated record header"))?;
+    let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
+    let len = u32::from_le_bytes([l0, l1, l2, l3]);
+    if u64::from(len) > BODY_BYTES_MAX {
+        return Err(too_long(len as usize));
+    }
+    let body = rest
+        .get(..len as usize)
+        .ok_or_else(|| invalid("truncated record body"))?;
+    if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
+        return Err(invalid("record checksum mismatch"));
+    }
+    let record = match kind {
+        PRIOR_STATE => Record::PriorState(codec::decode("prior log state", body)?),
+        ENTRY => Record::Entry(decode_entry(body)?),
+        VOTE => Record::Vote(codec::decode("vote", body)?),
+        COMMITTED => Record::Committed(codec::decode("committed log ID", body)?),
+        TRUNCATED => Record::Truncated(codec::decode("truncation", body)?),
+        PURGED => Record::Purged(codec::decode("purged log ID", body)?),
+        other => {
+            return Err(invalid(format!(
+                "record kind {other} is not supported; a newer Hearth wrote it"
+            )));
+        }
+    };
+    Ok((record, HEADER_BYTES + body.len()))
+}
+
+fn decode_entry(body: &[u8]) -> io::Result<Entry> {
+    let (header, payload) = body
+        .split_first_chunk::<ENTRY_HEADER_BYTES>()
+        .ok_or_else(|| invalid("truncated entry header"))?;
+    let [format, kind, numbers @ ..] = header;
+    if *format != FORMAT_V1 {
+        return Err(codec::CodecError::UnknownFormat {
+            what: "entry",
+            found: *format,
+            known: FORMAT_V1,
+        }
+        .into());
+    }
+    let number = |at: usize| {
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&numbers[at..at + 8]);
+        u64::from_le_bytes(bytes)
+    };
+    let id = LogIdV1 {
+        term: number(0),
+        index: number(8),
+    };
+    Ok(Entry {
+        log_id: id.into(),
+        payload: payload_from_parts(*kind, Bytes::copy_from_slice(payload))?,
+    })
+}
+
+fn too_long(bytes: usize) -> io::Error {
+    invalid(format!(
+        "record size of {bytes} bytes exceeds the maximum of {BODY_BYTES_MAX} bytes"
+    ))
+}
+
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::command::Command;
+    use crate::command::op::Op;
+    use crate::testing::golden;
+    use crate::types::raft::{LogId, Membership};
+
+    /// Returns the bytes that `put` appends to a frame.
+    fn bytes(put: impl FnOnce(&mut Frame) -> io::Result<()>) -> Vec<u8> {
+        let mut frame = Frame::new(0, &[], Vec::new());
+        put(&mut frame).unwrap();
+        frame
+            .bytes
+            .split_off(crate::storage::log::frame::HEADER_BYTES)
+    }
+
+    fn command() -> Entry {
+        let command = Command::encode(&Op::AgeAppend {
+            name: "n".into(),
+            age: 9,
+        })
+        .unwrap();
+        Entry {
+            log_id: LogId::new_term_index(2, 256),
+            payload: EntryPayload::Normal(command),
+        }
+    }
+
+    fn membership() -> Entry {
+        let member = crate::types::member::Member::new("a", "b");
+        let members = std::collections::BTreeMap::from([(1, member)]);
+        let membership =
+            Membership::new(vec![std::collections::BTreeSet::from([1])], members).unwrap();
+        Entry {
+            log_id: LogId::new_term_index(2, 257),
+            payload: EntryPayload::Membership(membership),
+        }
+    }
+
+    fn sample_records() -> Vec<(&'static str, Record, Vec<u8>)> {
+        let id = LogIdV1 {
+            term: 2,
+            index: 256,
+        };
+        let vote = VoteV1 {
+            term: 2,
+            node_id: 3,
+            committed: true,
+        };
+        let prior_state = PriorStateV1 {
+            vote: Some(vote),
+            committed: Some(id),
+            purged: None,
+            last: Some(id),
+        };
+        let blank = Entry {
+            log_id: LogId::new_term_index(2, 255),
+            payload: EntryPayload::Blank,
+        };
+        let entry = |entry: &Entry| bytes(|frame| put_entry(frame, entry).map(drop));
+        vec![
+            (
+                "log record before",
+                Record::PriorState(prior_state.clone()),
+                bytes(|frame| put_prior_state(frame, &prior_state)),
+            ),
+            (
+                "log record entry blank",
+                Record::Entry(blank.clone()),
+                entry(&blank),
+            ),
+            (
+                "log record entry command",
+                Record::Entry(command()),
+                entry(&command()),
+            ),
+            (
+                "log record entry membership",
+                Record::Entry(membership()),
+                entry(&membership()),
+            ),
+            (
+                "log record vote",
+                Record::Vote(vote),
+                bytes(|frame| put_vote(frame, &vote)),
+            ),
+            (
+                "log record committed",
+                Record::Committed(id),
+                bytes(|frame| put_committed(frame, &id)),
+            ),
+            (
+                "log record truncated",
+                Record::Truncated(7),
+                bytes(|frame| put_truncated(frame, 7)),
+            ),
+            (
+                "log record purged",
+                Record::Purged(id),
+                bytes(|frame| put_purged(frame, &id)),
+            ),
+        ]
+    }
+
+    #[test]
+    fn records_match_golden_bytes_and_round_trip() {
+        let written: Vec<_> = sample_records()
+            .into_iter()
+            .map(|(name, _, bytes)| (name.to_owned(), bytes))
+            .collect();
+        golden::check(golden::LOG, "", &written);
+        for (name, record, bytes) in sample_records() {
+            let (read, len) = read(&bytes).unwrap();
+            assert_eq!((read, len), (record, bytes.len()), "{name}");
+        }
+    }
+
+    #[test]
+    fn detects_every_bit_flip_and_truncation() {
+        for (name, _, good) in sample_records() {
+            for at in 0..good.len() {
+                assert!(read(&good[..at]).is_err(), "{name} truncated at {at}");
+                for bit in 0..8 {
+                    let mut damaged = good.clone();
+                    damaged[at] ^= 1 << bit;
+                    assert!(read(&damaged).is_err(), "{name}, bit {bit} of byte {at}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn reports_records_written_by_newer_version() {
+        let mut unknown = Frame::new(0, &[], Vec::new());
+        put(&mut unknown, 99, [&[1], &[]]).unwrap();
+        let mut format = Frame::new(0, &[], Vec::new());
+        put(&mut format, VOTE, [&[9], &[]]).unwrap();
+        let mut entry = Frame::new(0, &[], Vec::new());
+        put(&mut entry, ENTRY, [&[9; ENTRY_HEADER_BYTES], &[]]).unwrap();
+        for (frame, message) in [
+            (unknown, "kind 99"),
+            (format, "vote: format 9"),
+            (entry, "entry: format 9"),
+        ] {
+            let error = read(&frame.bytes[crate::storage::log::frame::HEADER_BYTES..])
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(message) && error.contains("a newer Hearth wrote it"),
+                "{error}"
+            );
+        }
+    }
+}

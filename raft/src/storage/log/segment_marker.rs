@@ -1,0 +1,47 @@
+//! The marker file, stored next to the log directory, that identifies the newest segment. Without
+//! it, a log that lost its newest segment would merely look shorter.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::storage::disk::marker;
+
+/// Magic bytes and format version. Version 1 belonged to a different log layout.
+const MAGIC: &[u8; 8] = b"HEARTHN\x02";
+
+/// The contents of the marker file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SegmentMarker {
+    pub(super) segment: u32,
+    /// Offset up to which the segment is known to be durable.
+    pub(super) durable_end: u64,
+}
+
+impl SegmentMarker {
+    pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let Some([segment, durable_end]) = marker::read(path, MAGIC)? else {
+            return Ok(None);
+        };
+        let segment = u32::try_from(segment).map_err(|error| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{}: {error}", path.display()),
+            )
+        })?;
+        Ok(Some(Self {
+            segment,
+            durable_end,
+        }))
+    }
+
+    /// Writes the marker durably. Blocks on disk I/O.
+    pub(super) fn write(self, path: &Path) -> io::Result<()> {
+        marker::write(path, MAGIC, [u64::from(self.segment), self.durable_end])
+    }
+}
+
+pub(super) fn path(dir: &Path) -> PathBuf {
+    let mut path = dir.as_os_str().to_owned();
+    path.push("-newest");
+    path.into()
+}

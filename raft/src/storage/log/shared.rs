@@ -1,0 +1,52 @@
+//! State shared between the log's callers and its writer thread.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use prometheus::Histogram;
+
+use crate::storage::log::current_vote::CurrentVote;
+use crate::storage::log::in_flight_sync::InFlightSync;
+use crate::storage::log::wal::Wal;
+use crate::telemetry::stages::StageTracker;
+
+pub(crate) struct SharedLog {
+    pub(super) wal: Mutex<Wal>,
+    /// Wakes the idle writer when there is work.
+    pub(super) work: Condvar,
+    pub(super) read_bytes_max: u64,
+    pub(super) fsync_seconds: Histogram,
+    pub(super) in_flight_sync: Arc<InFlightSync>,
+    pub(super) current_vote: Arc<CurrentVote>,
+    /// Set only if write tracing is enabled.
+    pub(super) stages: OnceLock<Arc<StageTracker>>,
+}
+
+impl SharedLog {
+    /// Locks the log. A poisoned lock means that a thread panicked in the middle of an in-memory
+    /// update. The node is shutting down anyway, and marking the log as failed prevents further
+    /// acknowledgements.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Wal> {
+        self.wal.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
+            let mut wal = poisoned.into_inner();
+            wal.fail("a thread panicked while holding the log lock");
+            wal
+        })
+    }
+
+    /// Applies `change` to the log and wakes the writer if it is idle. If `change` fails, the log
+    /// fails permanently.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
+        let mut wal = self.lock();
+        wal.check()?;
+        if let Err(error) = change(&mut wal) {
+            wal.fail(&error);
+            return Err(error);
+        }
+        if std::mem::replace(&mut wal.idle, false) {
+            drop(wal);
+            self.work.notify_one();
+        }
+        Ok(())
+    }
+}

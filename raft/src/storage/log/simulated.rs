@@ -1,0 +1,102 @@
+//! The log writer for simulations. It runs as a task instead of a thread, on a simulated disk that
+//! adds latency and loses unsynced writes.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::storage::log::LogStore;
+use crate::storage::log::frame::SECTOR_LEN;
+use crate::storage::log::shared::SharedLog;
+use crate::storage::log::wal::Group;
+use crate::storage::log::writer::{Writer, WriterExitGuard};
+use crate::testing::simulation::rng;
+
+/// Interval at which the writer polls for work.
+const TICK: Duration = Duration::from_millis(1);
+
+impl LogStore {
+    /// Returns the number of record groups synced so far.
+    pub(crate) fn synced_group_count(&self) -> u64 {
+        self.shared.fsync_seconds.get_sample_count()
+    }
+}
+
+impl Writer {
+    pub(super) async fn run_simulated(mut self, shared: Arc<SharedLog>) {
+        let _stopped = WriterExitGuard(&shared);
+        loop {
+            let next_group = {
+                let mut wal = shared.lock();
+                match wal.take_group() {
+                    Ok(None) if wal.closing => return,
+                    Ok(next_group) => next_group,
+                    Err(error) => return wal.fail(error),
+                }
+            };
+            let Some(group) = next_group else {
+                tokio::time::sleep(TICK).await;
+                continue;
+            };
+            let unsynced = UnsyncedFrame::new(&self, &group);
+            tokio::time::sleep(fsync_time()).await;
+            if let Some(mut unsynced) = unsynced {
+                unsynced.is_synced = true;
+            }
+            if !self.commit_group(group, &shared) {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns a random fsync latency: up to 3 ms, with an occasional long stall.
+fn fsync_time() -> Duration {
+    Duration::from_millis(match rng::random_below(100) {
+        0 => 100 + rng::random_below(400),
+        _ => rng::random_below(4),
+    })
+}
+
+/// A frame that is being written. After a power loss, any subset of its sectors may be on disk.
+struct UnsyncedFrame {
+    file: Arc<File>,
+    offset: u64,
+    bytes: Vec<u8>,
+    is_synced: bool,
+}
+
+impl UnsyncedFrame {
+    /// Returns `None` if no part of the frame can be on disk yet, because its segment must first be
+    /// created or extended.
+    fn new(writer: &Writer, group: &Group) -> Option<Self> {
+        let segment = &writer.segment;
+        let fits = group.segment == segment.number && group.frame.end() <= segment.bytes;
+        fits.then(|| Self {
+            file: Arc::clone(&segment.file),
+            offset: group.frame.offset,
+            bytes: group.frame.bytes.clone(),
+            is_synced: false,
+        })
+    }
+}
+
+impl Drop for UnsyncedFrame {
+    fn drop(&mut self) {
+        if self.is_synced {
+            return;
+        }
+        // Persist no sectors, all of them, or a random subset.
+        let kept = rng::random_below(3);
+        let (mut offset, mut rest) = (self.offset, self.bytes.as_slice());
+        while !rest.is_empty() {
+            let sector_remaining = SECTOR_LEN - usize::try_from(offset).unwrap() % SECTOR_LEN;
+            let (sector, remainder) = rest.split_at(sector_remaining.min(rest.len()));
+            if kept == 1 || kept == 2 && rng::random_below(2) == 0 {
+                self.file.write_all_at(sector, offset).unwrap();
+            }
+            (offset, rest) = (offset + sector.len() as u64, remainder);
+        }
+    }
+}

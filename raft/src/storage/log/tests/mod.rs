@@ -1,0 +1,535 @@
+//! Runs openraft's conformance suite against the real storage, and tests what the suite omits:
+//! group commit and restarts.
+
+mod damage;
+#[cfg(target_os = "linux")]
+mod page_cache;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::type_config::TypeConfigExt;
+use openraft::{EntryPayload, StorageError};
+use tempfile::TempDir;
+
+use super::*;
+use crate::command::Command;
+use crate::command::op::Op;
+use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::consensus::state_machine::{StateHandle, StateMachine};
+use crate::storage::checkpoint::Checkpoints;
+use crate::testing::seed::seed;
+use crate::watch::Watches;
+use crate::watch::history::HistoryLimits;
+
+struct Builder;
+
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+        let dir = TempDir::new().unwrap();
+        let (log, machine) = open(dir.path());
+        Ok((dir, log, machine))
+    }
+}
+
+/// Opens the log in `dir/log`, creating it if necessary.
+fn open_log(dir: &Path, options: &LogOptions) -> io::Result<LogStore> {
+    let dir = dir.join("log");
+    std::fs::create_dir_all(&dir)?;
+    LogStore::create(&dir)?;
+    LogStore::open(&dir, options, &Registry::new())
+}
+
+/// Waits until the writer has finished the accounting and segment deletion for all earlier
+/// operations. The writer does this after notifying a group's waiters and before writing the next
+/// group. Two votes are needed because the first may join the same group.
+async fn wait_for_writer(log: &mut LogStore) {
+    for term in [2, 3] {
+        log.save_vote(&Vote::new(term, 2)).await.unwrap();
+    }
+}
+
+fn open(dir: &Path) -> (LogStore, StateMachine) {
+    let registry = Registry::new();
+    let log = open_log(dir, &LogOptions::default()).unwrap();
+    let metrics = StateMetrics::register(&registry).unwrap();
+    Checkpoints::create(&dir.join("state")).unwrap();
+    let (checkpoints, view) = Checkpoints::open(
+        &dir.join("state"),
+        metrics.checkpoint_duration_seconds.clone(),
+        metrics.checkpoint_written_unix_seconds.clone(),
+    )
+    .unwrap();
+    let published = StateHandle::new(Arc::clone(&view));
+    let history = HistoryLimits {
+        events_max: 1000,
+        bytes_max: 1 << 20,
+        backlog_bytes_max: 0,
+    };
+    let watches = Watches::new(history, view.revision());
+    let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None);
+    (log, machine)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_suite() {
+    Suite::test_all(Builder).await.unwrap();
+}
+
+fn put(index: u64, value: Vec<u8>) -> Entry {
+    let op = Op::Put {
+        key: format!("k{index}").into(),
+        value: value.into(),
+        content_type: String::new(),
+    };
+    Entry {
+        log_id: LogId::new_term_index(1, index),
+        payload: EntryPayload::Normal(Command::encode(&op).unwrap()),
+    }
+}
+
+fn entry(index: u64, value_bytes: usize) -> Entry {
+    put(index, vec![b'x'; value_bytes])
+}
+
+/// Like [`entry`], with a value of zeros.
+fn zeros(index: u64, value_bytes: usize) -> Entry {
+    put(index, vec![0; value_bytes])
+}
+
+async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
+    let (done, synced) = TypeConfig::oneshot();
+    log.append(entries, IOFlushed::signal(done)).await?;
+    synced.await.unwrap()
+}
+
+#[tokio::test]
+async fn entries_vote_and_committed_survive_restart() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    append(&mut log, (0..10).map(|i| entry(i, 100)).collect())
+        .await
+        .unwrap();
+    log.save_committed(Some(LogId::new_term_index(1, 7)))
+        .await
+        .unwrap();
+    log.save_vote(&Vote::new_committed(3, 2)).await.unwrap();
+    drop(log);
+
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    let entries = log.try_get_log_entries(..).await.unwrap();
+    assert_eq!(entries, (0..10).map(|i| entry(i, 100)).collect::<Vec<_>>());
+    assert_eq!(
+        log.read_vote().await.unwrap(),
+        Some(Vote::new_committed(3, 2))
+    );
+    assert_eq!(
+        Vote::from(log.current_vote().get()),
+        Vote::new_committed(3, 2)
+    );
+    assert_eq!(
+        log.read_committed().await.unwrap(),
+        Some(LogId::new_term_index(1, 7))
+    );
+}
+
+/// Appends that arrive while an fdatasync is in flight share the next one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_appends_share_one_fsync() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    let appends = 500;
+    let durable = Arc::new(AtomicU64::new(0));
+    let mut waiters = Vec::new();
+    for index in 0..appends {
+        let (done, synced) = TypeConfig::oneshot();
+        log.append([entry(index, 100)], IOFlushed::signal(done))
+            .await
+            .unwrap();
+        let durable = Arc::clone(&durable);
+        waiters.push(tokio::spawn(async move {
+            synced.await.unwrap().unwrap();
+            durable.fetch_add(1, Ordering::Relaxed);
+        }));
+    }
+    for waiter in waiters {
+        waiter.await.unwrap();
+    }
+    assert_eq!(durable.load(Ordering::Relaxed), appends);
+    let fsyncs = log.shared.fsync_seconds.get_sample_count();
+    assert!(
+        (1..appends / 2).contains(&fsyncs),
+        "{fsyncs} fsyncs for {appends} appends"
+    );
+}
+
+#[tokio::test]
+async fn read_is_size_limited_but_never_empty() {
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        read_bytes_max: 2500,
+        ..LogOptions::default()
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    append(
+        &mut log,
+        vec![
+            entry(0, 5000),
+            entry(1, 1000),
+            entry(2, 1000),
+            entry(3, 1000),
+        ],
+    )
+    .await
+    .unwrap();
+    let lens = [(0, 1), (1, 2), (3, 1)];
+    for (start, expected) in lens {
+        assert_eq!(
+            log.limited_get_log_entries(start, 4).await.unwrap().len(),
+            expected,
+            "from {start}"
+        );
+    }
+}
+
+/// Purging reclaims disk space and keeps the entries after the purge index.
+#[tokio::test]
+async fn purged_files_are_removed() {
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        segment_bytes: 64 << 10,
+        memory_bytes: 0,
+        ..LogOptions::default()
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    for index in (0..5000).step_by(50) {
+        append(
+            &mut log,
+            (index..index + 50)
+                .map(|index| entry(index, 1000))
+                .collect(),
+        )
+        .await
+        .unwrap();
+    }
+    wait_for_writer(&mut log).await;
+    let before = log.disk_bytes();
+    assert_eq!(log.purge_index_for_size(before), 0);
+    assert_eq!(log.purge_index_for_size(0), 4999);
+    // The newest segment is preallocated and is never deleted.
+    let purge_index = log.purge_index_for_size(before / 2);
+    assert!((1000..4000).contains(&purge_index), "{purge_index}");
+    log.purge(LogId::new_term_index(1, purge_index))
+        .await
+        .unwrap();
+    wait_for_writer(&mut log).await;
+    assert!(
+        (before / 4..before / 3 * 2).contains(&log.disk_bytes()),
+        "{} of {before}",
+        log.disk_bytes()
+    );
+    log.purge(LogId::new_term_index(1, 4900)).await.unwrap();
+    append(&mut log, vec![entry(5000, 10)]).await.unwrap();
+    wait_for_writer(&mut log).await;
+    assert!(
+        log.disk_bytes() < before / 2,
+        "{} of {before} bytes left",
+        log.disk_bytes()
+    );
+    let file_count = wal_files(dir.path()).len();
+    assert!(file_count <= 4, "{file_count} files");
+    drop(log);
+
+    let mut log = open_log(dir.path(), &options).unwrap();
+    let state = log.get_log_state().await.unwrap();
+    assert_eq!(
+        state.last_purged_log_id,
+        Some(LogId::new_term_index(1, 4900))
+    );
+    let expected: Vec<Entry> = (4901..5000)
+        .map(|index| entry(index, 1000))
+        .chain([entry(5000, 10)])
+        .collect();
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected);
+}
+
+/// A crash may undo the deletion of any subset of the purged segments.
+#[tokio::test]
+async fn reappearing_purged_segment_is_removed_again() {
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        segment_bytes: 8 << 10,
+        memory_bytes: 0,
+        ..LogOptions::default()
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    for index in 0..60 {
+        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+    }
+    let before = copy_log(&dir);
+    log.purge(LogId::new_term_index(1, 50)).await.unwrap();
+    append(&mut log, vec![entry(60, 1000)]).await.unwrap();
+    drop(log);
+    let remaining = wal_files(dir.path());
+    let removed: Vec<PathBuf> = wal_files(before.path())
+        .into_iter()
+        .filter(|path| {
+            !dir.path()
+                .join("log")
+                .join(path.file_name().unwrap())
+                .exists()
+        })
+        .collect();
+    assert!(removed.len() >= 3, "{removed:?}");
+    // Restore segments with and without a gap after them.
+    for (restored, is_kept) in [
+        (&removed[..1], false),
+        (&removed[removed.len() - 1..], true),
+        (&removed[..], true),
+    ] {
+        let copy = copy_log(&dir);
+        for path in restored {
+            std::fs::copy(
+                path,
+                copy.path().join("log").join(path.file_name().unwrap()),
+            )
+            .unwrap();
+        }
+        let mut log = open_log(copy.path(), &options).unwrap();
+        let entries = log.try_get_log_entries(..).await.unwrap();
+        assert_eq!(
+            entries,
+            (51..61).map(|index| entry(index, 1000)).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            wal_files(copy.path()).len(),
+            remaining.len() + if is_kept { restored.len() } else { 0 }
+        );
+        // Segments that recovery kept are deleted by the next purge.
+        log.purge(LogId::new_term_index(1, 51)).await.unwrap();
+        wait_for_writer(&mut log).await;
+        assert!(wal_files(copy.path()).len() <= remaining.len() + 1);
+    }
+}
+
+/// Applies random operations and compares the log with a model, including after a clean restart and
+/// after a kill. Segments and the cache are small, so most entries are read from disk.
+#[tokio::test]
+async fn log_matches_model_under_random_operations() {
+    let mut random = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(seed());
+    let mut random = |below: u64| rand::RngExt::random_range(&mut random, 0..below);
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        segment_bytes: 6 << 10,
+        memory_bytes: 3000,
+        read_bytes_max: 4000,
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    // The model.
+    let (mut entries, mut purged, mut vote): (Vec<Entry>, Option<u64>, Option<Vote>) =
+        (Vec::new(), None, None);
+    for step in 0..600 {
+        let first = purged.map_or(0, |index: u64| index + 1);
+        let next = first + entries.len() as u64;
+        match random(20) {
+            0 => {
+                let keep = random(entries.len() as u64 + 1);
+                let last = (first + keep).checked_sub(1);
+                log.truncate_after(last.map(|index| LogId::new_term_index(1, index)))
+                    .await
+                    .unwrap();
+                entries.truncate(usize::try_from(keep).unwrap());
+            }
+            1 => {
+                // Sometimes purge past the end, as installing a snapshot does.
+                let upto = first + random(entries.len() as u64 + 3);
+                log.purge(LogId::new_term_index(1, upto)).await.unwrap();
+                let purged_count = usize::try_from(upto + 1 - first)
+                    .unwrap()
+                    .min(entries.len());
+                entries.drain(..purged_count);
+                purged = Some(upto);
+            }
+            2 => {
+                let new = Vote::new(step, random(3));
+                log.save_vote(&new).await.unwrap();
+                vote = Some(new);
+            }
+            3 => {
+                // Simulate a kill. Only durable data is guaranteed to survive.
+                let killed = Vote::new(step, 9);
+                // Save twice: once the second save returns, segments purged before the first have
+                // been deleted.
+                log.save_vote(&killed).await.unwrap();
+                log.save_vote(&killed).await.unwrap();
+                vote = Some(killed);
+                let copy = copy_log(&dir);
+                let mut copied = open_log(copy.path(), &options).unwrap();
+                assert!(
+                    copied.try_get_log_entries(..).await.unwrap() == entries,
+                    "step {step}"
+                );
+                assert_eq!(copied.read_vote().await.unwrap(), vote, "step {step}");
+                drop(log);
+                log = open_log(dir.path(), &options).unwrap();
+            }
+            _ => {
+                let more: Vec<Entry> = (0..1 + random(4))
+                    .map(|at| {
+                        let bytes = usize::try_from(random(1500)).unwrap();
+                        if random(2) == 0 {
+                            zeros(next + at, bytes)
+                        } else {
+                            entry(next + at, bytes)
+                        }
+                    })
+                    .collect();
+                entries.extend(more.clone());
+                if random(3) == 0 {
+                    append(&mut log, more).await.unwrap();
+                } else {
+                    log.append(more, IOFlushed::noop()).await.unwrap();
+                }
+            }
+        }
+        let state = log.get_log_state().await.unwrap();
+        assert_eq!(
+            state.last_purged_log_id.map(|id| id.index),
+            purged,
+            "step {step}"
+        );
+        let last = entries.last().map(|entry| entry.log_id.index).or(purged);
+        assert_eq!(state.last_log_id.map(|id| id.index), last, "step {step}");
+        assert_eq!(log.read_vote().await.unwrap(), vote, "step {step}");
+        if step % 10 == 0 {
+            assert!(
+                log.try_get_log_entries(..).await.unwrap() == entries,
+                "step {step}"
+            );
+            if let Some(first) = entries.first() {
+                let from = first.log_id.index + random(entries.len() as u64);
+                let read = log.limited_get_log_entries(from, u64::MAX).await.unwrap();
+                assert!(
+                    !read.is_empty()
+                        && entries[usize::try_from(from - first.log_id.index).unwrap()..]
+                            .starts_with(&read)
+                );
+            }
+        }
+    }
+}
+
+/// Returns the offset just past the last written byte of the oldest segment.
+fn written_len(dir: &Path) -> usize {
+    let bytes = std::fs::read(oldest_wal_file(dir)).unwrap();
+    recovery::len_without_trailing_zeros(&bytes)
+}
+
+/// Copies the log in `dir` while it is open, which yields the state that a killed process would
+/// leave.
+fn copy_log(dir: &TempDir) -> TempDir {
+    let copy = TempDir::new().unwrap();
+    std::fs::create_dir(copy.path().join("log")).unwrap();
+    for path in wal_files(dir.path())
+        .into_iter()
+        .chain([dir.path().join("log-newest")])
+    {
+        std::fs::copy(
+            &path,
+            copy.path().join(path.strip_prefix(dir.path()).unwrap()),
+        )
+        .unwrap();
+    }
+    copy
+}
+
+fn wal_files(dir: &Path) -> Vec<PathBuf> {
+    segment::files(&dir.join("log"))
+        .unwrap()
+        .into_values()
+        .collect()
+}
+
+/// Returns the path of the oldest segment.
+fn oldest_wal_file(dir: &Path) -> PathBuf {
+    wal_files(dir).swap_remove(0)
+}
+
+/// A snapshot install, which bypasses the log, may follow. See [`LogStore::truncate_after`].
+#[tokio::test]
+async fn truncation_is_durable() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    append(&mut log, (0..6).map(|index| entry(index, 20)).collect())
+        .await
+        .unwrap();
+    log.truncate_after(Some(LogId::new_term_index(1, 2)))
+        .await
+        .unwrap();
+    let copy = copy_log(&dir);
+    let mut log = open_log(copy.path(), &LogOptions::default()).unwrap();
+    assert_eq!(
+        log.get_log_state().await.unwrap().last_log_id,
+        Some(LogId::new_term_index(1, 2))
+    );
+}
+
+/// The marker may only lag by data that has not been reported durable.
+#[tokio::test]
+async fn marker_is_updated_before_new_segment_is_reported_durable() {
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        segment_bytes: 8 << 10,
+        ..LogOptions::default()
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    let mut early = copy_log(&dir);
+    let mut files = 1;
+    for index in 0..40 {
+        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+        let newest = SegmentMarker::read(&dir.path().join("log-newest"))
+            .unwrap()
+            .unwrap()
+            .segment;
+        assert_eq!(
+            Some(&newest),
+            segment::files(&dir.path().join("log"))
+                .unwrap()
+                .keys()
+                .next_back()
+        );
+        if newest > files {
+            // Simulate crashes at several points before the marker is updated. A complete frame is
+            // kept and an incomplete one is discarded.
+            let new = segment::path(&dir.path().join("log"), newest);
+            let bytes = std::fs::read(&new).unwrap();
+            let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+            for (len, complete) in [(0, false), (20, false), (600, false), (written, true)] {
+                let copy = copy_log(&dir);
+                std::fs::copy(
+                    early.path().join("log-newest"),
+                    copy.path().join("log-newest"),
+                )
+                .unwrap();
+                std::fs::write(
+                    segment::path(&copy.path().join("log"), newest),
+                    &bytes[..len],
+                )
+                .unwrap();
+                let mut log = open_log(copy.path(), &options).unwrap();
+                let found = log.try_get_log_entries(..).await.unwrap().len() as u64;
+                assert_eq!(
+                    found,
+                    index + u64::from(complete),
+                    "{len} bytes of file {newest}"
+                );
+                append(&mut log, vec![entry(found, 1000)]).await.unwrap();
+            }
+            files = newest;
+        }
+        early = copy_log(&dir);
+    }
+    assert!(files > 3);
+}

@@ -1,0 +1,313 @@
+//! The in-memory log state and the record groups waiting to be written.
+
+use std::collections::VecDeque;
+use std::io;
+
+use openraft::storage::IOFlushed;
+
+use crate::storage::log::entries::{EntryIndex, Position};
+use crate::storage::log::frame::Frame;
+use crate::storage::log::records::{HardState, PriorStateV1};
+use crate::storage::log::recovery::RecoveredLog;
+use crate::storage::log::segment::{Preamble, Segment};
+use crate::storage::log::{frame, records};
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::raft::{Entry, TypeConfig};
+
+/// Size at which a frame stops accepting records. Reading a frame requires as much memory as its
+/// size.
+const FRAME_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum capacity of a frame buffer that is kept for reuse.
+const SPARE_BYTES_MAX: usize = 256 << 10;
+
+/// A callback or channel that is notified when a group is durable.
+pub(super) enum Waiter {
+    Raft(IOFlushed<TypeConfig>),
+    Signal(tokio::sync::oneshot::Sender<io::Result<()>>),
+}
+
+impl Waiter {
+    pub(super) fn notify(self, result: &io::Result<()>) {
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+        };
+        match self {
+            Waiter::Raft(flushed) => flushed.io_completed(result),
+            // If the receiver was dropped, nothing depends on the result.
+            Waiter::Signal(done) => drop(done.send(result)),
+        }
+    }
+}
+
+/// The unit of group commit: one frame, plus the actions to take once it is durable.
+pub(super) struct Group {
+    pub(super) segment: u32,
+    salt: u32,
+    pub(super) frame: Frame,
+    pub(super) waiters: Vec<Waiter>,
+    /// Highest index of any entry in the group.
+    pub(super) last_index: Option<u64>,
+    /// Index up to which this group purges the log.
+    pub(super) purge_index: Option<u64>,
+}
+
+impl Group {
+    fn new(segment: u32, salt: u32, frame: Frame) -> Self {
+        Self {
+            segment,
+            salt,
+            frame,
+            waiters: Vec::new(),
+            last_index: None,
+            purge_index: None,
+        }
+    }
+
+    /// Returns the current end position of the group's frame.
+    pub(super) fn end(&self) -> Position {
+        Position {
+            segment: self.segment,
+            offset: self.frame.end(),
+        }
+    }
+}
+
+/// The in-memory log state. Guarded by a single std mutex that is never held during I/O.
+pub(super) struct Wal {
+    pub(super) hard_state: HardState,
+    pub(super) entries: EntryIndex,
+    /// Segments, oldest first. The last one receives writes.
+    pub(super) segments: VecDeque<Segment>,
+    /// Whether the committed log ID has yet to be written. It is included in the next group.
+    committed_unwritten: bool,
+    /// The group that accepts new records. The backlog is bounded by the proposals that a node
+    /// admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk
+    /// rejects new proposals (`store::stall`).
+    open: Group,
+    /// Closed groups, which are written before `open`.
+    closed: VecDeque<Group>,
+    /// Sequence number of the last frame handed to the writer.
+    last_frame_number: u64,
+    segment_bytes: u64,
+    spare_buffer: Vec<u8>,
+    /// Whether the writer is asleep. This avoids a wakeup system call while it is running.
+    pub(super) idle: bool,
+    pub(super) closing: bool,
+    /// The first write or fsync error. It is never cleared.
+    failed: Option<String>,
+}
+
+impl Wal {
+    /// # Errors
+    /// Returns `InvalidInput` if a record is too long, which cannot happen for the first record of
+    /// a segment.
+    pub(super) fn new(recovered: RecoveredLog, segment_bytes: u64) -> io::Result<Self> {
+        let RecoveredLog {
+            hard_state,
+            entries,
+            segments,
+            newest,
+            salt,
+            last_frame_number,
+        } = recovered;
+        let end = Position {
+            segment: newest.number,
+            offset: newest.end,
+        };
+        let prior = prior_state(&hard_state, &entries);
+        let open = next_group(end, salt, segment_bytes, &prior, Vec::new())?;
+        Ok(Self {
+            hard_state,
+            entries,
+            segments,
+            committed_unwritten: false,
+            open,
+            closed: VecDeque::new(),
+            last_frame_number,
+            segment_bytes,
+            spare_buffer: Vec::new(),
+            idle: false,
+            closing: false,
+            failed: None,
+        })
+    }
+
+    /// # Errors
+    /// Returns the earlier failure, if the log has failed.
+    pub(super) fn check(&self) -> io::Result<()> {
+        match &self.failed {
+            None => Ok(()),
+            Some(reason) => Err(io::Error::other(reason.clone())),
+        }
+    }
+
+    pub(super) fn fail(&mut self, reason: impl ToString) {
+        self.failed.get_or_insert_with(|| reason.to_string());
+    }
+
+    /// Returns the ID of the last entry, even if it was purged.
+    pub(super) fn last(&self) -> Option<LogIdV1> {
+        self.entries.last().or(self.hard_state.purged)
+    }
+
+    /// # Errors
+    /// Returns `InvalidInput` if the entry does not directly follow the last one, or is too long.
+    pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
+        if self.open.frame.bytes.len() >= FRAME_BYTES_MAX {
+            self.close_group()?;
+        }
+        let position = self.open.end();
+        let index = entry.log_id.index;
+        let len = records::put_entry(&mut self.open.frame, &entry)?;
+        self.entries.push(entry, position, len)?;
+        self.open.last_index = self.open.last_index.max(Some(index));
+        Ok(())
+    }
+
+    pub(super) fn save_vote(&mut self, vote: VoteV1) -> io::Result<()> {
+        records::put_vote(&mut self.open.frame, &vote)?;
+        self.hard_state.vote = Some(vote);
+        Ok(())
+    }
+
+    pub(super) fn save_committed(&mut self, committed: LogIdV1) {
+        self.hard_state.committed = Some(committed);
+        self.committed_unwritten = true;
+    }
+
+    pub(super) fn truncate(&mut self, from: u64) -> io::Result<()> {
+        records::put_truncated(&mut self.open.frame, from)?;
+        self.entries.truncate(from);
+        Ok(())
+    }
+
+    pub(super) fn purge(&mut self, purged: LogIdV1) -> io::Result<()> {
+        records::put_purged(&mut self.open.frame, &purged)?;
+        self.entries.purge(purged.index);
+        self.hard_state.purged = Some(purged);
+        self.open.purge_index = Some(purged.index);
+        Ok(())
+    }
+
+    /// Registers `waiter` to be notified when all records so far are durable.
+    pub(super) fn add_waiter(&mut self, waiter: Waiter) {
+        self.open.waiters.push(waiter);
+    }
+
+    /// Removes and returns the next group to write, if any.
+    pub(super) fn take_group(&mut self) -> io::Result<Option<Group>> {
+        if self.closed.is_empty() {
+            let is_flush_requested =
+                !self.open.waiters.is_empty() || self.open.purge_index.is_some();
+            let is_final_flush = self.closing && self.committed_unwritten;
+            if !is_flush_requested && !is_final_flush {
+                return Ok(None);
+            }
+            if let Some(committed) = self
+                .hard_state
+                .committed
+                .filter(|_| self.committed_unwritten)
+            {
+                records::put_committed(&mut self.open.frame, &committed)?;
+                self.committed_unwritten = false;
+            }
+            self.close_group()?;
+        }
+        let Some(mut group) = self.closed.pop_front() else {
+            return Ok(None);
+        };
+        self.last_frame_number += 1;
+        group.frame.seal(self.last_frame_number, group.salt)?;
+        Ok(Some(group))
+    }
+
+    /// Removes and returns the waiters of all groups that have not been handed to the writer.
+    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
+        let groups = self.closed.iter_mut().chain([&mut self.open]);
+        groups
+            .flat_map(|group| std::mem::take(&mut group.waiters))
+            .collect()
+    }
+
+    /// Keeps a frame's buffer for reuse.
+    pub(super) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
+        if buffer.capacity() <= SPARE_BYTES_MAX {
+            self.spare_buffer = buffer;
+        }
+    }
+
+    /// Closes the open group and starts a new one.
+    fn close_group(&mut self) -> io::Result<()> {
+        let prior = prior_state(&self.hard_state, &self.entries);
+        let buffer = std::mem::take(&mut self.spare_buffer);
+        let next = next_group(
+            self.open.end(),
+            self.open.salt,
+            self.segment_bytes,
+            &prior,
+            buffer,
+        )?;
+        self.closed
+            .push_back(std::mem::replace(&mut self.open, next));
+        Ok(())
+    }
+}
+
+fn prior_state(hard_state: &HardState, entries: &EntryIndex) -> PriorStateV1 {
+    let HardState {
+        vote,
+        committed,
+        purged,
+    } = *hard_state;
+    PriorStateV1 {
+        vote,
+        committed,
+        purged,
+        last: entries.last().or(purged),
+    }
+}
+
+/// Creates the group that follows position `end`, in the same segment or in the next one.
+fn next_group(
+    end: Position,
+    salt: u32,
+    segment_bytes: u64,
+    prior: &PriorStateV1,
+    buffer: Vec<u8>,
+) -> io::Result<Group> {
+    let offset = frame::aligned(end.offset);
+    if offset >= segment_bytes {
+        return first_group(end.segment + 1, prior, buffer);
+    }
+    Ok(Group::new(
+        end.segment,
+        salt,
+        Frame::new(offset, &[], buffer),
+    ))
+}
+
+/// Creates the first group of a segment.
+fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Result<Group> {
+    let preamble = Preamble {
+        number: segment,
+        salt: rand::random(),
+    };
+    let mut frame = Frame::new(0, &preamble.encode(), buffer);
+    records::put_prior_state(&mut frame, prior)?;
+    Ok(Group::new(segment, preamble.salt, frame))
+}
+
+/// Returns the first frame of a new, empty log.
+pub(super) fn initial_frame() -> io::Result<Frame> {
+    let empty_state = PriorStateV1 {
+        vote: None,
+        committed: None,
+        purged: None,
+        last: None,
+    };
+    let mut group = first_group(1, &empty_state, Vec::new())?;
+    group.frame.seal(0, group.salt)?;
+    Ok(group.frame)
+}

@@ -1,0 +1,233 @@
+//! The log writer thread. It writes one group at a time and syncs each before starting the next.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use crate::mutation;
+use crate::storage::disk::space::{Ballast, is_full};
+use crate::storage::log::segment::{Segment, write_exact};
+use crate::storage::log::segment_marker::SegmentMarker;
+use crate::storage::log::shared::SharedLog;
+use crate::storage::log::wal::Group;
+use crate::threads::yielding::yield_to_others;
+
+/// Retry interval while the disk is full.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of zero bytes preallocated beyond the last write. Within that range, an fdatasync does
+/// not have to write a new file length or allocate blocks. Enough for about 3,000 puts of 300
+/// bytes.
+const PREALLOCATE_BYTES: u64 = 1 << 20;
+
+/// The writer's state, including the active segment.
+pub(super) struct Writer {
+    pub(super) dir: PathBuf,
+    pub(super) newest_path: PathBuf,
+    pub(super) segment: Segment,
+    pub(super) ballast: Ballast,
+}
+
+impl Writer {
+    /// Runs until the log is closed or a write fails.
+    pub(super) fn run(mut self, shared: &SharedLog) {
+        let _exit_guard = WriterExitGuard(shared);
+        let mut wal = shared.lock();
+        let mut yielded = false;
+        loop {
+            let group = match wal.take_group() {
+                Ok(Some(group)) => group,
+                Ok(None) if wal.closing => return,
+                // Yield once before sleeping. Polling again after a yield is cheaper than being
+                // woken.
+                Ok(None) if !yielded => {
+                    drop(wal);
+                    yield_to_others();
+                    yielded = true;
+                    wal = shared.lock();
+                    continue;
+                }
+                Ok(None) => {
+                    wal.idle = true;
+                    wal = shared
+                        .work
+                        .wait(wal)
+                        .unwrap_or_else(PoisonError::into_inner);
+                    wal.idle = false;
+                    continue;
+                }
+                Err(error) => return wal.fail(error),
+            };
+            yielded = false;
+            drop(wal);
+            if !self.commit_group(group, shared) {
+                return;
+            }
+            wal = shared.lock();
+        }
+    }
+
+    /// Makes `group` durable, notifies its waiters, and deletes the segments that it purges.
+    /// Returns false on failure, after which no more groups may be written.
+    pub(super) fn commit_group(&mut self, group: Group, shared: &SharedLog) -> bool {
+        let sync_guard = shared.in_flight_sync.begin();
+        let result = self.write(&group, shared);
+        let duration = sync_guard.elapsed();
+        drop(sync_guard);
+        shared.fsync_seconds.observe(duration.as_secs_f64());
+        if let (Some(stages), Some(last_index), Ok(())) =
+            (shared.stages.get(), group.last_index, &result)
+        {
+            stages.record_fsync(last_index, duration);
+        }
+        if let Err(error) = &result {
+            // Record the failure before notifying the waiters, so that their next calls see the
+            // same error.
+            shared.lock().fail(error);
+        }
+        let end = group.end();
+        for waiter in group.waiters {
+            waiter.notify(&result);
+        }
+        if result.is_err() {
+            return false;
+        }
+        let mut unused = Vec::new();
+        {
+            let mut wal = shared.lock();
+            wal.entries.set_written(end);
+            self.segment.last_index = self.segment.last_index.max(group.last_index);
+            match wal.segments.back_mut() {
+                Some(last) if last.number == self.segment.number => *last = self.segment.clone(),
+                previous => {
+                    if let Some(previous) = previous {
+                        previous.bytes = previous.end;
+                    }
+                    wal.segments.push_back(self.segment.clone());
+                }
+            }
+            wal.recycle_buffer(group.frame.bytes);
+            while let Some(purged) = group.purge_index
+                && let Some(oldest) = wal.segments.front()
+                && oldest.number != self.segment.number
+                && oldest.last_index <= Some(purged)
+            {
+                unused.extend(wal.segments.pop_front());
+            }
+        }
+        for segment in unused {
+            if let Err(error) = fs::remove_file(&*segment.path) {
+                tracing::warn!(file = %segment.path.display(), %error, "failed to remove a log segment");
+            }
+        }
+        true
+    }
+
+    fn write(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
+        let is_new = group.segment != self.segment.number;
+        if is_new {
+            let next = self.retry_while_disk_full(shared, |writer| {
+                Segment::create(&writer.dir, group.segment)
+            })?;
+            let previous = std::mem::replace(&mut self.segment, next);
+            // Release the unused preallocated space. This is best effort, since every frame in the
+            // segment is already durable.
+            if let Err(error) = previous.file.set_len(previous.end) {
+                tracing::debug!(file = %previous.path.display(), %error, "failed to truncate unused preallocated space");
+            }
+        }
+        let result = self.append(group, shared).and_then(|()| {
+            if !is_new {
+                return Ok(());
+            }
+            // Sync the directory entry and the marker before reporting anything in the new segment
+            // as durable.
+            File::open(&self.dir)?.sync_all()?;
+            let newest = SegmentMarker {
+                segment: group.segment,
+                durable_end: group.frame.end(),
+            };
+            self.retry_while_disk_full(shared, |writer| newest.write(&writer.newest_path))
+        });
+        result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
+    }
+
+    fn append(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
+        let end = group.frame.end();
+        if end > self.segment.bytes {
+            // Preallocate first so that the frame write cannot run out of space. A failed frame
+            // write is never retried.
+            self.retry_while_disk_full(shared, |writer| {
+                writer.segment.preallocate(end, end + PREALLOCATE_BYTES)
+            })?;
+        }
+        write_exact(&self.segment.file, &group.frame.bytes, group.frame.offset)?;
+        self.segment.end = end;
+        if mutation::is("skipped-fsync") {
+            return Ok(());
+        }
+        // Simulations model power loss themselves, so skip the real sync.
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            return Ok(());
+        }
+        self.segment.file.sync_data()
+    }
+
+    /// Retries `operation` until it no longer fails with a full disk, or until the log is closed.
+    /// The ballast file is released first. `operation` must be safe to retry: it either starts over
+    /// or continues writing zeros.
+    fn retry_while_disk_full<T>(
+        &mut self,
+        shared: &SharedLog,
+        mut operation: impl FnMut(&mut Self) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut is_blocked = false;
+        loop {
+            let error = match operation(self) {
+                Err(error) if is_full(&error) => error,
+                result => {
+                    if is_blocked {
+                        tracing::info!("disk space is available again; log writes resumed");
+                    }
+                    return result;
+                }
+            };
+            if self.ballast.release()? {
+                continue;
+            }
+            if !std::mem::replace(&mut is_blocked, true) {
+                tracing::error!(%error, "the disk is full; log writes are blocked");
+            }
+            let wal = shared.lock();
+            if wal.closing {
+                return Err(error);
+            }
+            drop(
+                shared
+                    .work
+                    .wait_timeout(wal, DISK_FULL_RETRY_INTERVAL)
+                    .unwrap_or_else(PoisonError::into_inner),
+            );
+        }
+    }
+}
+
+/// Guard that notifies all remaining waiters when the writer exits, including on panic.
+pub(super) struct WriterExitGuard<'a>(pub(super) &'a SharedLog);
+
+impl Drop for WriterExitGuard<'_> {
+    fn drop(&mut self) {
+        let mut wal = self.0.lock();
+        if !wal.closing {
+            wal.fail("the log writer stopped");
+        }
+        let waiters = wal.take_waiters();
+        let result = wal.check();
+        drop(wal);
+        for waiter in waiters {
+            waiter.notify(&result);
+        }
+    }
+}

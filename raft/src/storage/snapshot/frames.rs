@@ -1,0 +1,69 @@
+//! Framing for files and streams: a `u32` length and a `u32` CRC-32, both little-endian, followed
+//! by the body.
+
+use std::io::{self, Read, Write};
+
+use crate::codec::RECORD_BYTES_MAX;
+
+/// Writes one frame whose body is the concatenation of `parts`.
+pub(crate) fn write(out: &mut impl Write, parts: &[&[u8]]) -> io::Result<()> {
+    let mut checksum = crc32fast::Hasher::new();
+    let mut bytes = 0;
+    for part in parts {
+        checksum.update(part);
+        bytes += part.len();
+    }
+    let len = u32::try_from(bytes).map_err(|_| corruption_error(0, "record exceeds 4 GiB"))?;
+    out.write_all(&len.to_le_bytes())?;
+    out.write_all(&checksum.finalize().to_le_bytes())?;
+    parts.iter().try_for_each(|part| out.write_all(part))
+}
+
+/// Returns the encoded size of the frame for `body`, in bytes.
+pub(crate) fn encoded_len(body: &[u8]) -> u64 {
+    8 + body.len() as u64
+}
+
+/// Reads the body of the frame at `offset`, replacing the contents of `body`.
+///
+/// # Errors
+/// Returns `InvalidData` with the offset if the frame is corrupt, too long or truncated.
+pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io::Result<()> {
+    let mut header = [0; 8];
+    input
+        .read_exact(&mut header)
+        .map_err(|error| map_eof(offset, error))?;
+    let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
+    let len = u32::from_le_bytes([l0, l1, l2, l3]);
+    if u64::from(len) > RECORD_BYTES_MAX {
+        return Err(corruption_error(
+            offset,
+            "record length exceeds the maximum",
+        ));
+    }
+    body.resize(len as usize, 0);
+    input
+        .read_exact(body)
+        .map_err(|error| map_eof(offset, error))?;
+    if crc32fast::hash(body) != u32::from_le_bytes([c0, c1, c2, c3]) {
+        return Err(corruption_error(offset, "checksum does not match"));
+    }
+    Ok(())
+}
+
+/// Converts an unexpected EOF at `offset` into a corruption error. Other errors are returned
+/// unchanged.
+pub(crate) fn map_eof(offset: u64, error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => corruption_error(offset, "unexpected end of data"),
+        _ => error,
+    }
+}
+
+/// Returns an error that reports corruption at `offset`.
+pub(crate) fn corruption_error(offset: u64, reason: impl std::fmt::Display) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("offset {offset}: {reason}"),
+    )
+}

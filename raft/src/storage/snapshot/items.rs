@@ -1,0 +1,419 @@
+//! The item stream format shared by snapshots, journals and base files.
+//!
+//! Layout: 8 magic bytes that identify the kind of stream, followed by [`frames`] with one item
+//! each. The first item is [`ItemV1::Meta`], except in a base file. The last is [`ItemV1::End`],
+//! which holds the item count and a checksum of all items, so that a truncated stream or a missing
+//! or duplicated frame is detected.
+//!
+//! The items of a full state are sorted by [`Position`]. In a journal, they are sorted only within
+//! each kind.
+
+use std::cmp::Ordering;
+use std::io::{self, Read, Write};
+use std::num::NonZeroU64;
+use std::ops::Bound;
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec;
+use crate::command::reply::Reply;
+use crate::state::ages::AgeList;
+use crate::state::contents::State;
+use crate::state::idempotency_table::{CachedResponse, IdempotencyEntry};
+use crate::state::record::Record;
+use crate::storage::snapshot::frames;
+use crate::types::id_codec::LogIdV1;
+use crate::types::membership_codec::StoredMembershipV2;
+
+/// Maximum number of ages in one item.
+const AGES_PER_ITEM: usize = 64 * 1024;
+
+/// Metadata that describes the entire state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MetaV2 {
+    pub(crate) last_applied: Option<LogIdV1>,
+    pub(crate) membership: StoredMembershipV2,
+    pub(crate) clock_ms: u64,
+    pub(crate) keys: u64,
+    pub(crate) age_lists: u64,
+    pub(crate) cached_responses: u64,
+    pub(crate) data_bytes: u64,
+    pub(crate) hash: u64,
+}
+
+impl From<&State> for MetaV2 {
+    fn from(state: &State) -> Self {
+        Self {
+            last_applied: state.last_applied.map(Into::into),
+            membership: (&*state.membership).into(),
+            clock_ms: state.clock_ms,
+            keys: state.keys.len() as u64,
+            age_lists: state.ages.len() as u64,
+            cached_responses: state.cached_responses.len() as u64,
+            data_bytes: state.data_bytes,
+            hash: state.hash,
+        }
+    }
+}
+
+/// Serialized form of a response cached under an idempotency key.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CachedResponseV1 {
+    fingerprint: u128,
+    revision: u64,
+    expires_at_ms: u64,
+    reply: Reply,
+}
+
+impl From<&CachedResponse> for CachedResponseV1 {
+    fn from(response: &CachedResponse) -> Self {
+        let CachedResponse {
+            fingerprint,
+            revision,
+            expires_at_ms,
+            reply,
+        } = response.clone();
+        Self {
+            fingerprint,
+            revision,
+            expires_at_ms,
+            reply,
+        }
+    }
+}
+
+impl From<CachedResponseV1> for CachedResponse {
+    fn from(response: CachedResponseV1) -> Self {
+        let CachedResponseV1 {
+            fingerprint,
+            revision,
+            expires_at_ms,
+            reply,
+        } = response;
+        Self {
+            fingerprint,
+            revision,
+            expires_at_ms,
+            reply,
+        }
+    }
+}
+
+/// One element of a state, or one change to a state.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ItemV1<'a> {
+    /// The first item. In a backup, the membership is empty, so backups do not depend on the
+    /// serialized layout of a member.
+    Meta(MetaV2),
+    /// A key with its value and metadata.
+    Key {
+        key: &'a str,
+        revision: u64,
+        created_revision: u64,
+        expires_at_ms: Option<NonZeroU64>,
+        content_type: &'a str,
+        #[serde(with = "serde_bytes")]
+        value: &'a [u8],
+    },
+    /// A chunk of an age list. It is appended to the existing list if that has the same creation
+    /// revision, and replaces the existing list otherwise.
+    Ages {
+        name: &'a str,
+        revision: u64,
+        created_revision: u64,
+        #[serde(with = "serde_bytes")]
+        ages: &'a [u8],
+    },
+    /// A response cached under an idempotency key.
+    CachedResponse {
+        key: &'a str,
+        response: CachedResponseV1,
+    },
+    /// The last item.
+    End { items: u64, checksum: u32 },
+    /// The key was removed. Appears only in journals.
+    KeyRemoved { key: &'a str },
+    /// The age list was removed. Appears only in journals.
+    AgesRemoved { name: &'a str },
+    /// The cached response was removed. Appears only in journals.
+    CachedResponseRemoved { key: &'a str },
+}
+
+/// The kind of data that an item holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum ItemKindV1 {
+    Key,
+    Ages,
+    CachedResponse,
+}
+
+/// The sort key of an item in a full state.
+pub(crate) type Position<'a> = (ItemKindV1, &'a str);
+
+/// A position that sorts before every item, since keys are never empty.
+pub(crate) const START: Position<'static> = (ItemKindV1::Key, "");
+
+impl<'a> ItemV1<'a> {
+    /// Returns the metadata item that starts a stream for `state`.
+    pub(crate) fn meta(state: &State) -> Self {
+        Self::Meta(state.into())
+    }
+
+    /// Returns the item's position, or `None` for the `Meta` and `End` items.
+    pub(crate) fn position(&self) -> Option<Position<'a>> {
+        match *self {
+            Self::Key { key, .. } | Self::KeyRemoved { key } => Some((ItemKindV1::Key, key)),
+            Self::Ages { name, .. } | Self::AgesRemoved { name } => Some((ItemKindV1::Ages, name)),
+            Self::CachedResponse { key, .. } | Self::CachedResponseRemoved { key } => {
+                Some((ItemKindV1::CachedResponse, key))
+            }
+            Self::Meta(_) | Self::End { .. } => None,
+        }
+    }
+}
+
+/// A destination for a sequence of items.
+pub(crate) trait ItemSink {
+    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()>;
+}
+
+/// A reference to one key, age list or cached response of a state.
+pub(crate) enum StateEntry<'a> {
+    Key(&'a str, &'a Record),
+    Ages(&'a str, &'a AgeList),
+    CachedResponse(&'a IdempotencyEntry),
+}
+
+/// Returns the entries of `state` in order, starting at `from`.
+pub(crate) fn entries<'a>(
+    state: &'a State,
+    from: Position<'_>,
+) -> impl Iterator<Item = StateEntry<'a>> {
+    // The range to scan in the map for `kind`. It is empty if `kind` sorts before `from`.
+    let range = |kind| match from.0.cmp(&kind) {
+        Ordering::Less => (Bound::Included(""), Bound::Unbounded),
+        Ordering::Equal => (Bound::Included(from.1), Bound::Unbounded),
+        Ordering::Greater => (Bound::Included(""), Bound::Excluded("")),
+    };
+    let keys = state.keys.range::<_, str>(range(ItemKindV1::Key));
+    let ages = state.ages.range::<_, str>(range(ItemKindV1::Ages));
+    let responses = state
+        .cached_responses
+        .range(range(ItemKindV1::CachedResponse));
+    let keys = keys.map(|(key, record)| StateEntry::Key(key, record));
+    let ages = ages.map(|(name, list)| StateEntry::Ages(name, list));
+    keys.chain(ages)
+        .chain(responses.map(StateEntry::CachedResponse))
+}
+
+impl<'a> StateEntry<'a> {
+    pub(crate) fn position(&self) -> Position<'a> {
+        match *self {
+            Self::Key(key, _) => (ItemKindV1::Key, key),
+            Self::Ages(name, _) => (ItemKindV1::Ages, name),
+            Self::CachedResponse(entry) => (ItemKindV1::CachedResponse, entry.key()),
+        }
+    }
+
+    /// Writes this entry to `sink` as one or more items.
+    ///
+    /// # Errors
+    /// Propagates errors from `sink`.
+    pub(crate) fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
+        match *self {
+            Self::Key(key, record) => sink.put(&ItemV1::Key {
+                key,
+                revision: record.revision,
+                created_revision: record.created_revision,
+                expires_at_ms: record.expires_at_ms,
+                content_type: &record.content_type,
+                value: record.value(),
+            }),
+            Self::Ages(name, list) => write_ages(name, list, 0, sink),
+            Self::CachedResponse(entry) => {
+                let response = entry.to_response()?;
+                sink.put(&ItemV1::CachedResponse {
+                    key: entry.key(),
+                    response: (&response).into(),
+                })
+            }
+        }
+    }
+}
+
+/// Writes the ages of `list` to `sink`, starting at index `start`.
+///
+/// # Errors
+/// Propagates errors from `sink`.
+pub(crate) fn write_ages(
+    name: &str,
+    list: &AgeList,
+    start: usize,
+    sink: &mut impl ItemSink,
+) -> io::Result<()> {
+    let (revision, created_revision) = (list.revision(), list.created_revision());
+    let mut ages = list.iter_from(start);
+    loop {
+        let chunk: Vec<u8> = ages.by_ref().take(AGES_PER_ITEM).collect();
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        sink.put(&ItemV1::Ages {
+            name,
+            revision,
+            created_revision,
+            ages: &chunk,
+        })?;
+    }
+}
+
+/// The kind of an item stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamKind {
+    /// A full state sent to another node.
+    Snapshot,
+    /// A file of changes to the state.
+    Journal,
+    /// A file that holds one range of the state.
+    Base,
+    /// A file that holds a full state and is readable by other versions of Hearth.
+    Backup,
+}
+
+impl StreamKind {
+    fn magic(self) -> &'static [u8; 8] {
+        match self {
+            Self::Snapshot => b"HEARTHS\x02",
+            Self::Journal => b"HEARTHJ\x03",
+            Self::Base => b"HEARTHB\x01",
+            Self::Backup => b"HEARTHK\x01",
+        }
+    }
+}
+
+/// A writer for an item stream.
+pub(crate) struct ItemWriter<W> {
+    out: W,
+    items: u64,
+    checksum: crc32fast::Hasher,
+}
+
+impl<W: Write> ItemWriter<W> {
+    /// Starts a stream by writing its magic bytes.
+    pub(crate) fn new(mut out: W, kind: StreamKind) -> io::Result<Self> {
+        out.write_all(kind.magic())?;
+        Ok(Self {
+            out,
+            items: 0,
+            checksum: crc32fast::Hasher::new(),
+        })
+    }
+
+    /// Returns the underlying writer.
+    pub(crate) fn get_ref(&self) -> &W {
+        &self.out
+    }
+
+    /// Writes the `End` item and returns the underlying writer without flushing it.
+    pub(crate) fn finish(mut self) -> io::Result<W> {
+        let (items, checksum) = (self.items, self.checksum.clone().finalize());
+        self.put(&ItemV1::End { items, checksum })?;
+        Ok(self.out)
+    }
+}
+
+impl<W: Write> ItemSink for ItemWriter<W> {
+    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
+        let body = codec::encode_v2("item", item)?;
+        frames::write(&mut self.out, &[&body])?;
+        self.items += 1;
+        self.checksum.update(&body);
+        Ok(())
+    }
+}
+
+/// A reader for an item stream.
+pub(crate) struct ItemReader<R> {
+    input: R,
+    offset: u64,
+    items: u64,
+    checksum: crc32fast::Hasher,
+    body: Vec<u8>,
+}
+
+impl<R: Read> ItemReader<R> {
+    /// Opens a stream and checks its magic bytes.
+    ///
+    /// # Errors
+    /// See [`ItemReader::next`].
+    pub(crate) fn new(mut input: R, kind: StreamKind) -> io::Result<Self> {
+        let mut magic = [0; 8];
+        input
+            .read_exact(&mut magic)
+            .map_err(|error| frames::map_eof(0, error))?;
+        if &magic != kind.magic() {
+            return Err(frames::corruption_error(
+                0,
+                "invalid magic bytes: the data is corrupt or was written by another version of \
+                 Hearth",
+            ));
+        }
+        let (offset, checksum) = (magic.len() as u64, crc32fast::Hasher::new());
+        Ok(Self {
+            input,
+            offset,
+            items: 0,
+            checksum,
+            body: Vec::new(),
+        })
+    }
+
+    /// Reads the metadata, which is the first item of a snapshot or journal.
+    ///
+    /// # Errors
+    /// See [`ItemReader::next`].
+    pub(crate) fn meta(&mut self) -> io::Result<MetaV2> {
+        let offset = self.offset;
+        match self.read()? {
+            ItemV1::Meta(meta) => Ok(meta),
+            _ => Err(frames::corruption_error(offset, "expected a metadata item")),
+        }
+    }
+
+    /// Returns the next item, or `None` at the end of an intact stream. Must not be called again
+    /// after it returns `None`.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
+    /// errors from the underlying reader.
+    pub(crate) fn next(&mut self) -> io::Result<Option<ItemV1<'_>>> {
+        let (offset, items, checksum) = (self.offset, self.items, self.checksum.clone().finalize());
+        match self.read()? {
+            ItemV1::End {
+                items: expected_items,
+                checksum: expected_checksum,
+            } => match (expected_items, expected_checksum) == (items, checksum) {
+                true => Ok(None),
+                false => {
+                    let reason = format!(
+                        "item count or checksum mismatch: read {items} items, expected \
+                         {expected_items}"
+                    );
+                    Err(frames::corruption_error(offset, reason))
+                }
+            },
+            ItemV1::Meta(_) => Err(frames::corruption_error(offset, "unexpected metadata item")),
+            item => Ok(Some(item)),
+        }
+    }
+
+    fn read(&mut self) -> io::Result<ItemV1<'_>> {
+        let offset = self.offset;
+        frames::read(&mut self.input, offset, &mut self.body)?;
+        self.offset += frames::encoded_len(&self.body);
+        self.items += 1;
+        self.checksum.update(&self.body);
+        codec::decode_v2("item", &self.body)
+            .map_err(|error| frames::corruption_error(offset, error))
+    }
+}

@@ -1,0 +1,79 @@
+//! Idempotent writes, which are applied once no matter how often they are sent.
+
+use std::time::Duration;
+
+use crate::command::Command;
+use crate::command::context::WriteContext;
+use crate::command::op::{IdempotencyKey, Op};
+use crate::store::errors::WriteError;
+use crate::store::{Delivery, Store};
+use crate::types::write_outcome::CommittedWrite;
+
+impl Store {
+    /// Performs an idempotent write through the leader. Repeated calls with the same `key` and
+    /// operation return the first call's response for as long as it is cached (see
+    /// [`StoreOptions::idempotency_window`](crate::store::options::StoreOptions::idempotency_window)).
+    /// `age` is the time since the caller first sent the write.
+    ///
+    /// An attempt with an unknown outcome is retried until the timeout, which is safe here.
+    ///
+    /// # Errors
+    /// See [`Store::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may
+    /// no longer be cached.
+    pub async fn write_idempotent(
+        &self,
+        context: &WriteContext,
+        op: &Op,
+        key: &IdempotencyKey,
+        age: Duration,
+    ) -> Result<CommittedWrite, WriteError> {
+        let (window, request_timeout) = (
+            self.options.idempotency_window,
+            self.options.request_timeout,
+        );
+        let remaining = time_left(window, age, request_timeout);
+        if remaining.is_zero() {
+            let reason = format!(
+                "the request was first sent {age:.0?} ago and responses are cached for \
+                 {window:?}, so a retry might be applied twice"
+            );
+            return Err(WriteError::OutcomeUnknown { reason });
+        }
+        let encode = || Command::encode_once(context, op, key, window);
+        self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining))
+            .await
+    }
+}
+
+/// Returns how much longer a write that was first sent `age` ago may be retried.
+///
+/// A leader may propose the write almost a full request timeout after receiving it, even if this
+/// node has stopped waiting. The first response must still be cached at that point.
+///
+/// **Known limitation.** If the window is shorter than two request timeouts, the safety margin is
+/// only half the window.
+fn time_left(window: Duration, age: Duration, request_timeout: Duration) -> Duration {
+    window
+        .saturating_sub(request_timeout.min(window / 2))
+        .saturating_sub(age)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserves_safety_margin_at_end_of_window() {
+        let left = |window, age| {
+            time_left(
+                Duration::from_secs(window),
+                Duration::from_secs(age),
+                Duration::from_secs(5),
+            )
+            .as_secs()
+        };
+        assert_eq!([left(600, 0), left(600, 590), left(600, 594)], [595, 5, 1]);
+        assert_eq!([left(600, 595), left(600, 599), left(600, 700)], [0; 3]);
+        assert_eq!(left(4, 0), 2, "a short window must remain usable");
+    }
+}

@@ -1,0 +1,49 @@
+//! Internal node state that the simulation inspects between steps. Not exposed to clients.
+
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+
+use crate::store::Store;
+
+/// A node's current internal state. A log index is 0 if there is no such entry.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeInternals {
+    pub(crate) cluster_id: u128,
+    pub(crate) term: u64,
+    pub(crate) is_leader: bool,
+    pub(crate) last_log_index: u64,
+    pub(crate) applied: u64,
+    pub(crate) hash: u64,
+    /// Index of the last purged entry.
+    pub(crate) purged: u64,
+    /// Index of the last checkpointed entry.
+    pub(crate) checkpointed: u64,
+}
+
+impl Store {
+    /// Returns the number of log syncs since startup.
+    pub(crate) fn log_sync_count(&self) -> u64 {
+        self.log.synced_group_count()
+    }
+
+    pub(crate) fn internals(&self) -> NodeInternals {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let (applied, hash) = self
+            .state
+            .with_state(|state| (state.revision(), state.hash));
+        NodeInternals {
+            cluster_id: self.identity.cluster_id,
+            term: metrics.current_term,
+            is_leader: metrics.state == ServerState::Leader,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied,
+            hash,
+            purged: self.log.purged().map_or(0, |id| id.index),
+            checkpointed: self
+                .checkpoints
+                .last()
+                .last_applied
+                .map_or(0, |id| id.index),
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! On-demand comparison of the members' states. See [`crate::store::verification`].
+
+use std::time::Duration;
+
+use crate::store::Store;
+use crate::store::errors::WriteError;
+use crate::store::verification::verdict::Verification;
+
+impl Store {
+    /// Compares the state of all members at one log index. Takes as long as they need to hash it:
+    /// about one second per GiB on an idle machine, and at most five minutes.
+    ///
+    /// # Errors
+    /// Fails like [`Store::write`] if there is no leader.
+    pub async fn verify(&self) -> Result<Verification, WriteError> {
+        let stopped = || WriteError::NoLeader {
+            waited: Duration::ZERO,
+        };
+        self.verifier
+            .request()
+            .await
+            .unwrap_or_else(|| Err(stopped()))
+    }
+}

@@ -1,0 +1,43 @@
+//! The store's watch API.
+
+use crate::state::event::EventId;
+use crate::store::Store;
+use crate::store::errors::{ReadError, WatchError};
+use crate::watch::Watcher;
+
+impl Store {
+    /// Watches the keys that begin with `prefix`: every change after `after`, once, in log order.
+    /// `after` may come from any node. Without it, the watch starts after the last entry that this
+    /// node has applied.
+    ///
+    /// # Errors
+    /// [`WatchError::Compacted`] if this node's history does not reach back to `after`.
+    /// [`WatchError::Read`] if the node cannot confirm that it is current, or does not reach
+    /// `after` within the request timeout.
+    pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
+        if let Some(reason) = self.coordinator.removal_reason() {
+            return Err(ReadError::Removed(reason).into());
+        }
+        let view = self.view_within(self.options.election_timeout_max).await?;
+        self.view_at_least(view, after.map_or(0, EventId::revision))
+            .await?;
+        // A batch becomes visible before its events are recorded. Both happen under the state lock.
+        let watcher = self.state.with_state(|_| self.watches.watch(prefix, after));
+        watcher.map_err(|oldest| WatchError::Compacted {
+            after: after.unwrap_or(EventId::end_of(0)),
+            oldest,
+        })
+    }
+
+    /// Stops all current and future watchers with
+    /// [`Watched::Stopped`](crate::watch::Watched::Stopped).
+    pub fn stop_watchers(&self) {
+        self.watches.stop();
+    }
+
+    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since
+    /// the Unix epoch. It is never earlier than the last applied command.
+    pub fn now_ms(&self) -> u64 {
+        self.clock_ms_at_least(self.state.clock_ms())
+    }
+}

@@ -1,0 +1,153 @@
+//! Learns the cluster clock at startup, keeps it in sync with the leader, and persists the clock
+//! anchor. See [`crate::clock::cluster_clock`].
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver;
+
+use crate::clock::anchor::ClockAnchor;
+use crate::clock::cluster_clock::{BootTime, ClockSample, wall_clock_ms};
+use crate::store::leader_client::LeaderRouter;
+use crate::threads::blocking::blocking;
+use crate::transport::handshake::message::Channel;
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::rpc::single_call;
+use crate::types::member::Member;
+
+/// Timeout for a clock request, which takes three round trips including connection setup. If a node
+/// is unresponsive, the cluster's first writes are delayed by this long.
+const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Initial delay before querying the other voters again, unless the leader changes. It doubles
+/// after each attempt.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a follower syncs with an unchanged leader and checks the clock anchor.
+/// Hardware clocks drift apart by less than a millisecond in ten seconds.
+const SYNC_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maintains this node's copy of the cluster clock and persists the clock anchor at `path`. `saved`
+/// is the anchor currently on disk.
+pub(crate) async fn run(router: Arc<LeaderRouter>, path: PathBuf, mut saved: Option<ClockAnchor>) {
+    let mut leadership = router.leadership.clone();
+    let mut delay = INITIAL_RETRY_DELAY;
+    while !initialize_clock(&router).await {
+        // Retry whether leadership changed, the channel closed or the delay elapsed.
+        drop(tokio::time::timeout(delay, leadership.changed()).await);
+        delay = (delay * 2).min(SYNC_INTERVAL);
+    }
+    let mut is_failing = false;
+    loop {
+        let current = leadership.borrow_and_update().clone();
+        let mut next_sync = SYNC_INTERVAL;
+        if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
+            match query_clock(&router, *id, leader).await {
+                // Ignore the sample if this node has become the leader in the meantime.
+                Some(sample) if !router.leadership.borrow().is_leader => {
+                    router.local.clock.follow(sample)
+                }
+                Some(_) => {}
+                None => next_sync = CLOCK_REQUEST_TIMEOUT,
+            }
+        }
+        if let Some(anchor) = current_anchor(&router).filter(|anchor| anchor.should_replace(saved))
+        {
+            match write_anchor(anchor, path.clone()).await {
+                Ok(()) => (saved, is_failing) = (Some(anchor), false),
+                // The old anchor remains on disk and is still usable, only less accurate.
+                Err(error) if !is_failing => {
+                    is_failing = true;
+                    tracing::warn!(%error, path = %path.display(), "failed to write the clock anchor");
+                }
+                Err(_) => {}
+            }
+        }
+        // Sync immediately after a leader change, because the new leader's clock may lag the
+        // previous one's.
+        if let Ok(Err(_)) = tokio::time::timeout(next_sync, leadership.changed()).await {
+            return;
+        }
+    }
+}
+
+fn current_anchor(router: &LeaderRouter) -> Option<ClockAnchor> {
+    // Read the cluster clock first. Any delay between the two reads then makes the clock late after
+    // a restart, never early.
+    Some(ClockAnchor {
+        clock_ms: router.local.clock.now_ms()?,
+        wall_ms: wall_clock_ms(),
+    })
+}
+
+async fn write_anchor(anchor: ClockAnchor, path: PathBuf) -> std::io::Result<()> {
+    blocking(move || anchor.write(&path))
+        .await
+        .map_err(std::io::Error::other)?
+}
+
+/// Queries the other voters for the cluster clock. Returns `false` if it is still unknown.
+async fn initialize_clock(router: &LeaderRouter) -> bool {
+    let local = &router.local;
+    let membership = Arc::clone(
+        &local
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .membership_config,
+    );
+    let others = membership
+        .membership()
+        .voter_ids()
+        .filter(|id| id != local.raft.node_id());
+    let voters = others.filter_map(|id| {
+        membership
+            .membership()
+            .get_node(&id)
+            .map(|member| (id, member))
+    });
+    let samples = join_all(voters.map(|(id, member)| query_clock(router, id, member))).await;
+    let samples: Vec<ClockSample> = samples.into_iter().flatten().collect();
+    if local.clock.learn(&samples) {
+        return true;
+    }
+    if !router.leadership.borrow().is_leader {
+        return false;
+    }
+    let stamp_ms = local.published.clock_ms();
+    local
+        .clock
+        .set_from_estimates(local.clock.estimate_ms(stamp_ms), BootTime::now(), &samples);
+    local.clock.advance_to(stamp_ms);
+    // A new cluster has no timestamp yet.
+    if stamp_ms > 0 {
+        let since_write = local.clock.now_ms().unwrap_or(0).saturating_sub(stamp_ms);
+        tracing::info!(
+            members = samples.len() + 1,
+            since_write = ?Duration::from_millis(since_write),
+            "the entire cluster was down; resuming the cluster clock from the wall clocks"
+        );
+    }
+    true
+}
+
+async fn query_clock(router: &LeaderRouter, id: u64, member: &Member) -> Option<ClockSample> {
+    let handshake = router.peers.handshake(Channel::Control, id);
+    let response = single_call::call(
+        &member.peer,
+        &handshake,
+        &router.peers.registry,
+        &RequestV1::Clock,
+    );
+    let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, response).await;
+    match response {
+        Ok(Ok((ResponseV1::Clock(clock), _))) => Some(ClockSample {
+            clock,
+            received_at: BootTime::now(),
+        }),
+        other => {
+            tracing::debug!(%member, response = ?other, "failed to get the cluster clock from a member");
+            None
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The leader's task that proposes the removal of expired keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::command::Command;
+use crate::command::op::{EXPIRE_KEYS_MAX, Op};
+use crate::consensus::proposer::LocalRaft;
+use crate::store::leader_client::Leadership;
+
+/// Interval between checks for expired keys.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Proposes the removal of expired keys while this node is the leader.
+pub(crate) async fn expire(local: Arc<LocalRaft>, leadership: watch::Receiver<Leadership>) {
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        if leadership.borrow().is_leader {
+            // The cluster clock never goes backwards, so it would stall if the local clock lagged
+            // the applied commands.
+            local.clock.advance_to(local.published.clock_ms());
+        }
+        while leadership.borrow().is_leader && has_expired_keys(&local) {
+            let Ok(command) = Command::encode(&Op::Expire {
+                keys_max: EXPIRE_KEYS_MAX,
+            }) else {
+                break;
+            };
+            if let Err(rejection) = local.propose(command).await {
+                // The node is overloaded or no longer the leader. Retry on the next tick.
+                tracing::debug!(?rejection, "failed to propose key expiry");
+                break;
+            }
+        }
+    }
+}
+
+fn has_expired_keys(local: &LocalRaft) -> bool {
+    local
+        .clock
+        .now_ms()
+        .is_some_and(|now_ms| local.published.next_expiry_ms() <= now_ms)
+}

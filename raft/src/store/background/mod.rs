@@ -1,0 +1,545 @@
+//! Background tasks that run while a store is open.
+
+pub(crate) mod clock_sync;
+pub(crate) mod disk_stall;
+pub(crate) mod expiry;
+pub(crate) mod failure_detector;
+pub(crate) mod log_regression;
+pub(crate) mod staleness;
+pub(crate) mod superseded;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::metrics::{RaftMetrics, WaitError};
+use openraft::type_config::alias::WatchReceiverOf;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::disk::space::DiskMonitor;
+use crate::storage::log::LogStore;
+use crate::store::leader_client::READ_INDEX_TIMEOUT;
+use crate::store::options::StoreOptions;
+use crate::types::raft::TypeConfig;
+
+/// Interval between checks for a Raft failure. The check is not urgent, because a failed Raft
+/// instance immediately stops serving requests.
+const FAILURE_TICK: Duration = Duration::from_millis(100);
+
+/// Interval between checks for whether a checkpoint is due.
+const CHECKPOINT_TICK: Duration = Duration::from_millis(200);
+
+/// While disk space is low, checkpoints are sized so that this many, along with the log that they
+/// cover, fit in `storage.disk_free_min`.
+const CHECKPOINTS_PER_RESERVE: u64 = 8;
+
+/// Interval between checks for whether the log can be purged.
+const PURGE_TICK: Duration = Duration::from_millis(500);
+
+/// A follower that has not responded for this long is not considered to be catching up, and no log
+/// is retained for it.
+const CATCHING_UP_SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// Reports a fatal failure of openraft. Polls periodically instead of reacting to every metrics
+/// change, because the metrics change several times per write.
+pub(super) async fn watch_failure(
+    mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    log_failure: impl Fn() -> Option<String>,
+    failure_sender: watch::Sender<Option<String>>,
+) {
+    let mut tick = tokio::time::interval(FAILURE_TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        // Check for a closed channel first, so that the state read below is the final one.
+        let has_ended = matches!(metrics.changed().now_or_never(), Some(Err(_)));
+        let state = metrics.borrow_watched().running_state.clone();
+        let reason = match state {
+            // A task that panics cannot report its state.
+            Ok(()) if has_ended => "Raft panicked".to_owned(),
+            // Check the log directly: nothing awaits the result of a purge, and a partitioned node
+            // may not write anything else for a long time.
+            Ok(()) => match log_failure() {
+                Some(reason) => reason,
+                None => continue,
+            },
+            Err(Fatal::Stopped) => return,
+            Err(fatal) => fatal.to_string(),
+        };
+        failure_sender.send_replace(Some(reason));
+        return;
+    }
+}
+
+/// Waits until this node has applied everything that the cluster had committed when the node
+/// started.
+///
+/// openraft's `wait_for_recovery` waits until the entire log is committed. Under continuous writes,
+/// the log is always ahead of the commit index, so that may never happen. Anything that this node
+/// applied before the restart is in the log that it started with, so only that part must be
+/// committed.
+pub(super) async fn catch_up(raft: &Raft, state: &StateHandle, caught_up: &watch::Sender<bool>) {
+    // When the first message from a leader arrives, the log contains at least everything it had at
+    // startup.
+    let Some(initial) = wait_for_metrics(raft, |metrics| metrics.cluster_committed.is_some()).await
+    else {
+        return;
+    };
+    let Some(covered) = wait_for_metrics(raft, |metrics| {
+        is_committed_through(metrics, initial.last_log_index)
+    })
+    .await
+    else {
+        return;
+    };
+    let target = covered.cluster_committed.map_or(0, |id| id.index);
+    if state
+        .subscribe()
+        .wait_for(|index| *index >= target)
+        .await
+        .is_ok()
+    {
+        caught_up.send_replace(true);
+    }
+}
+
+/// Returns whether the cluster has committed the log up to `tail`, or up to its current end if it
+/// was truncated since. Entries that a leader truncates were never committed.
+fn is_committed_through(metrics: &RaftMetrics<TypeConfig>, tail: Option<u64>) -> bool {
+    metrics.cluster_committed.map(|id| id.index) >= tail.min(metrics.last_log_index)
+}
+
+/// Waits for metrics that satisfy `predicate`. Returns `None` if Raft has stopped.
+async fn wait_for_metrics(
+    raft: &Raft,
+    predicate: impl Fn(&RaftMetrics<TypeConfig>) -> bool + Send + Sync,
+) -> Option<RaftMetrics<TypeConfig>> {
+    loop {
+        // Wait with a timeout, because the metrics stop changing when Raft fails.
+        match raft
+            .wait(Some(READ_INDEX_TIMEOUT))
+            .metrics(&predicate, "catching up")
+            .await
+        {
+            Ok(metrics) => return Some(metrics),
+            Err(WaitError::ShuttingDown) => return None,
+            Err(WaitError::Timeout(..)) => {}
+        }
+        if raft.metrics().borrow_watched().running_state.is_err() {
+            return None;
+        }
+    }
+}
+
+/// Purges checkpointed log entries that no lagging follower needs.
+///
+/// On its own, openraft would retain a fixed number of entries before each checkpoint. Under load,
+/// more than that is written while a follower receives and installs a snapshot, so the follower
+/// would need another snapshot immediately and never catch up. openraft still refuses to purge
+/// entries that no checkpoint covers (invariant 4).
+///
+/// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk
+/// would block the log, and also the checkpoint that allows purging it.
+pub(super) async fn purge_log(
+    raft: Raft,
+    log: LogStore,
+    checkpoints: Arc<Checkpoints>,
+    disk: Arc<DiskMonitor>,
+    options: StoreOptions,
+) {
+    let mut tick = tokio::time::interval(PURGE_TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut purged = 0;
+    loop {
+        tick.tick().await;
+        let checkpoint = checkpoints.last().revision();
+        if checkpoint <= purged {
+            continue;
+        }
+        let bytes_max = if disk.is_low() {
+            0
+        } else {
+            options.log_catch_up_bytes
+        };
+        let metrics = raft.metrics().borrow_watched().clone();
+        let is_reachable = |id: &u64| {
+            let last_ack = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|acks| acks.get(id).cloned().flatten());
+            last_ack.is_some_and(|at| at.into_inner().elapsed() < CATCHING_UP_SILENCE_MAX)
+        };
+        let followers = metrics
+            .replication
+            .iter()
+            .flatten()
+            .filter(|(id, _)| is_reachable(id));
+        let retention = LogRetention {
+            entries: options.log_keep_entries,
+            slowest_match: followers
+                .map(|(_, matched)| matched.map_or(0, |id| id.index))
+                .min(),
+            over_limit_index: log.purge_index_for_size(bytes_max),
+        };
+        let upto = retention.purgeable(checkpoint);
+        if upto > purged && raft.trigger().purge_log(upto).await.is_ok() {
+            purged = upto;
+        }
+    }
+}
+
+/// The rules for retaining checkpointed log entries.
+struct LogRetention {
+    /// Number of entries to retain before the checkpoint.
+    entries: u64,
+    /// The match index of the slowest reachable follower. Later entries are retained.
+    slowest_match: Option<u64>,
+    /// Entries up to this index exceed the size limit and are purged regardless of the other rules.
+    over_limit_index: u64,
+}
+
+impl LogRetention {
+    /// Returns the last index that may be purged once `checkpoint` is durable.
+    fn purgeable(&self, checkpoint: u64) -> u64 {
+        let unneeded = checkpoint
+            .saturating_sub(self.entries)
+            .min(self.slowest_match.unwrap_or(u64::MAX));
+        unneeded.max(self.over_limit_index).min(checkpoint)
+    }
+}
+
+/// Requests a checkpoint from openraft once enough entries or bytes have been applied, or the
+/// checkpoint interval has elapsed.
+pub(super) async fn trigger_checkpoints(
+    raft: Raft,
+    state: StateHandle,
+    checkpoints: Arc<Checkpoints>,
+    disk: Arc<DiskMonitor>,
+    options: StoreOptions,
+) {
+    // A checkpoint needs disk space for its data while the log still holds the same data.
+    let checkpoint_bytes = options
+        .checkpoint_bytes
+        .min(options.disk_free_min / CHECKPOINTS_PER_RESERVE);
+    let options_when_low = StoreOptions {
+        checkpoint_bytes,
+        ..options.clone()
+    };
+    let mut tick = tokio::time::interval(CHECKPOINT_TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut schedule = CheckpointSchedule {
+        bytes_at_request: state.applied_bytes(),
+        requested_at: Instant::now(),
+        requested_index: 0,
+    };
+    loop {
+        tick.tick().await;
+        let is_disk_low = disk.is_low();
+        checkpoints.set_disk_low(is_disk_low);
+        let options = if is_disk_low {
+            &options_when_low
+        } else {
+            &options
+        };
+        // While a snapshot is being received, nothing is applied and the checkpoint is about to be
+        // replaced. A lost sender is detected within seconds (see peer/socket.rs).
+        if checkpoints.is_receiving() {
+            continue;
+        }
+        let (applied, durable) = (state.applied_index(), checkpoints.last().revision());
+        let (bytes, now) = (state.applied_bytes(), Instant::now());
+        if schedule.is_next_due(applied, durable, bytes, now, options) {
+            checkpoints.unthrottle();
+        }
+        if schedule.should_request(applied, durable, bytes, now, options)
+            && raft.trigger().snapshot().await.is_err()
+        {
+            // Raft has stopped.
+            return;
+        }
+    }
+}
+
+/// Tracks when the next checkpoint is due.
+struct CheckpointSchedule {
+    /// Number of bytes applied when the last checkpoint was requested.
+    bytes_at_request: u64,
+    /// Time of the last request.
+    requested_at: Instant,
+    /// The minimum log index that the requested checkpoint covers.
+    requested_index: u64,
+}
+
+impl CheckpointSchedule {
+    /// Returns whether to request a checkpoint now, given the applied and durable log indexes.
+    ///
+    /// openraft builds one checkpoint at a time and silently drops requests while it does, and for
+    /// a moment after the checkpoint is durable. A request is therefore repeated until the
+    /// checkpoint exists.
+    fn should_request(
+        &mut self,
+        applied: u64,
+        durable: u64,
+        bytes: u64,
+        now: Instant,
+        options: &StoreOptions,
+    ) -> bool {
+        // `applied` can be lower while a received snapshot is durable but not yet installed.
+        if applied <= durable {
+            return false;
+        }
+        if durable < self.requested_index {
+            return true;
+        }
+        let is_due = self.is_due(applied - durable, bytes, now, options);
+        if is_due {
+            *self = Self {
+                bytes_at_request: bytes,
+                requested_at: now,
+                requested_index: applied,
+            };
+        }
+        is_due
+    }
+
+    /// Returns whether the next checkpoint is already due while the requested one is still pending.
+    fn is_next_due(
+        &self,
+        applied: u64,
+        durable: u64,
+        bytes: u64,
+        now: Instant,
+        options: &StoreOptions,
+    ) -> bool {
+        durable < self.requested_index
+            && self.is_due(
+                applied.saturating_sub(self.requested_index),
+                bytes,
+                now,
+                options,
+            )
+    }
+
+    fn is_due(&self, entries: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
+        entries >= options.checkpoint_entries
+            || bytes - self.bytes_at_request >= options.checkpoint_bytes
+            || now - self.requested_at >= options.checkpoint_interval
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::async_runtime::WatchSender;
+    use openraft::type_config::TypeConfigExt;
+
+    use super::*;
+    use crate::membership::reconfiguration::MemberOptions;
+    use crate::types::member::Role;
+    use crate::types::raft::LogId;
+
+    #[test]
+    fn catch_up_requires_only_initial_log_to_be_committed() {
+        let covered = |tail, last_log_index, committed: Option<u64>| {
+            let mut metrics = RaftMetrics::new_initial(1);
+            metrics.last_log_index = last_log_index;
+            metrics.cluster_committed = committed.map(|index| LogId::new_term_index(1, index));
+            is_committed_through(&metrics, tail)
+        };
+        assert!(!covered(Some(9), Some(9), Some(8)));
+        assert!(
+            covered(Some(9), Some(20), Some(9)),
+            "later entries may still be uncommitted"
+        );
+        assert!(
+            !covered(Some(9), Some(8), Some(7)) && covered(Some(9), Some(8), Some(8)),
+            "the log was truncated"
+        );
+        assert!(
+            covered(None, Some(5), Some(1)),
+            "the log was empty at startup"
+        );
+    }
+
+    /// Otherwise, the node would keep running and claim to be the leader indefinitely.
+    #[tokio::test]
+    async fn raft_panic_fails_node_but_clean_stop_does_not() {
+        for (last, expected) in [
+            (Ok(()), Some("Raft panicked")),
+            (Err(Fatal::Panicked), Some("panicked")),
+            (Err(Fatal::Stopped), None),
+        ] {
+            let log_failure = || None;
+            let (sender, metrics) =
+                TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
+            let (failure_sender, failure) = watch::channel(None);
+            let task = tokio::spawn(watch_failure(metrics, log_failure, failure_sender));
+            tokio::time::sleep(2 * FAILURE_TICK).await;
+            assert!(!task.is_finished() && failure.borrow().is_none());
+            let mut metrics = RaftMetrics::new_initial(1);
+            metrics.running_state = last;
+            assert!(sender.send(metrics).is_ok());
+            drop(sender);
+            task.await.unwrap();
+            assert_eq!(failure.borrow().as_deref(), expected);
+        }
+    }
+
+    /// Regression test: `chaos nemesis` found a partitioned node that kept running after a log
+    /// purge had failed.
+    #[tokio::test]
+    async fn unawaited_log_failure_fails_node() {
+        let (_sender, metrics) =
+            TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
+        let (failure_sender, failure) = watch::channel(None);
+        watch_failure(
+            metrics,
+            || Some("the disk is broken".to_owned()),
+            failure_sender,
+        )
+        .await;
+        assert_eq!(failure.borrow().as_deref(), Some("the disk is broken"));
+    }
+
+    #[test]
+    fn retains_log_for_followers_within_size_limit() {
+        let purgeable = |slowest_match, over_limit_index| {
+            LogRetention {
+                entries: 10,
+                slowest_match,
+                over_limit_index,
+            }
+            .purgeable(100)
+        };
+        assert_eq!(purgeable(None, 0), 90);
+        assert_eq!(purgeable(Some(95), 0), 90);
+        assert_eq!(purgeable(Some(40), 0), 40, "a follower is catching up");
+        assert_eq!(
+            purgeable(Some(40), 60),
+            60,
+            "the follower needs more than the size limit allows"
+        );
+        assert_eq!(purgeable(Some(95), 98), 98, "large entries");
+        assert_eq!(
+            purgeable(Some(40), 130),
+            100,
+            "entries after the checkpoint must not be purged"
+        );
+        assert_eq!(
+            LogRetention {
+                entries: 10,
+                slowest_match: None,
+                over_limit_index: 0
+            }
+            .purgeable(5),
+            0
+        );
+    }
+
+    #[test]
+    fn repeats_checkpoint_request_until_durable() {
+        let options = StoreOptions {
+            name: String::new(),
+            data_dir: "".into(),
+            initial_cluster: Vec::new(),
+            http_advertise: String::new(),
+            peer_advertise: String::new(),
+            bootstrap: Default::default(),
+            peer_security: None,
+            join: Vec::new(),
+            replace: None,
+            members: MemberOptions {
+                role: Role::Voter,
+                auto_promote: true,
+                promote_lag_entries: 100,
+                remove_dead_after: None,
+            },
+            heartbeat_interval: Duration::ZERO,
+            election_timeout_min: Duration::ZERO,
+            election_timeout_max: Duration::ZERO,
+            request_timeout: Duration::ZERO,
+            data_bytes_max: 0,
+            disk_free_min: 0,
+            stall_timeout: Duration::ZERO,
+            proposals_max: 0,
+            checkpoint_entries: 10,
+            checkpoint_bytes: 1000,
+            checkpoint_interval: Duration::from_secs(60),
+            log_keep_entries: 0,
+            log_catch_up_bytes: 0,
+            idempotency_window: Duration::ZERO,
+            idempotency_bytes_max: 0,
+            idempotency_keys_max: 0,
+            verify_interval: Duration::ZERO,
+            history_events: 0,
+            history_bytes: 0,
+            backlog_bytes: 0,
+            tracer: None,
+        };
+        let started = Instant::now();
+        let mut schedule = CheckpointSchedule {
+            bytes_at_request: 0,
+            requested_at: started,
+            requested_index: 0,
+        };
+        let mut should_request = |applied, durable, bytes, seconds| {
+            schedule.should_request(
+                applied,
+                durable,
+                bytes,
+                started + Duration::from_secs(seconds),
+                &options,
+            )
+        };
+        assert!(!should_request(0, 0, 0, 100), "nothing to write");
+        assert!(!should_request(9, 0, 90, 1));
+        assert!(should_request(10, 0, 100, 1));
+        // The request may have been dropped, so it is repeated until the durable index catches up.
+        assert!(should_request(11, 0, 110, 1) && should_request(25, 9, 250, 2));
+        assert!(!should_request(19, 10, 250, 3), "the checkpoint is durable");
+        assert!(
+            should_request(19, 10, 1100, 3),
+            "enough bytes were applied since the last request"
+        );
+        assert!(!should_request(20, 19, 1200, 4));
+        assert!(!should_request(20, 19, 1200, 62));
+        assert!(
+            should_request(20, 19, 1200, 63),
+            "enough time has passed since the last request"
+        );
+        assert!(!should_request(20, 20, 1200, 200));
+        assert!(
+            !should_request(20, 30, 1200, 200),
+            "a snapshot is being installed"
+        );
+
+        let schedule = CheckpointSchedule {
+            bytes_at_request: 0,
+            requested_at: started,
+            requested_index: 20,
+        };
+        let is_next_due = |applied, durable, seconds| {
+            schedule.is_next_due(
+                applied,
+                durable,
+                0,
+                started + Duration::from_secs(seconds),
+                &options,
+            )
+        };
+        assert!(
+            !is_next_due(29, 10, 1),
+            "the next checkpoint is not due yet"
+        );
+        assert!(is_next_due(30, 10, 1) && is_next_due(21, 10, 60));
+        assert!(
+            !is_next_due(30, 20, 60),
+            "the requested checkpoint is durable"
+        );
+    }
+}

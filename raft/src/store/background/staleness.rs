@@ -1,0 +1,46 @@
+//! Closes the watchers of a node that may be missing writes.
+//!
+//! A quiet cluster and a partitioned node look the same to a watcher. While watchers are open, the
+//! node therefore proves regularly that it is current: it obtains a read index and applies the log
+//! up to it. Heartbeats would not prove this, because they continue when only log replication is
+//! broken.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::membership::reconfiguration::MembershipManager;
+use crate::mutation;
+use crate::store::leader_client::LeaderRouter;
+use crate::store::read_barrier::ReadCoordinator;
+use crate::watch::Watches;
+
+/// Maximum duration of a proof, in election timeouts. Replacing a silent leader takes two, and a
+/// split vote two more, so watchers survive an ordinary failover.
+const PROOF_TIMEOUTS: u32 = 5;
+
+/// Interrupts the open watchers whenever a proof fails. Runs until it is aborted.
+pub(crate) async fn monitor(
+    watches: Arc<Watches>,
+    reads: Arc<ReadCoordinator>,
+    router: Arc<LeaderRouter>,
+    coordinator: Arc<MembershipManager>,
+    election_timeout: Duration,
+) {
+    loop {
+        tokio::time::sleep(election_timeout).await;
+        if !watches.has_watchers() || mutation::is("stale-watch") {
+            continue;
+        }
+        let proof = tokio::time::timeout(PROOF_TIMEOUTS * election_timeout, async {
+            while reads.view().await.is_none() {
+                router.wait_before_retry().await;
+            }
+        });
+        if coordinator.removal_reason().is_some() || proof.await.is_err() {
+            tracing::warn!(
+                "this node cannot confirm that it is up to date; closing its watches and lock waits"
+            );
+            watches.interrupt();
+        }
+    }
+}

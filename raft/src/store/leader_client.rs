@@ -1,0 +1,314 @@
+//! Routes requests to the leader, whether it is this node or a peer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_monitoring::traces::{TraceContext, Tracer};
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::command::Command;
+use crate::consensus::proposer::LocalRaft;
+use crate::consensus::state_machine::Raft;
+use crate::membership::reconfiguration::MembershipManager;
+use crate::store::metrics::RaftGauges;
+use crate::store::status::MemberReport;
+use crate::transport::handshake::message::Channel;
+use crate::transport::peers::Peers;
+use crate::transport::rpc::link::CallError;
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::types::member::Member;
+use crate::types::member_change::{ChangeOutcome, ChangeRequest};
+use crate::types::member_change_error::ChangeError;
+use crate::types::write_outcome::{ProposeError, ProposeResult};
+
+/// Timeout for a member's status report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Polling interval while waiting for a member to become unreachable.
+const REACHABILITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Timeout for one read index request. All waiting reads share the request, so an unresponsive
+/// leader must not use up their entire timeout.
+pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Delay before retrying the known leader if leadership has not changed.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// This node's view of the current leader.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Leadership {
+    pub(super) term: u64,
+    /// The leader's ID and member record. The record is shared because every write reads it.
+    pub(super) leader: Option<(u64, Arc<Member>)>,
+    pub(super) is_leader: bool,
+}
+
+/// A router that sends writes and read index requests to the leader.
+pub(super) struct LeaderRouter {
+    pub(super) leadership: watch::Receiver<Leadership>,
+    pub(super) local: Arc<LocalRaft>,
+    pub(super) peers: Arc<Peers>,
+    /// The tracer that records the spans of traced requests.
+    pub(super) tracer: Option<Arc<Tracer>>,
+}
+
+impl LeaderRouter {
+    /// Makes one attempt to apply `command`. `NotLeader` means that the command was not proposed.
+    pub(super) async fn try_write(&self, command: Command, deadline: Instant) -> ProposeResult {
+        // The process may have been paused since the caller checked the deadline, and the cached
+        // response for a retried write may have expired in the meantime.
+        if Instant::now() >= deadline {
+            return Err(ProposeError::NotLeader(None));
+        }
+        let leadership = self.leadership.borrow().clone();
+        let (id, member) = match leadership.leader {
+            _ if leadership.is_leader => return self.local.propose_until(command, deadline).await,
+            Some(leader) => leader,
+            None => return Err(ProposeError::NotLeader(None)),
+        };
+        let link = self.peers.link(Channel::Forward, id, &member.peer);
+        let request = RequestV1::Write {
+            command: command.bytes(),
+        };
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let span = self
+            .tracer
+            .as_ref()
+            .and_then(|tracer| tracer.current_child_span("forward"));
+        let response = match span {
+            None => link.call(&request, timeout).await,
+            Some(mut span) => {
+                span.set_client_kind();
+                span.set_attribute("hearth.leader", member.name.clone());
+                let TraceContext { trace_id, span_id } = span.context();
+                let traced = RequestV1::WriteTraced {
+                    command: command.bytes(),
+                    trace_id,
+                    span_id,
+                };
+                link.call(&traced, timeout).await
+            }
+        };
+        let (result, label) = match response {
+            Ok(ResponseV1::Write(Ok(written))) => (Ok(written.into()), "applied"),
+            Ok(ResponseV1::Write(Err(rejection))) => (Err(rejection.into()), "refused"),
+            Ok(other) => {
+                let reason = format!("{member}: unexpected response to a write: {other:?}");
+                (Err(ProposeError::OutcomeUnknown(reason)), "unknown")
+            }
+            Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => {
+                tracing::debug!(leader = %member, reason, "failed to forward a write");
+                (Err(ProposeError::NotLeader(None)), "not_sent")
+            }
+            Err(CallError::NoResponse(reason)) => {
+                (Err(ProposeError::OutcomeUnknown(reason)), "unknown")
+            }
+        };
+        self.local.record_forwarded(label);
+        result
+    }
+
+    /// Makes one attempt to perform a membership change through the leader.
+    pub(super) async fn try_change_membership(
+        &self,
+        coordinator: &MembershipManager,
+        request: &ChangeRequest,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome, ChangeError> {
+        let leadership = self.leadership.borrow().clone();
+        let (id, member) = match leadership.leader {
+            _ if leadership.is_leader => return coordinator.execute(request, deadline).await,
+            Some(leader) => leader,
+            None => return Err(ChangeError::NotLeader(None)),
+        };
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        match link
+            .call(&RequestV1::Change(request.clone()), timeout)
+            .await
+        {
+            Ok(ResponseV1::Change(result)) => result,
+            Ok(other) => Err(ChangeError::OutcomeUnknown(format!(
+                "{member}: unexpected response: {other:?}"
+            ))),
+            Err(CallError::NotSent(_)) => Err(ChangeError::NotLeader(None)),
+            Err(CallError::TooOld(_)) => {
+                let reason =
+                    format!("the leader {member} runs an earlier release. Upgrade it first");
+                Err(ChangeError::LevelTooLow(reason))
+            }
+            Err(CallError::NoResponse(reason)) => Err(ChangeError::OutcomeUnknown(reason)),
+        }
+    }
+
+    /// Makes one attempt to get a read index, locally or from the leader.
+    pub(super) async fn try_read_index(&self) -> Result<u64, ()> {
+        let leadership = self.leadership.borrow().clone();
+        let (id, member) = match leadership.leader {
+            _ if leadership.is_leader => {
+                return self
+                    .local
+                    .read_index
+                    .get_uncoalesced()
+                    .await
+                    .map_err(|_| ());
+            }
+            Some(leader) => leader,
+            None => return Err(()),
+        };
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link
+            .call(
+                &RequestV1::ReadIndex {
+                    sender_vote: self.local.read_index.held_vote(),
+                },
+                READ_INDEX_TIMEOUT,
+            )
+            .await
+        {
+            Ok(ResponseV1::ReadIndex(Ok(index))) => Ok(index),
+            response => {
+                tracing::debug!(leader = %member, ?response, "failed to get a read index");
+                Err(())
+            }
+        }
+    }
+
+    pub(super) async fn fetch_report(
+        &self,
+        id: u64,
+        member: &Member,
+    ) -> Result<MemberReport, String> {
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link.call(&RequestV1::Status, REPORT_TIMEOUT).await {
+            Ok(ResponseV1::Status(status)) => Ok((*status).into()),
+            Ok(other) => Err(format!("unexpected response: {other:?}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Sends an application-level request to a member. See [`crate::transport::rpc::admin`].
+    ///
+    /// # Errors
+    /// Returns a short description of the failure.
+    pub(super) async fn query(
+        &self,
+        id: u64,
+        member: &Member,
+        topic: &str,
+        question: &[u8],
+        timeout: Duration,
+    ) -> Result<Bytes, String> {
+        let link = self.peers.link(Channel::Admin, id, &member.peer);
+        match link
+            .call(
+                &RequestV1::Admin {
+                    topic,
+                    payload: question,
+                },
+                timeout,
+            )
+            .await
+        {
+            Ok(ResponseV1::Admin(response)) => Ok(response),
+            Ok(ResponseV1::Failed(reason)) => Err(reason),
+            Ok(other) => Err(format!("unexpected response: {other:?}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Waits until a member stops responding.
+    pub(super) async fn wait_until_unreachable(&self, id: u64) {
+        let member = self
+            .local
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .get_node(&id)
+            .cloned();
+        let Some(member) = member else { return };
+        while self.fetch_report(id, &member).await.is_ok() {
+            tokio::time::sleep(REACHABILITY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits for a leadership change or a short delay, whichever comes first.
+    pub(super) async fn wait_before_retry(&self) {
+        let mut leadership = self.leadership.clone();
+        leadership.mark_unchanged();
+        // The caller retries whether leadership changed, the channel closed or the delay elapsed.
+        drop(tokio::time::timeout(RETRY_DELAY, leadership.changed()).await);
+    }
+}
+
+/// Spawns a task that derives the leadership status from openraft's metrics. `last_term` is the
+/// term of the last vote before this startup.
+pub(super) fn watch_leadership(
+    raft: &Raft,
+    gauges: &RaftGauges,
+    last_term: u64,
+) -> (watch::Receiver<Leadership>, JoinHandle<()>) {
+    let (sender, receiver) = watch::channel(Leadership::default());
+    let mut metrics = raft.server_metrics();
+    let own_id = *raft.node_id();
+    let (elections, leader_changes) = (gauges.elections.clone(), gauges.leader_changes.clone());
+    let mut last_campaign_term = last_term;
+    let task = tokio::spawn(async move {
+        loop {
+            let current = metrics.borrow_watched().clone();
+            // A candidate votes for itself in a new term.
+            let vote = &current.vote.leader_id;
+            if vote.voted_for == own_id && vote.term > last_campaign_term {
+                last_campaign_term = vote.term;
+                elections.inc();
+            }
+            let leader = current.current_leader.and_then(|id| {
+                current
+                    .membership_config
+                    .get_node(&id)
+                    .map(|member| (id, Arc::new(member.clone())))
+            });
+            let leadership = Leadership {
+                term: current.vote.leader_id.term,
+                is_leader: current.state == ServerState::Leader
+                    && current.current_leader == Some(own_id),
+                leader,
+            };
+            // openraft reports a new leader together with the previous term until the new term is
+            // durable. The two become consistent shortly afterwards.
+            let is_settled = current.current_leader.is_none_or(|id| id == vote.voted_for);
+            sender.send_if_modified(|before| {
+                if *before == leadership {
+                    return false;
+                }
+                // An address change alone is not a leader change.
+                let id = |status: &Leadership| status.leader.as_ref().map(|(id, _)| *id);
+                if id(&leadership).is_some()
+                    && (id(before), before.term) != (id(&leadership), leadership.term)
+                    && is_settled
+                {
+                    leader_changes.inc();
+                    let leader = leadership
+                        .leader
+                        .as_ref()
+                        .map(|(_, member)| member.name.as_str());
+                    tracing::info!(leader, term = leadership.term, "a leader was elected");
+                } else if before.leader.is_some() && leadership.leader.is_none() {
+                    tracing::warn!(term = leadership.term, "lost the leader");
+                }
+                *before = leadership;
+                true
+            });
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+    (receiver, task)
+}

@@ -1,0 +1,75 @@
+//! Linearizable reads, which wait for a read index and also prove how fresh this node's view is.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::clock::cluster_clock::BootTime;
+use crate::clock::freshness::Freshness;
+use crate::consensus::state_machine::StateHandle;
+use crate::mutation;
+use crate::state::contents::View;
+use crate::store::leader_client::{LeaderRouter, READ_INDEX_TIMEOUT};
+use crate::threads::coalesce::Coalescer;
+
+/// A local read requests a new proof of freshness if the last one is older than this.
+pub(super) const PROOF_REFRESH_AGE: Duration = Duration::from_millis(250);
+
+/// Serves linearizable reads and tracks the freshness that they prove.
+pub(super) struct ReadCoordinator {
+    read_index: Coalescer<Result<u64, ()>>,
+    state: StateHandle,
+    pub(super) freshness: Freshness,
+    is_proving: AtomicBool,
+}
+
+impl ReadCoordinator {
+    pub(super) fn new(router: Arc<LeaderRouter>, state: StateHandle) -> Self {
+        let read_index = Coalescer::new(move || {
+            let router = Arc::clone(&router);
+            async move {
+                let started = Instant::now();
+                let index = router.try_read_index().await;
+                // Record the latency only on success. A failure either is immediate or takes the
+                // full timeout.
+                if index.is_ok() {
+                    router.local.record_read_index(started.elapsed());
+                }
+                index
+            }
+        });
+        Self {
+            read_index,
+            state,
+            freshness: Freshness::new(),
+            is_proving: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns a view that includes every write acknowledged before the call, or `None` if no
+    /// leader provided a read index.
+    pub(super) async fn view(&self) -> Option<View> {
+        if mutation::is("skipped-read-index") {
+            return Some(self.state.view());
+        }
+        let requested_at = BootTime::now();
+        let index = self.read_index.request().await?.ok()?;
+        let view = self.state.view_at(index).await;
+        self.freshness.prove(requested_at);
+        Some(view)
+    }
+
+    pub(super) fn prove_in_background(self: &Arc<Self>) {
+        if self.is_proving.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let reads = Arc::clone(self);
+        tokio::spawn(async move {
+            // Use a timeout, because this node may obtain a read index that it cannot catch up to.
+            drop(tokio::time::timeout(READ_INDEX_TIMEOUT, reads.view()).await);
+            reads.is_proving.store(false, Ordering::Relaxed);
+        });
+    }
+}

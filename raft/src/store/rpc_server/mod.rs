@@ -1,0 +1,708 @@
+//! The peer server, which accepts connections from other nodes and handles their requests.
+//!
+//! **Limits.** At most 4 KiB is read from a caller that has not been admitted as a member (64 KiB
+//! on the bootstrap channel, plus TLS overhead). Such a connection times out within seconds, and is
+//! evicted in favor of newer ones when there are many, since a real member sends its handshake
+//! immediately. Members have a separate connection limit; see
+//! [`crate::transport::handshake::registry`]. In-flight requests are limited in bytes per
+//! connection.
+
+pub(crate) mod snapshot_receiver;
+pub(crate) mod snapshot_slot;
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
+use hearth_monitoring::traces::TraceContext;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+use crate::command::Command;
+use crate::command::check::InvalidCommand;
+use crate::consensus::proposer::LocalRaft;
+use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::membership::reconfiguration::MembershipManager;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::disk::data_dir::Identity;
+use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
+use crate::threads::blocking::blocking;
+use crate::transport::frame;
+use crate::transport::frame::{Frame, invalid};
+use crate::transport::handshake::message::{
+    AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1,
+};
+use crate::transport::handshake::registry;
+use crate::transport::handshake::registry::{ConnectionPermit, PeerRegistry};
+use crate::transport::handshake::server::{
+    ACCEPT_RETRY_DELAY, Caller, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake, log_rejection,
+};
+use crate::transport::metrics::PeerMetrics;
+use crate::transport::rpc::admin::AdminDispatcher;
+use crate::transport::rpc::message::{RequestV1, ResponseV1, transfer_request};
+use crate::transport::socket::tcp::{TcpListener, TcpStream};
+use crate::transport::socket::tls::PeerSecurity;
+use crate::types::id_codec::VoteV1;
+use crate::types::member::Member;
+use crate::types::write_outcome::ProposeResult;
+use crate::{codec, mutation};
+
+/// Maximum total size of in-flight requests per connection, in bytes. Reading pauses at this limit.
+const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Minimum number of bytes that each request counts toward that limit.
+const REQUEST_BYTES_MIN: usize = 16 * 1024;
+/// Maximum number of append requests per connection that are queued for the Raft core.
+const APPENDS_QUEUED: usize = 32;
+/// Maximum number of responses per connection that are queued for writing.
+const RESPONSES_QUEUED: usize = 1024;
+/// Timeout for a membership change forwarded by another node, which itself waits longer than this.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for one step of the join protocol. The joining node retries.
+const JOIN_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// A connection whose caller had not been identified as a member when last checked.
+struct UnidentifiedConnection {
+    is_member: Arc<AtomicBool>,
+    task: AbortHandle,
+}
+
+impl UnidentifiedConnection {
+    fn is_still_unidentified(&self) -> bool {
+        !self.task.is_finished() && !self.is_member.load(Ordering::Relaxed)
+    }
+}
+
+/// Accepts peer connections until the future is dropped.
+pub(crate) async fn serve(listener: TcpListener, service: Arc<PeerService>) {
+    let mut tasks = JoinSet::new();
+    let mut unidentified: VecDeque<UnidentifiedConnection> = VecDeque::new();
+    loop {
+        while tasks.try_join_next().is_some() {}
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a peer connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        unidentified.retain(UnidentifiedConnection::is_still_unidentified);
+        if unidentified.len() >= UNIDENTIFIED_CONNECTIONS_MAX
+            && let Some(oldest) = unidentified.pop_front()
+        {
+            oldest.task.abort();
+            if service
+                .registry
+                .log_throttle
+                .should_log("unidentified peers".to_owned())
+            {
+                tracing::warn!(
+                    connections_max = UNIDENTIFIED_CONNECTIONS_MAX,
+                    "too many unidentified connections on the peer port; closing the oldest"
+                );
+            }
+        }
+        let (service, is_member) = (Arc::clone(&service), Arc::new(AtomicBool::new(false)));
+        let task_is_member = Arc::clone(&is_member);
+        let task = tasks.spawn(async move {
+            if let Err(error) = service.serve_connection(stream, &task_is_member).await {
+                tracing::debug!(%error, "peer connection closed");
+            }
+        });
+        unidentified.push_back(UnidentifiedConnection { is_member, task });
+    }
+}
+
+/// The state needed to handle peer requests.
+pub(crate) struct PeerService {
+    pub(crate) membership: Arc<MembershipManager>,
+    pub(crate) identity: Identity,
+    pub(crate) admission: Arc<BootstrapAdmission>,
+    pub(crate) local: Arc<LocalRaft>,
+    pub(crate) registry: Arc<PeerRegistry>,
+    /// The store into which snapshots are received.
+    pub(crate) checkpoints: Arc<Checkpoints>,
+    pub(crate) snapshot_slot: SnapshotSlot,
+    pub(crate) admin: Arc<AdminDispatcher>,
+    /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward
+    /// connection stays subscribed until it has responded to all accepted writes.
+    pub(crate) stopping: watch::Sender<bool>,
+    pub(crate) metrics: PeerMetrics,
+}
+
+impl PeerService {
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        is_member: &AtomicBool,
+    ) -> io::Result<()> {
+        let registry = &self.registry;
+        let accepted =
+            accept_handshake(stream, &self.identity.handshake_identity(), registry).await?;
+        let Some(mut caller) = accepted else {
+            return Ok(());
+        };
+        // An authenticated caller must never be evicted in favor of an unauthenticated one.
+        is_member.store(
+            registry.security().is_some_and(PeerSecurity::is_required),
+            Ordering::Relaxed,
+        );
+        if caller.handshake.channel == Channel::Bootstrap {
+            return self.serve_empty_node(caller).await;
+        }
+        let permit = match self.admit(&mut caller).await? {
+            Ok(permit) => permit,
+            Err(rejection) => {
+                // A log regression was already logged when it was detected.
+                if !matches!(rejection, HandshakeRejection::EmptyNode { .. }) {
+                    log_rejection(
+                        &registry.log_throttle,
+                        &caller.writer.address,
+                        &caller.handshake,
+                        &rejection,
+                    );
+                }
+                return caller.admit(&AdmissionV1::Rejected(rejection)).await;
+            }
+        };
+        is_member.store(true, Ordering::Relaxed);
+        let _gauge_guard = self.metrics.track_connection(caller.handshake.channel);
+        caller.admit(&AdmissionV1::Admitted).await?;
+        let service = Arc::clone(&self);
+        let served = async move {
+            match caller.handshake.channel {
+                Channel::Control | Channel::Bootstrap => service.serve_control(caller).await,
+                Channel::Forward => service.serve_writes(caller).await,
+                Channel::Append => service.serve_replication(caller).await,
+                Channel::Snapshot => service.receive_snapshot(caller).await,
+                Channel::Admin => service.admin.serve(caller).await,
+            }
+        };
+        tokio::select! {
+            served = served => served,
+            () = permit.superseded() => Err(io::Error::other("another process has taken over as this member")),
+        }
+    }
+
+    /// Checks that the caller is a member and is that member's current process. See [`registry`].
+    async fn admit(
+        &self,
+        caller: &mut Caller,
+    ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
+        let introduction = caller.read_introduction().await?;
+        let (id, local) = (caller.handshake.from, &self.identity);
+        let newer =
+            Some(&introduction).filter(|caller| caller.membership > self.membership_index());
+        let newcomer = || {
+            newer.map(|newer| Member::new(caller.handshake.from_name.clone(), newer.peer.clone()))
+        };
+        let Some(member) = self.member(id).or_else(newcomer) else {
+            return Ok(Err(HandshakeRejection::NotMember {
+                name: local.name.clone(),
+            }));
+        };
+        // The caller may have a valid certificate but claim another member's ID.
+        if !caller.proof.allows_name(&member.name) {
+            return Ok(Err(HandshakeRejection::CertificateMismatch {
+                name: member.name,
+            }));
+        }
+        if id == local.node_id {
+            return Ok(Err(HandshakeRejection::DuplicateProcess {
+                address: member.peer,
+            }));
+        }
+        let probe = registry::probe(local.cluster_id, local.node_id, &local.name, id);
+        self.registry
+            .admit(id, &member, &introduction, &probe)
+            .await
+    }
+
+    /// Returns whether `id` is a member. Called for every message from a leader.
+    fn is_member(&self, id: u64) -> bool {
+        let replicated = Arc::clone(
+            &self
+                .local
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        );
+        replicated.get_node(&id).is_some() || self.member(id).is_some()
+    }
+
+    /// Looks up member `id` in the replicated membership, or in the initial members if there is
+    /// none yet.
+    fn member(&self, id: u64) -> Option<Member> {
+        let replicated = Arc::clone(
+            &self
+                .local
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        );
+        match replicated.nodes().next() {
+            Some(_) => replicated.get_node(&id).cloned(),
+            None => {
+                let mut initial = self.identity.initial_members.iter();
+                initial
+                    .find(|(initial, _)| *initial == id)
+                    .map(|(_, member)| member.clone())
+            }
+        }
+    }
+
+    /// Returns the log index of the latest membership in this node's log.
+    fn membership_index(&self) -> u64 {
+        self.local
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .log_id()
+            .map_or(0, |id| id.index)
+    }
+
+    /// Checks that `from` may act as leader under `vote`. See [`PeerService::check_newcomer`].
+    pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
+        registry::check_leader(from, vote, self.local.read_index.held_vote())?;
+        self.check_newcomer(from, vote).await?;
+        self.registry.clear_rejections();
+        Ok(())
+    }
+
+    /// Checks a sender that is not in this node's membership. It may have joined while this node
+    /// was offline, in which case either no other leader is active or the known voters follow it.
+    /// Otherwise it may be a removed node that only claims to have a newer membership.
+    async fn check_newcomer(&self, from: u64, vote: VoteV1) -> io::Result<()> {
+        // A stale vote has no effect, and Raft responds with the newer one.
+        let is_harmless = self.is_member(from) || vote < self.local.read_index.held_vote();
+        if is_harmless
+            || !self.has_other_leader(from).await
+            || self.local.read_index.has_quorum_for(vote).await
+        {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "node {from} is not a member, and another node is the leader"
+        )))
+    }
+
+    /// Returns whether a leader other than `from` has been active within the leader stickiness
+    /// period.
+    async fn has_other_leader(&self, from: u64) -> bool {
+        let stickiness = self.membership.leader_stickiness();
+        let metrics = self.local.raft.metrics().borrow_watched().clone();
+        // A leader's own vote is never refreshed, and a sole voter receives no acknowledgements, so
+        // check both cases separately.
+        let is_acknowledged = metrics
+            .last_quorum_acked
+            .is_some_and(|at| at.into_inner().elapsed() <= stickiness);
+        let is_sole_voter = metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .all(|id| id == metrics.id);
+        if is_acknowledged || (metrics.state == ServerState::Leader && is_sole_voter) {
+            return true;
+        }
+        let heard = self.local.raft.with_raft_state(move |state| {
+            let vote = state.vote_ref();
+            let is_recent = state
+                .vote_last_modified()
+                .is_some_and(|heard| heard.elapsed() <= stickiness);
+            vote.committed && vote.leader_id.voted_for != from && is_recent
+        });
+        heard.await.unwrap_or(true)
+    }
+
+    async fn check_candidate(&self, from: u64, vote: VoteV1) -> io::Result<()> {
+        registry::check_candidate(from, vote, self.local.read_index.held_vote())?;
+        // Raft enforces leader stickiness itself, except when the candidate claims a leadership
+        // transfer.
+        self.check_newcomer(from, vote).await
+    }
+
+    /// Serves writes forwarded by another node. Many may be in flight, and each is answered when it
+    /// is applied. No task waits for a response: openraft's callback encodes it and passes it to
+    /// the write half.
+    ///
+    /// On shutdown, all accepted writes are answered first, followed by a final `Stopped` response.
+    /// The peer retries any later writes on the next leader.
+    async fn serve_writes(self: Arc<Self>, caller: Caller) -> io::Result<()> {
+        let Caller {
+            mut reader,
+            mut writer,
+            ..
+        } = caller;
+        let mut stopping = self.stopping.subscribe();
+        let shutdown = stopping.clone();
+        // Bounded by the in-flight budget, because each response holds its permit until it is
+        // written.
+        let (responses, mut queue) = mpsc::unbounded_channel::<(Bytes, OwnedSemaphorePermit)>();
+        let write = async move {
+            let (mut batch, mut buffer) = (Vec::new(), BytesMut::new());
+            while queue.recv_many(&mut batch, RESPONSES_QUEUED).await > 0 {
+                buffer.clear();
+                for (reply, _) in &batch {
+                    buffer.extend_from_slice(reply);
+                }
+                writer.write_all(&buffer).await?;
+                batch.clear();
+            }
+            if *shutdown.borrow() {
+                writer
+                    .write_all(&frame::encode("response", 0, &ResponseV1::Stopped)?)
+                    .await?;
+            }
+            io::Result::Ok(())
+        };
+        let read = async move {
+            let budget = InFlightBudget::new();
+            let mut shutdown = pin!(stopping.wait_for(|shutdown| *shutdown));
+            loop {
+                let frame = tokio::select! {
+                    biased;
+                    _ = &mut shutdown => break,
+                    frame = reader.next() => frame?,
+                };
+                let Some(frame) = frame else { break };
+                let (command, request) = match codec::decode("request", &frame.body)? {
+                    RequestV1::Write { command } => (command, None),
+                    RequestV1::WriteTraced {
+                        command,
+                        trace_id,
+                        span_id,
+                    } => (command, Some(TraceContext { trace_id, span_id })),
+                    _ => return Err(invalid("unexpected request type on the forward channel")),
+                };
+                let permit = budget.acquire(&frame).await?;
+                let (responses, id) = (responses.clone(), frame.id);
+                let reply = move |outcome: ProposeResult| {
+                    let outcome = outcome.map(Into::into).map_err(Into::into);
+                    match frame::encode("response", id, &ResponseV1::Write(outcome)) {
+                        // If the connection is gone, the peer reports the outcome as unknown.
+                        Ok(reply) => drop(responses.send((reply, permit))),
+                        Err(error) => {
+                            tracing::error!(%error, "failed to encode a response to a peer")
+                        }
+                    }
+                };
+                // Copy the command, because the log entry outlives the frame.
+                match Command::from_bytes(Bytes::copy_from_slice(command)) {
+                    Ok(command) => {
+                        if mutation::is("forwarded-twice") {
+                            self.local.propose_with(command.clone(), None, drop);
+                        }
+                        self.local.propose_with(command, request, reply);
+                    }
+                    Err(error) => {
+                        reply(Err(InvalidCommand::new("command", error.to_string()).into()))
+                    }
+                }
+            }
+            io::Result::Ok(())
+        };
+        tokio::try_join!(read, write).map(|_| ())
+    }
+
+    /// Serves concurrent requests on the control channel, responding to each as it completes.
+    async fn serve_control(self: Arc<Self>, caller: Caller) -> io::Result<()> {
+        let Caller {
+            handshake: HandshakeV1 { from, .. },
+            mut reader,
+            mut writer,
+            ..
+        } = caller;
+        let (responses, mut queue) = mpsc::channel::<Bytes>(RESPONSES_QUEUED);
+        let write = async move {
+            let mut buffer = BytesMut::new();
+            while let Some(encoded) = queue.recv().await {
+                buffer.clear();
+                frame::gather(encoded, &mut queue, &mut buffer);
+                writer.write_all(&buffer).await?;
+            }
+            io::Result::Ok(())
+        };
+        let read = async move {
+            let budget = InFlightBudget::new();
+            while let Some(frame) = reader.next().await? {
+                if let Some(response) = self.try_handle_inline(from, &frame)? {
+                    // If the write half has failed, this half ends with it.
+                    drop(
+                        responses
+                            .send(frame::encode("response", frame.id, &response)?)
+                            .await,
+                    );
+                    continue;
+                }
+                let permit = budget.acquire(&frame).await?;
+                let (service, responses) = (Arc::clone(&self), responses.clone());
+                tokio::spawn(async move {
+                    let id = frame.id;
+                    let response = service
+                        .handle_request(from, frame)
+                        .await
+                        .unwrap_or_else(|error| ResponseV1::Failed(error.to_string()));
+                    match frame::encode("response", id, &response) {
+                        // If the connection is gone, no one is waiting for the response.
+                        Ok(encoded) => drop(responses.send(encoded).await),
+                        Err(error) => {
+                            tracing::error!(%error, "failed to encode a response to a peer")
+                        }
+                    }
+                    drop(permit);
+                });
+            }
+            io::Result::Ok(())
+        };
+        tokio::try_join!(read, write).map(|_| ())
+    }
+
+    /// Handles requests on the read path inline, without spawning a task, if no other node has to
+    /// be contacted.
+    fn try_handle_inline(&self, from: u64, frame: &Frame) -> io::Result<Option<ResponseV1>> {
+        Ok(
+            match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
+                RequestV1::CurrentVote => {
+                    Some(ResponseV1::CurrentVote(self.local.read_index.held_vote()))
+                }
+                RequestV1::ReadIndex { sender_vote } => self
+                    .local
+                    .read_index
+                    .get_with_vote(from, sender_vote)
+                    .map(|index| ResponseV1::ReadIndex(Ok(index))),
+                _ => None,
+            },
+        )
+    }
+
+    async fn handle_request(&self, from: u64, frame: Frame) -> io::Result<ResponseV1> {
+        let raft = &self.local.raft;
+        Ok(
+            match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
+                RequestV1::Vote(request) => {
+                    self.check_candidate(from, request.vote()).await?;
+                    ResponseV1::Vote(
+                        raft.vote(request.into())
+                            .await
+                            .map_err(io::Error::other)?
+                            .into(),
+                    )
+                }
+                RequestV1::PreVote(request) => {
+                    self.check_candidate(from, request.vote()).await?;
+                    ResponseV1::Vote(
+                        raft.pre_vote(request.into())
+                            .await
+                            .map_err(io::Error::other)?
+                            .into(),
+                    )
+                }
+                RequestV1::Append(append) => {
+                    self.check_leader(from, append.vote()).await?;
+                    let request = append.into_request()?;
+                    ResponseV1::Append(
+                        raft.append_entries(request)
+                            .await
+                            .map_err(io::Error::other)?
+                            .into(),
+                    )
+                }
+                RequestV1::TransferLeader {
+                    from: vote,
+                    to,
+                    last_log_id,
+                } => {
+                    self.check_leader(from, vote).await?;
+                    if let Some(difference) = self.local.published.quarantine().get() {
+                        return Err(io::Error::other(format!(
+                            "this node cannot become the leader: {difference}"
+                        )));
+                    }
+                    raft.handle_transfer_leader(transfer_request(vote, to, last_log_id))
+                        .await
+                        .map_err(io::Error::other)?
+                        .map_err(io::Error::other)?;
+                    ResponseV1::TransferLeader
+                }
+                RequestV1::ReadIndex { .. } => {
+                    ResponseV1::ReadIndex(self.local.read_index.get().await)
+                }
+                RequestV1::CurrentVote => {
+                    ResponseV1::CurrentVote(self.local.read_index.held_vote())
+                }
+                RequestV1::Status => ResponseV1::Status(Box::new(self.local.status())),
+                RequestV1::Clock => ResponseV1::Clock(self.local.clock()),
+                RequestV1::Change(request) => ResponseV1::Change(
+                    self.membership
+                        .execute(&request, Instant::now() + CHANGE_TIMEOUT)
+                        .await,
+                ),
+                RequestV1::StateHash { index } => {
+                    ResponseV1::StateHash(self.local.state_hash(index))
+                }
+                RequestV1::StateDiffers { index, agreed } => {
+                    self.local
+                        .quarantine_if_diverged(index, agreed.into())
+                        .map_err(io::Error::other)?;
+                    ResponseV1::StateDiffers
+                }
+                RequestV1::RenewSessions { sender_vote, ids } => ResponseV1::RenewSessions(
+                    self.local
+                        .renew_sessions(&ids, Some((from, sender_vote)))
+                        .await,
+                ),
+                RequestV1::Bootstrap(_)
+                | RequestV1::Admin { .. }
+                | RequestV1::Write { .. }
+                | RequestV1::WriteTraced { .. }
+                | RequestV1::Join(_)
+                | RequestV1::SnapshotBegin { .. }
+                | RequestV1::SnapshotChunk { .. }
+                | RequestV1::SnapshotEnd => ResponseV1::Failed(
+                    "bootstrap, write, snapshot and admin requests must use their own channels"
+                        .to_owned(),
+                ),
+            },
+        )
+    }
+
+    /// Serves one bootstrap or join request from a node that has no identity.
+    async fn serve_empty_node(self: Arc<Self>, caller: Caller) -> io::Result<()> {
+        let version = caller.handshake.version();
+        let Caller {
+            handshake: HandshakeV1 {
+                from_name: name, ..
+            },
+            mut reader,
+            mut writer,
+            proof,
+        } = caller;
+        // Raise the frame limit, because the request may list many members.
+        reader.set_frame_limit(Channel::Bootstrap.frame_bytes_max());
+        let frame = tokio::time::timeout(HANDSHAKE_TIMEOUT, reader.next()).await??;
+        let Some(frame) = frame else { return Ok(()) };
+        let request = match codec::decode("request", &frame.body)? {
+            RequestV1::Bootstrap(request) => request,
+            RequestV1::Join(join) => {
+                if !proof.allows_name(&join.name) {
+                    return Err(invalid(format!(
+                        "the peer's certificate is not valid for {}",
+                        join.name
+                    )));
+                }
+                let deadline = Instant::now() + JOIN_TIMEOUT;
+                let reply = ResponseV1::Join(
+                    self.membership
+                        .handle_join(self.identity.cluster_id, join, deadline)
+                        .await,
+                );
+                return writer
+                    .write_all(&frame::encode("response", frame.id, &reply)?)
+                    .await;
+            }
+            _ => return Err(invalid("unexpected request type on the bootstrap channel")),
+        };
+        // This may write to disk, so it must run to completion even if the connection closes.
+        let reply = blocking(move || {
+            let replicated = self
+                .local
+                .published
+                .with_state(|state| Arc::clone(&state.membership));
+            self.admission
+                .handle_request(&name, version, &request, &replicated)
+        });
+        let response = match reply.await.map_err(io::Error::other)? {
+            Ok(reply) => ResponseV1::Bootstrap(reply),
+            Err(error) => {
+                tracing::error!(%error, "failed to admit a member");
+                ResponseV1::Failed(error.to_string())
+            }
+        };
+        writer
+            .write_all(&frame::encode("response", frame.id, &response)?)
+            .await
+    }
+
+    /// Serves one replication session, receiving entries and responding with log positions in
+    /// order.
+    async fn serve_replication(self: Arc<Self>, caller: Caller) -> io::Result<()> {
+        let Caller {
+            handshake: HandshakeV1 { from, .. },
+            mut reader,
+            mut writer,
+            ..
+        } = caller;
+        let (requests, queue) = mpsc::channel(APPENDS_QUEUED);
+        let queue = futures_util::stream::unfold(queue, |mut queue| async move {
+            queue.recv().await.map(|request| (request, queue))
+        });
+        let mut results = Box::pin(self.local.raft.stream_append(queue));
+        // Bounded by the in-flight budget. Each permit is held until its request is answered.
+        let (permit_sender, mut permit_receiver) = mpsc::unbounded_channel();
+        let read = async move {
+            let budget = InFlightBudget::new();
+            while let Some(frame) = reader.next().await? {
+                let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
+                    return Err(invalid("unexpected request type on the append channel"));
+                };
+                self.check_leader(from, append.vote()).await?;
+                if permit_sender.send(budget.acquire(&frame).await?).is_err() {
+                    return Ok(());
+                }
+                if requests.send(append.into_request()?).await.is_err() {
+                    // The session ended with a conflict or a higher vote, which has already been
+                    // reported.
+                    return Ok(());
+                }
+            }
+            Ok(())
+        };
+        let write = async move {
+            while let Some(outcome) = results.next().await {
+                drop(permit_receiver.try_recv());
+                let response = match outcome {
+                    Ok(result) => ResponseV1::StreamAppend(result.into()),
+                    Err(fatal) => ResponseV1::Failed(fatal.to_string()),
+                };
+                writer
+                    .write_all(&frame::encode("response", 0, &response)?)
+                    .await?;
+            }
+            Ok(())
+        };
+        // The session is over when either half ends, but pending responses are written first.
+        let (read, write) = tokio::join!(read, write);
+        read.and(write)
+    }
+}
+
+/// Limits the total size of the in-flight requests on one connection.
+struct InFlightBudget(Arc<Semaphore>);
+
+impl InFlightBudget {
+    fn new() -> Self {
+        Self(Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)))
+    }
+
+    /// Waits for capacity for the request in `frame`, and holds it until the permit is dropped.
+    async fn acquire(&self, frame: &Frame) -> io::Result<OwnedSemaphorePermit> {
+        const { assert!(frame::FRAME_BYTES_MAX <= IN_FLIGHT_BYTES_MAX) };
+        let bytes =
+            u32::try_from(frame.body.len().max(REQUEST_BYTES_MIN)).map_err(io::Error::other)?;
+        Arc::clone(&self.0)
+            .acquire_many_owned(bytes)
+            .await
+            .map_err(io::Error::other)
+    }
+}

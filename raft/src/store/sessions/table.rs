@@ -1,0 +1,280 @@
+//! The leader's table of sessions and their deadlines.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Interval at which the leader checks for expired sessions.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
+/// Maximum advance of the session clock per tick. A longer gap means that the process was paused.
+const STEP_MAX: Duration = Duration::from_millis(200);
+
+/// The session table. Active only while this node is the leader.
+#[derive(Default)]
+pub(crate) struct SessionTracker(Mutex<Option<Table>>);
+
+/// Session deadlines, on a clock that starts with the table and excludes pauses.
+#[derive(Default)]
+struct Table {
+    now: Duration,
+    sessions: HashMap<u64, SessionEntry>,
+    /// The deadline and ID of each session.
+    deadlines: BTreeSet<(Duration, u64)>,
+}
+
+struct SessionEntry {
+    ttl: Duration,
+    deadline: Duration,
+    /// Whether the session's expiry has been proposed, and so may be applied at any moment.
+    is_expiring: bool,
+}
+
+impl Table {
+    fn deadline_for(&self, ttl: Duration) -> Duration {
+        // Add `STEP_MAX` because the time since the last tick has not been counted yet.
+        self.now + STEP_MAX + ttl
+    }
+
+    fn renew(&mut self, id: u64, ttl: Duration) -> bool {
+        let deadline = self.deadline_for(ttl);
+        match self.sessions.get(&id) {
+            Some(SessionEntry {
+                is_expiring: true, ..
+            }) => return false,
+            Some(entry) => _ = self.deadlines.remove(&(entry.deadline, id)),
+            None => {}
+        }
+        self.sessions.insert(
+            id,
+            SessionEntry {
+                ttl,
+                deadline,
+                is_expiring: false,
+            },
+        );
+        self.deadlines.insert((deadline, id));
+        true
+    }
+}
+
+impl SessionTracker {
+    fn lock(&self) -> MutexGuard<'_, Option<Table>> {
+        // No critical section can panic midway.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts an empty table when this node becomes the leader.
+    pub(crate) fn activate(&self) {
+        *self.lock() = Some(Table::default());
+    }
+
+    /// Returns whether this node tracks the sessions.
+    pub(crate) fn is_active(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Discards the table when this node is no longer the leader, or no longer knows all sessions.
+    pub(crate) fn deactivate(&self) {
+        *self.lock() = None;
+    }
+
+    /// Returns the number of tracked sessions, which is zero unless this node is the leader.
+    pub(crate) fn len(&self) -> usize {
+        self.lock().as_ref().map_or(0, |table| table.sessions.len())
+    }
+
+    /// Renews the sessions `ids`. Returns those that have ended or are expiring, or `None` if this
+    /// node is not the leader. `ttls` looks up each session's TTL in the current state.
+    pub(crate) fn renew(
+        &self,
+        ids: &[u64],
+        ttls: impl FnOnce() -> Vec<Option<Duration>>,
+    ) -> Option<Vec<u64>> {
+        let mut table = self.lock();
+        let table = table.as_mut()?;
+        // Look up the TTLs under the lock. A session leaves the state before it leaves this table,
+        // so a closed one cannot be re-added.
+        let ttls = ttls();
+        let ended = ids
+            .iter()
+            .zip(ttls)
+            .filter(|(id, ttl)| !ttl.is_some_and(|ttl| table.renew(**id, ttl)));
+        Some(ended.map(|(id, _)| *id).collect())
+    }
+
+    /// Starts tracking a newly opened session.
+    pub(crate) fn insert(&self, id: u64, ttl: Duration) {
+        if let Some(table) = &mut *self.lock() {
+            table.renew(id, ttl);
+        }
+    }
+
+    /// Stops tracking a session that was closed or has expired.
+    pub(crate) fn remove(&self, id: u64) {
+        if let Some(table) = &mut *self.lock()
+            && let Some(entry) = table.sessions.remove(&id)
+        {
+            table.deadlines.remove(&(entry.deadline, id));
+        }
+    }
+
+    /// Returns the IDs of all tracked sessions.
+    pub(crate) fn ids(&self) -> Vec<u64> {
+        self.lock()
+            .iter()
+            .flat_map(|table| &table.deadlines)
+            .map(|(_, id)| *id)
+            .collect()
+    }
+
+    /// Renews all sessions whose expiry has not been proposed.
+    pub(crate) fn renew_all(&self) {
+        if let Some(table) = &mut *self.lock() {
+            let all: Vec<_> = table
+                .sessions
+                .iter()
+                .map(|(id, entry)| (*id, entry.ttl))
+                .collect();
+            for (id, ttl) in all {
+                table.renew(id, ttl);
+            }
+        }
+    }
+
+    /// Advances the table's clock by `elapsed`, but at most by [`STEP_MAX`].
+    pub(crate) fn advance(&self, elapsed: Duration) {
+        if let Some(table) = &mut *self.lock() {
+            table.now += elapsed.min(STEP_MAX);
+        }
+    }
+
+    /// Returns up to `count_max` expired sessions, which can then no longer be renewed. They are
+    /// returned again until [`SessionTracker::remove`] is called.
+    ///
+    /// Alternates between the most and least recently expired, so that a session does not wait
+    /// behind an older backlog.
+    pub(crate) fn take_expired(&self, count_max: usize) -> Vec<u64> {
+        let mut expiring = Vec::new();
+        let Some(table) = &mut *self.lock() else {
+            return expiring;
+        };
+        let mut due = table.deadlines.range(..=(table.now, u64::MAX));
+        while expiring.len() < count_max {
+            let next = if expiring.len() % 2 == 0 {
+                due.next_back()
+            } else {
+                due.next()
+            };
+            let Some(&(_, id)) = next else { break };
+            table
+                .sessions
+                .entry(id)
+                .and_modify(|entry| entry.is_expiring = true);
+            expiring.push(id);
+        }
+        expiring
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn with_two_sessions() -> SessionTracker {
+        let sessions = SessionTracker::default();
+        sessions.activate();
+        sessions.insert(1, SECOND);
+        sessions.insert(2, 3 * SECOND);
+        sessions
+    }
+
+    /// Ticks for `during`. Returns the elapsed milliseconds and the ID of each session that
+    /// expires.
+    fn run_ticks(sessions: &SessionTracker, during: Duration) -> Vec<(u128, u64)> {
+        let mut known = sessions.take_expired(10);
+        let mut expired = Vec::new();
+        for tick in 1..=during.as_millis() / TICK.as_millis() {
+            sessions.advance(TICK);
+            let now = sessions.take_expired(10);
+            expired.extend(
+                now.iter()
+                    .filter(|id| !known.contains(id))
+                    .map(|id| (tick * TICK.as_millis(), *id)),
+            );
+            known = now;
+        }
+        expired
+    }
+
+    fn renew(sessions: &SessionTracker, id: u64, ttl: Option<Duration>) -> Option<bool> {
+        Some(sessions.renew(&[id], || vec![ttl])?.is_empty())
+    }
+
+    #[test]
+    fn idle_sessions_expire_once_and_never_early() {
+        let sessions = with_two_sessions();
+        assert_eq!(run_ticks(&sessions, 4 * SECOND), [(1200, 1), (3200, 2)]);
+        assert_eq!(
+            (run_ticks(&sessions, 9 * SECOND), sessions.len()),
+            (vec![], 2)
+        );
+        sessions.remove(1);
+        assert_eq!(sessions.len(), 1);
+    }
+
+    #[test]
+    fn renewed_sessions_do_not_expire() {
+        let sessions = with_two_sessions();
+        for _ in 0..9 {
+            assert!(run_ticks(&sessions, SECOND).is_empty());
+            assert_eq!(renew(&sessions, 1, Some(SECOND)), Some(true));
+            assert_eq!(renew(&sessions, 2, Some(3 * SECOND)), Some(true));
+        }
+        assert_eq!(run_ticks(&sessions, 2 * SECOND), [(1200, 1)]);
+        assert_eq!(
+            renew(&sessions, 1, Some(SECOND)),
+            Some(false),
+            "its expiry was proposed"
+        );
+        assert_eq!(renew(&sessions, 3, None), Some(false), "unknown session");
+        assert_eq!(
+            renew(&sessions, 4, Some(SECOND)),
+            Some(true),
+            "newly opened session"
+        );
+        sessions.deactivate();
+        assert_eq!(renew(&sessions, 2, Some(SECOND)), None, "not the leader");
+    }
+
+    #[test]
+    fn expired_session_is_returned_until_removed() {
+        let sessions = with_two_sessions();
+        assert_eq!(run_ticks(&sessions, 2 * SECOND), [(1200, 1)]);
+        assert_eq!(sessions.take_expired(10), [1]);
+        sessions.remove(1);
+        assert!(sessions.take_expired(10).is_empty());
+    }
+
+    #[test]
+    fn process_pause_does_not_age_sessions() {
+        let sessions = with_two_sessions();
+        sessions.advance(Duration::from_secs(3600));
+        assert_eq!(run_ticks(&sessions, 2 * SECOND), [(1000, 1)]);
+        sessions.renew_all();
+        assert_eq!(
+            run_ticks(&sessions, 4 * SECOND),
+            [(3200, 2)],
+            "renew_all skips an expiring session"
+        );
+    }
+
+    #[test]
+    fn backlog_does_not_delay_later_session() {
+        let sessions = with_two_sessions();
+        (100..1000).for_each(|id| sessions.insert(id, 2 * SECOND));
+        (0..32).for_each(|_| sessions.advance(TICK));
+        assert_eq!(sessions.take_expired(4), [2, 1, 999, 100]);
+    }
+}

@@ -1,0 +1,500 @@
+//! Store startup: establishes the node's identity, loads its data and spawns the background tasks.
+
+pub(crate) mod cluster_id_check;
+pub(crate) mod storage;
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::BoxFuture;
+use prometheus::Registry;
+use tokio::sync::watch;
+
+use crate::clock::anchor::ClockAnchor;
+use crate::clock::cluster_clock::Clock;
+use crate::command::level::LEVEL_LATEST;
+use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::idempotency_quota::IdempotencyLimits;
+use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::network::NetworkFactory;
+use crate::consensus::proposer::{LocalRaft, ProposalLimits};
+use crate::consensus::read_index::ReadIndex;
+use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::consensus::state_machine::{Raft, StateHandle, StateMachine};
+use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assign_ids};
+use crate::membership::bootstrap::{self, EmptyNode};
+use crate::membership::join::JoinClient;
+use crate::membership::reconfiguration::MembershipManager;
+use crate::storage::disk::data_dir::{
+    BOOTSTRAP, CLOCK, DataDir, DataDirError, Identity, LOG, QUARANTINE,
+};
+use crate::storage::disk::space::DiskMonitor;
+use crate::storage::disk::staging_dir;
+use crate::storage::log::in_flight_sync::StallDetector;
+use crate::storage::quarantine;
+use crate::store::background::failure_detector::FailureDetector;
+use crate::store::background::{
+    clock_sync, disk_stall, expiry, log_regression, staleness, superseded,
+};
+use crate::store::errors::{OpenError, marker_read_error};
+use crate::store::leader_client::LeaderRouter;
+use crate::store::leadership_transfer::LeadershipTransfer;
+use crate::store::metrics::RaftGauges;
+use crate::store::options::{self, StoreOptions};
+use crate::store::read_barrier::ReadCoordinator;
+use crate::store::rpc_server::PeerService;
+use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
+use crate::store::sessions::RenewalBatcher;
+use crate::store::startup::storage::OpenedStorage;
+use crate::store::verification::metrics::VerifyMetrics;
+use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
+use crate::store::{Store, background, leader_client, rpc_server, sessions, verification};
+use crate::telemetry::stages::StageTracker;
+use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
+use crate::transport::handshake::server::serve_handshakes;
+use crate::transport::metrics::PeerMetrics;
+use crate::transport::peers::Peers;
+use crate::transport::rpc::admin::AdminDispatcher;
+use crate::transport::socket::tcp::TcpListener;
+use crate::types::join_message::JoinRequest;
+use crate::watch::Watches;
+use crate::watch::history::HistoryLimits;
+
+impl Store {
+    /// Opens the data directory, bootstraps or joins a cluster if the directory is empty, loads the
+    /// state and starts Raft. Peers connect to `listener`. Metrics are registered in `registry`.
+    ///
+    /// Returns once Raft is running, which may be before there is a leader. With an empty
+    /// directory, the cluster must be formed first, which can take as long as the other nodes need
+    /// to start.
+    ///
+    /// # Errors
+    /// Returns an [`OpenError`]. Nothing on disk is changed until the directory is confirmed to
+    /// belong to this node.
+    pub fn open(
+        options: StoreOptions,
+        listener: TcpListener,
+        registry: &Registry,
+    ) -> BoxFuture<'_, Result<Self, OpenError>> {
+        // The body of an `async fn` is compiled in every crate that awaits it, and this one
+        // instantiates all of openraft. Boxing it compiles it once, here.
+        Box::pin(Self::load_and_start(options, listener, registry))
+    }
+
+    /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup
+    /// instead.
+    ///
+    /// Returns `false` if the node already has a cluster, is configured to join one, or is not the
+    /// bootstrap node. A manual bootstrap policy is ignored.
+    ///
+    /// # Errors
+    /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
+    pub async fn await_bootstrap(
+        options: &StoreOptions,
+        listener: &TcpListener,
+    ) -> Result<bool, OpenError> {
+        match staging_dir::finish_interrupted(&options.data_dir) {
+            // The caller repeats the interrupted restore.
+            Err(DataDirError::IncompleteRestore { .. }) => {}
+            result => result?,
+        }
+        let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
+        if identity.is_some() || !options.join.is_empty() {
+            return Ok(false);
+        }
+        let advertised = NodeAddresses {
+            peer: options.peer_advertise.clone(),
+            http: options.http_advertise.clone(),
+        };
+        let node = empty_node(
+            options,
+            Arc::new(dir),
+            None,
+            &PeerRegistry::new(advertised, options.peer_security.clone()),
+        )?;
+        if node
+            .members
+            .first()
+            .is_none_or(|(_, bootstrap_node)| bootstrap_node.name != options.name)
+        {
+            return Ok(false);
+        }
+        let policy = BootstrapPolicy {
+            is_manual: false,
+            ..options.bootstrap
+        };
+        match bootstrap::await_clearance(EmptyNode { policy, ..node }, listener).await {
+            Ok(()) => Ok(true),
+            Err(BootstrapError::Restored(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn load_and_start(
+        options: StoreOptions,
+        listener: TcpListener,
+        registry: &Registry,
+    ) -> Result<Self, OpenError> {
+        let config = Arc::new(options::raft_config(&options)?);
+        staging_dir::finish_interrupted(&options.data_dir)?;
+        let (data_dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
+        let data_dir = Arc::new(data_dir);
+        let (identity, invited) = match identity {
+            Some(invited) if !invited.has_joined() => (None, Some(invited)),
+            identity => (identity, None),
+        };
+        let advertised = NodeAddresses {
+            peer: options.peer_advertise.clone(),
+            http: options.http_advertise.clone(),
+        };
+        let processes = PeerRegistry::new(advertised, options.peer_security.clone());
+        if let Some(identity) = &identity {
+            log_regression::check(data_dir.path())?;
+            superseded::check(data_dir.path())?;
+            let own = identity.handshake_identity();
+            // Serve handshakes meanwhile, because the other nodes may be starting too and running
+            // the same check.
+            tokio::select! {
+                checked = cluster_id_check::check(&options, identity, &data_dir, &processes) => checked?,
+                never = serve_handshakes(&listener, &own, &processes) => match never {},
+            }
+        }
+        // Do this before opening any storage, which may need the space reserved by the ballast
+        // file.
+        let disk = DiskMonitor::new(&options.data_dir, options.disk_free_min)
+            .map_err(OpenError::Storage)?;
+        let identity = match identity {
+            Some(identity) => identity,
+            None => {
+                // Validate the configuration first, so that nothing is created for a node whose
+                // start is refused.
+                if options.join.is_empty()
+                    && invited.is_none()
+                    && !data_dir.path().join(LOG).exists()
+                {
+                    assign_ids(&options.name, &options.initial_cluster)?;
+                }
+                storage::create(Arc::clone(&data_dir)).await?;
+                let dir = Arc::clone(&data_dir);
+                join_or_bootstrap(&options, dir, invited, &processes, &listener).await?
+            }
+        };
+        match std::fs::remove_file(data_dir.path().join(BOOTSTRAP)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            removed => removed.map_err(OpenError::Storage)?,
+        }
+
+        let state_metrics = StateMetrics::register(registry)?;
+        let metrics = StoreMetrics::register(registry)?;
+        let gauges = RaftGauges::register(registry)?;
+        let peer_metrics = PeerMetrics::register(registry)?;
+        let OpenedStorage {
+            log,
+            checkpoints,
+            view,
+        } = storage::open(Arc::clone(&data_dir), registry, &state_metrics).await?;
+        let checkpoints = Arc::new(checkpoints);
+        let state = StateHandle::new(view);
+        let history = HistoryLimits {
+            events_max: options.history_events,
+            bytes_max: options.history_bytes,
+            backlog_bytes_max: options.backlog_bytes,
+        };
+        let watches = Watches::new(history, state.applied_index());
+        let stages = options.tracer.clone().map(StageTracker::new);
+        if let Some(stages) = &stages {
+            log.enable_tracing(Arc::clone(stages));
+        }
+        let machine = StateMachine::new(
+            state.clone(),
+            Arc::clone(&checkpoints),
+            Arc::clone(&watches),
+            state_metrics,
+            stages.clone(),
+        );
+
+        let name = identity.name.clone();
+        let peers = Peers::new(
+            identity.cluster_id,
+            identity.node_id,
+            name,
+            Arc::clone(&processes),
+            peer_metrics.clone(),
+        );
+        let last_term = log.current_vote().get().term;
+        let raft = Raft::new(
+            identity.node_id,
+            config,
+            NetworkFactory(Arc::clone(&peers)),
+            log.clone(),
+            machine,
+        )
+        .await
+        .map_err(|error| OpenError::Raft(error.to_string()))?;
+        let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
+        let quarantine_marker = data_dir.path().join(QUARANTINE);
+        if let Some(divergence) =
+            quarantine::read_marker(&quarantine_marker).map_err(marker_read_error)?
+        {
+            // This must happen before the first election, which starts a few hundred milliseconds
+            // after startup.
+            elections.block(ElectionBlocker::Quarantine);
+            state.quarantine().enter(divergence);
+        }
+        state.mark_started();
+        let limits = ProposalLimits {
+            data_bytes_max: options.data_bytes_max,
+            proposals_max: options.proposals_max,
+            request_timeout: options.request_timeout,
+            idempotency: IdempotencyLimits {
+                bytes_max: options.idempotency_bytes_max,
+                keys_max: options.idempotency_keys_max,
+            },
+        };
+        let stall = StallDetector::new(log.in_flight_sync(), options.stall_timeout);
+        let read_index = ReadIndex::new(
+            raft.clone(),
+            log.current_vote(),
+            Arc::clone(&peers),
+            state.clone(),
+        );
+        let clock_anchor_path = data_dir.path().join(CLOCK);
+        let clock_anchor = ClockAnchor::read(&clock_anchor_path).map_err(marker_read_error)?;
+        let local = LocalRaft::new(
+            raft.clone(),
+            state.clone(),
+            limits,
+            metrics,
+            read_index,
+            Arc::clone(&disk),
+            stall.clone(),
+            Arc::clone(&elections),
+            options.http_advertise.clone(),
+            Arc::new(Clock::new(clock_anchor)),
+            stages,
+        );
+
+        let mut tasks = Vec::new();
+        let (leadership, leadership_task) =
+            leader_client::watch_leadership(&raft, &gauges, last_term);
+        tasks.push(leadership_task);
+        let new_transfer =
+            || LeadershipTransfer::new(raft.clone(), Arc::clone(&peers), leadership.clone());
+        tasks.push(tokio::spawn(disk_stall::watch(
+            stall,
+            raft.clone(),
+            Arc::clone(&elections),
+            new_transfer(),
+            gauges.clone(),
+        )));
+        let verify_metrics = VerifyMetrics::register(registry)?;
+        tasks.push(tokio::spawn(enforce_quarantine(QuarantineContext {
+            state: state.clone(),
+            watches: Arc::clone(&watches),
+            raft: raft.clone(),
+            elections: Arc::clone(&elections),
+            transfer: new_transfer(),
+            metrics: verify_metrics.clone(),
+            marker_path: quarantine_marker,
+            // One timeout for leader stickiness to lapse, one for another node to campaign, and one
+            // for it to win.
+            leaderless_max: 3 * options.election_timeout_max,
+        })));
+        tasks.push(tokio::spawn(Arc::clone(&disk).watch()));
+        let bootstrap_task = Arc::new(BootstrapAdmission::new(
+            Arc::clone(&data_dir),
+            identity.clone(),
+        ));
+        let coordinator = MembershipManager::new(
+            raft.clone(),
+            Arc::clone(&peers),
+            Arc::clone(&local),
+            options.members.clone(),
+            (options.election_timeout_min, options.election_timeout_max),
+        );
+        tasks.push(tokio::spawn(Arc::clone(&coordinator).run_maintenance()));
+        let queries = Arc::new(AdminDispatcher::default());
+        let stopping = watch::Sender::new(false);
+        let service = Arc::new(PeerService {
+            membership: Arc::clone(&coordinator),
+            identity: identity.clone(),
+            admission: Arc::clone(&bootstrap_task),
+            local: Arc::clone(&local),
+            registry: processes,
+            checkpoints: Arc::clone(&checkpoints),
+            snapshot_slot: SnapshotSlot::new(),
+            admin: Arc::clone(&queries),
+            stopping: stopping.clone(),
+            metrics: peer_metrics,
+        });
+        tasks.push(tokio::spawn(rpc_server::serve(listener, service)));
+        tasks.push(tokio::spawn(
+            bootstrap_task.finish_bootstrap(raft.clone(), state.clone()),
+        ));
+        tasks.push(tokio::spawn(background::trigger_checkpoints(
+            raft.clone(),
+            state.clone(),
+            Arc::clone(&checkpoints),
+            Arc::clone(&disk),
+            options.clone(),
+        )));
+        tasks.push(tokio::spawn(background::purge_log(
+            raft.clone(),
+            log.clone(),
+            Arc::clone(&checkpoints),
+            disk,
+            options.clone(),
+        )));
+
+        let router = Arc::new(LeaderRouter {
+            leadership,
+            local,
+            peers,
+            tracer: options.tracer.clone(),
+        });
+        let failure_detector = FailureDetector::new(raft.clone(), Arc::clone(&router), elections);
+        tasks.push(tokio::spawn(Arc::clone(&failure_detector).run()));
+        queries.register_store(Box::new(move |_, request| {
+            let failure_detector = Arc::clone(&failure_detector);
+            Box::pin(async move { failure_detector.handle_request(&request).await })
+        }));
+        let reads = Arc::new(ReadCoordinator::new(Arc::clone(&router), state.clone()));
+        let (failure_sender, failure) = watch::channel(None);
+        tasks.push(tokio::spawn(log_regression::watch(
+            Arc::clone(&router.peers.registry),
+            options.data_dir.clone(),
+            failure_sender.clone(),
+        )));
+        tasks.push(tokio::spawn(superseded::watch(
+            identity.clone(),
+            options.bootstrap,
+            Arc::clone(&router.peers.registry),
+            state.clone(),
+            options.data_dir.clone(),
+            failure_sender.clone(),
+        )));
+        let monitored_log = log.clone();
+        let log_failure = move || monitored_log.failure();
+        tasks.push(tokio::spawn(background::watch_failure(
+            raft.metrics(),
+            log_failure,
+            failure_sender,
+        )));
+        let (caught_up_sender, caught_up) = watch::channel(false);
+        let (task_raft, task_state) = (raft.clone(), state.clone());
+        tasks.push(tokio::spawn(async move {
+            background::catch_up(&task_raft, &task_state, &caught_up_sender).await
+        }));
+        tasks.push(tokio::spawn(expiry::expire(
+            Arc::clone(&router.local),
+            router.leadership.clone(),
+        )));
+        tasks.push(tokio::spawn(sessions::run_expiry(Arc::clone(&router))));
+        tasks.push(tokio::spawn(staleness::monitor(
+            Arc::clone(&watches),
+            Arc::clone(&reads),
+            Arc::clone(&router),
+            Arc::clone(&coordinator),
+            options.election_timeout_max,
+        )));
+        tasks.push(tokio::spawn(clock_sync::run(
+            Arc::clone(&router),
+            clock_anchor_path,
+            clock_anchor,
+        )));
+        let verifier = Arc::new(verification::verifier(
+            Arc::clone(&router),
+            verify_metrics,
+            options.request_timeout,
+        ));
+        tasks.push(tokio::spawn(verification::verify_periodically(
+            Arc::clone(&verifier),
+            router.leadership.clone(),
+            options.verify_interval,
+        )));
+
+        let renewals = RenewalBatcher::new(Arc::clone(&router));
+        Ok(Self {
+            identity,
+            options,
+            raft,
+            state,
+            watches,
+            checkpoints,
+            router,
+            coordinator,
+            reads,
+            renewals,
+            queries,
+            stopping,
+            verifier,
+            log,
+            gauges,
+            caught_up,
+            failure,
+            tasks,
+            _data_dir: data_dir,
+        })
+    }
+}
+
+/// Joins or bootstraps a cluster for a node with an empty data directory.
+async fn join_or_bootstrap(
+    options: &StoreOptions,
+    dir: Arc<DataDir>,
+    invited: Option<Identity>,
+    processes: &Arc<PeerRegistry>,
+    listener: &TcpListener,
+) -> Result<Identity, OpenError> {
+    let (reservation, invited_to) = match invited {
+        Some(invited) if invited.joined_after_bootstrap() => (Some(invited), None),
+        invited => (None, invited.map(|invited| invited.cluster_id)),
+    };
+    let mut addresses = options.join.clone();
+    if addresses.is_empty() && reservation.is_none() {
+        match bootstrap::form_or_join(
+            empty_node(options, Arc::clone(&dir), invited_to, processes)?,
+            listener,
+        )
+        .await
+        {
+            Err(BootstrapError::Restored(address)) => addresses.push(address),
+            result => return Ok(result?),
+        }
+    }
+    let join = JoinRequest {
+        name: options.name.clone(),
+        peer: options.peer_advertise.clone(),
+        http: options.http_advertise.clone(),
+        role: options.members.role,
+        replaces: options.replace.clone(),
+        reserved_id: None,
+        level: LEVEL_LATEST,
+    };
+    Ok(JoinClient {
+        dir,
+        request: join,
+        addresses,
+        reservation,
+        processes: Arc::clone(processes),
+    }
+    .run(listener)
+    .await?)
+}
+
+fn empty_node(
+    options: &StoreOptions,
+    dir: Arc<DataDir>,
+    invited_to: Option<u128>,
+    processes: &Arc<PeerRegistry>,
+) -> Result<EmptyNode, BootstrapError> {
+    Ok(EmptyNode {
+        dir,
+        name: options.name.clone(),
+        members: assign_ids(&options.name, &options.initial_cluster)?,
+        invited_to,
+        fence: Mutex::default(),
+        processes: Arc::clone(processes),
+        policy: options.bootstrap,
+    })
+}

@@ -1,0 +1,203 @@
+//! Creates and opens a node's on-disk log and state, and checks that they are complete and
+//! consistent.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use prometheus::Registry;
+
+use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::state::contents::View;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG, STATE};
+use crate::storage::log::{LogOptions, LogStore};
+use crate::store::errors::OpenError;
+use crate::threads;
+use crate::types::raft::StoredMembership;
+
+/// The opened log and state.
+pub(crate) struct OpenedStorage {
+    pub(crate) log: LogStore,
+    pub(crate) checkpoints: Checkpoints,
+    pub(crate) view: View,
+}
+
+/// Creates an empty log and an empty state for a node that has no identity yet.
+///
+/// # Errors
+/// Fails if either already contains data, which means that the node's identity was lost.
+pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
+    let (log_dir, state_dir) = (data_dir.subdirectory(LOG)?, data_dir.subdirectory(STATE)?);
+    let is_empty = blocking(move || {
+        LogStore::create(&log_dir).map_err(|error| with_path(LOG, &log_dir, error))?;
+        let log = open_log(&log_dir, &Registry::new())?;
+        if !log.is_blank() {
+            return Ok(false);
+        }
+        drop(log);
+        Checkpoints::create(&state_dir)?;
+        let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
+        let (checkpoints, view) = open_state(&state_dir, &metrics)?;
+        checkpoints.close();
+        Ok(view.last_applied.is_none())
+    });
+    match is_empty.await? {
+        true => Ok(()),
+        false => Err(DataDirError::IdentityMissing {
+            path: data_dir.path().display().to_string(),
+        }
+        .into()),
+    }
+}
+
+/// Opens the log and the state. Never recreates anything that is missing.
+///
+/// # Errors
+/// Returns [`OpenError::Damaged`] if data is missing, corrupt or inconsistent.
+pub(crate) async fn open(
+    data_dir: Arc<DataDir>,
+    registry: &Registry,
+    metrics: &StateMetrics,
+) -> Result<OpenedStorage, OpenError> {
+    let (registry, metrics) = (registry.clone(), metrics.clone());
+    blocking(move || {
+        let (log_dir, state_dir) = (data_dir.path().join(LOG), data_dir.path().join(STATE));
+        let log = open_log(&log_dir, &registry)?;
+        let (checkpoints, view) = open_state(&state_dir, &metrics)?;
+        // Entries are purged only once a durable checkpoint covers them (invariant 4).
+        let (purged, applied) = (log.purged(), view.last_applied);
+        if purged > applied {
+            let index = |id: Option<crate::types::raft::LogId>| id.map_or(0, |id| id.index);
+            let reason = format!(
+                "state in {} is older than the log: it ends at log index {}, but the log was \
+                 purged up to index {}",
+                state_dir.display(),
+                index(applied),
+                index(purged)
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+        Ok(OpenedStorage {
+            log,
+            checkpoints,
+            view,
+        })
+    })
+    .await
+}
+
+/// Returns the latest membership in the checkpoint. Modifies the on-disk state no more than a
+/// normal startup does.
+///
+/// # Errors
+/// See [`open`].
+pub(crate) async fn load_membership(
+    data_dir: Arc<DataDir>,
+) -> Result<Arc<StoredMembership>, OpenError> {
+    blocking(move || {
+        let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
+        let (checkpoints, view) = open_state(&data_dir.path().join(STATE), &metrics)?;
+        checkpoints.close();
+        Ok(Arc::clone(&view.membership))
+    })
+    .await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, OpenError> {
+    let result = threads::blocking::blocking(work).await;
+    result
+        .map_err(|error| OpenError::Storage(io::Error::other(error)))?
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => OpenError::Damaged(error),
+            _ => OpenError::Storage(error),
+        })
+}
+
+fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
+    LogStore::open(dir, &LogOptions::default(), registry)
+        .map_err(|error| with_path(LOG, dir, error))
+}
+
+fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, View)> {
+    let opened = Checkpoints::open(
+        dir,
+        metrics.checkpoint_duration_seconds.clone(),
+        metrics.checkpoint_written_unix_seconds.clone(),
+    );
+    opened.map_err(|error| match error.kind() {
+        // The error already names the corrupt file.
+        io::ErrorKind::InvalidData => error,
+        kind => io::Error::new(kind, format!("{STATE} in {}: {error}", dir.display())),
+    })
+}
+
+/// Adds the path to `error` and classifies it. An error that did not come from the OS counts as
+/// corruption, unless its kind shows that the disk is healthy but inaccessible or temporarily
+/// unavailable. Such errors must not lead an operator to discard data.
+fn with_path(component: &str, path: &Path, error: io::Error) -> io::Error {
+    use io::ErrorKind::{
+        InvalidData, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, WouldBlock,
+    };
+    let kind = match error.kind() {
+        kind if error.raw_os_error().is_some() => kind,
+        kind @ (PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull
+        | WouldBlock) => kind,
+        _ => InvalidData,
+    };
+    io::Error::new(kind, format!("{component} in {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn access_errors_are_not_classified_as_corruption() {
+        let os_error = io::Error::from_raw_os_error(libc::EIO);
+        let wrapped = |kind| {
+            io::Error::new(
+                kind,
+                "Permission denied (os error 13); when:(create lock file)",
+            )
+        };
+        for (error, kind) in [
+            (
+                wrapped(io::ErrorKind::PermissionDenied),
+                io::ErrorKind::PermissionDenied,
+            ),
+            (
+                wrapped(io::ErrorKind::WouldBlock),
+                io::ErrorKind::WouldBlock,
+            ),
+            (
+                wrapped(io::ErrorKind::StorageFull),
+                io::ErrorKind::StorageFull,
+            ),
+            (wrapped(io::ErrorKind::Other), io::ErrorKind::InvalidData),
+            (
+                wrapped(io::ErrorKind::UnexpectedEof),
+                io::ErrorKind::InvalidData,
+            ),
+            (
+                wrapped(io::ErrorKind::InvalidData),
+                io::ErrorKind::InvalidData,
+            ),
+        ] {
+            let classified = with_path(LOG, Path::new("/d/log"), error);
+            assert_eq!(classified.kind(), kind);
+            assert!(
+                classified
+                    .to_string()
+                    .starts_with("log in /d/log: Permission denied"),
+                "{classified}"
+            );
+        }
+        assert_ne!(
+            with_path(LOG, Path::new("/d/log"), os_error).kind(),
+            io::ErrorKind::InvalidData
+        );
+    }
+}

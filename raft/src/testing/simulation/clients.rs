@@ -1,0 +1,264 @@
+//! The simulated clients.
+
+use std::convert::Infallible;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use crate::command::op::{Op, Txn, TxnOp};
+use crate::command::reply::{Reply, TxnResult};
+use crate::store::Store;
+use crate::store::errors::WriteError;
+use crate::testing::simulation::history::{
+    ClientOp, CounterProgress, HistoryEntry, LINKED_COUNTERS, Lease, WriteFailure,
+};
+use crate::testing::simulation::rng::random_below;
+use crate::testing::simulation::world::World;
+use crate::types::write_outcome::CommittedWrite;
+
+/// Number of clients per node.
+const CLIENTS: usize = 3;
+/// Number of keys shared by all clients.
+const KEYS: u64 = 5;
+/// Time to wait after the last operation. Longer than the TTL of any key.
+const SETTLE_TIME: Duration = Duration::from_secs(9);
+/// Maximum pause between two operations, in milliseconds.
+const PAUSE_MS_MAX: u64 = 40;
+
+/// Runs clients against `store` until the workload ends, then records the node's final state.
+pub(super) async fn run(node: &'static str, store: &Store, world: &World) -> Infallible {
+    join_all((0..CLIENTS).map(|number| client(format!("{node}.{number}"), store, world))).await;
+    tokio::time::sleep(SETTLE_TIME).await;
+    while !world.final_views.borrow().contains_key(node) {
+        if let Ok(view) = store.linearizable_view().await {
+            world.final_views.borrow_mut().insert(node, view);
+        }
+    }
+    std::future::pending().await
+}
+
+async fn client(name: String, store: &Store, world: &World) {
+    while !world.faults_ended.get() {
+        tokio::time::sleep(Duration::from_millis(random_below(PAUSE_MS_MAX))).await;
+        let (started, known) = (now(), world.acknowledged.get());
+        let op = match random_below(12) {
+            0..3 => Some(put(&name, started, store).await),
+            3 => Some(put_with_ttl(&name, started, store, world).await),
+            4..6 => increment(&name, started, store, world).await,
+            8 => renew(&name, started, store, world).await,
+            7 => {
+                world.record_operation(
+                    &name,
+                    &HistoryEntry {
+                        started,
+                        ended: started,
+                        known_revision: known,
+                        op: ClientOp::LinkedAddSent,
+                    },
+                );
+                Some(add_atomically(store).await)
+            }
+            6 => {
+                let short_lived = world.expiring_keys.borrow().clone();
+                let key = short_lived
+                    .get(usize::try_from(random_below(short_lived.len() as u64 + 1)).unwrap());
+                match key {
+                    Some(key) => read(key.clone(), store).await,
+                    None => None,
+                }
+            }
+            _ => read(format!("k{}", random_below(KEYS)), store).await,
+        };
+        if let Some(op) = op {
+            world.record_operation(
+                &name,
+                &HistoryEntry {
+                    started,
+                    ended: now(),
+                    known_revision: known,
+                    op,
+                },
+            );
+        }
+    }
+}
+
+/// Returns the time since the start of the simulation.
+pub(super) fn now() -> Duration {
+    turmoil::sim_elapsed().unwrap()
+}
+
+fn classify(written: Result<CommittedWrite, WriteError>) -> Result<CommittedWrite, WriteFailure> {
+    written.map_err(|error| match error {
+        WriteError::OutcomeUnknown { .. } => WriteFailure::Unknown,
+        _ => WriteFailure::NotApplied,
+    })
+}
+
+async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
+    let (key, value) = (
+        format!("k{}", random_below(KEYS)),
+        format!("{name}@{}", started.as_nanos()),
+    );
+    let op = Op::Put {
+        key: key.as_str().into(),
+        value: value.clone().into(),
+        content_type: String::new(),
+    };
+    ClientOp::Put {
+        key,
+        value,
+        result: classify(store.write(&op).await).map(|written| written.revision),
+    }
+}
+
+async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &World) -> ClientOp {
+    let (key, ttl) = (
+        format!("short/{name}@{}", started.as_nanos()),
+        Duration::from_millis(50 + random_below(5000)),
+    );
+    let op = Op::PutWith {
+        key: key.as_str().into(),
+        value: Bytes::new(),
+        content_type: String::new(),
+        ttl_ms: NonZeroU64::new(u64::try_from(ttl.as_millis()).unwrap()),
+        only_if: Vec::new(),
+    };
+    let result = classify(store.write(&op).await).map(|written| written.revision);
+    world.expiring_keys.borrow_mut().push(key.clone());
+    ClientOp::PutWithTtl { key, ttl, result }
+}
+
+/// Renews this client's session, or opens one.
+async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> Option<ClientOp> {
+    let lease = world.leases.borrow().get(name).copied();
+    let Some(lease) = lease else {
+        let ttl_ms = 1000 + random_below(2000);
+        let op = Op::OpenSession {
+            ttl_ms,
+            metadata: Bytes::new(),
+        };
+        let session = store.write(&op).await.ok()?.revision;
+        let lease = Lease {
+            session,
+            ttl: Duration::from_millis(ttl_ms),
+            renewed: started,
+        };
+        world.leases.borrow_mut().insert(name.to_owned(), lease);
+        return None;
+    };
+    let is_alive = store.renew_session(lease.session).await.ok()?;
+    match is_alive {
+        true => world.leases.borrow_mut().insert(
+            name.to_owned(),
+            Lease {
+                renewed: started,
+                ..lease
+            },
+        ),
+        false => world.leases.borrow_mut().remove(name),
+    };
+    Some(ClientOp::Renewed {
+        session: lease.session,
+        until: lease.renewed + lease.ttl,
+        is_alive,
+    })
+}
+
+async fn add_atomically(store: &Store) -> ClientOp {
+    let then = LINKED_COUNTERS
+        .map(|key| TxnOp::Add {
+            key: key.to_owned(),
+            by: 1,
+        })
+        .to_vec();
+    let op = Op::Txn(Txn {
+        conditions: Vec::new(),
+        then,
+        or_else: Vec::new(),
+    });
+    let result = classify(store.write(&op).await).map(|written| {
+        let Reply::Txn(reply) = written.reply else {
+            panic!("{:?}", written.reply)
+        };
+        let [
+            TxnResult::Added(a),
+            TxnResult::Added(b),
+            TxnResult::Added(c),
+        ] = reply.results[..]
+        else {
+            panic!("{:?}", reply.results)
+        };
+        ([a, b, c], written.revision)
+    });
+    ClientOp::LinkedAdd { result }
+}
+
+async fn read(key: String, store: &Store) -> Option<ClientOp> {
+    let view = store.linearizable_view().await.ok()?;
+    let found = view.keys.get(key.as_str()).map(|record| {
+        (
+            record.revision,
+            String::from_utf8(record.value().to_vec()).unwrap(),
+        )
+    });
+    Some(ClientOp::Read {
+        key,
+        revision: view.revision(),
+        found,
+    })
+}
+
+/// Increments the client's counter with an idempotency key. Later calls retry the same write until
+/// its outcome is known, even across node restarts.
+async fn increment(
+    name: &str,
+    started: Duration,
+    store: &Store,
+    world: &World,
+) -> Option<ClientOp> {
+    let counter = format!("count/{name}");
+    let mut progress = world
+        .tallies
+        .borrow()
+        .get(&counter)
+        .copied()
+        .unwrap_or_default();
+    let since = *progress.pending_since.get_or_insert(started);
+    world.tallies.borrow_mut().insert(counter.clone(), progress);
+    let add = TxnOp::Add {
+        key: counter.clone(),
+        by: 1,
+    };
+    let op = Op::Txn(Txn {
+        conditions: Vec::new(),
+        then: vec![add],
+        or_else: Vec::new(),
+    });
+    let key = format!("{name}#{}", progress.done + 1).parse().unwrap();
+    let written = classify(
+        store
+            .write_idempotent(&Default::default(), &op, &key, started - since)
+            .await,
+    )
+    .ok()?;
+    let Reply::Txn(reply) = written.reply else {
+        panic!("{:?}", written.reply)
+    };
+    let [TxnResult::Added(sum)] = reply.results[..] else {
+        panic!("{:?}", reply.results)
+    };
+    progress = CounterProgress {
+        done: progress.done + 1,
+        pending_since: None,
+    };
+    world.tallies.borrow_mut().insert(counter.clone(), progress);
+    Some(ClientOp::Incremented {
+        counter,
+        done: progress.done,
+        sum,
+        revision: written.revision,
+    })
+}

@@ -1,0 +1,117 @@
+//! The history of client operations and their results.
+
+use std::time::Duration;
+
+/// Counters that are always incremented in one transaction, and so must always be equal.
+pub(super) const LINKED_COUNTERS: [&str; 3] = ["together/a", "together/b", "together/c"];
+
+/// The reason a write was not acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteFailure {
+    NotApplied,
+    /// The write may or may not have been applied.
+    Unknown,
+}
+
+/// A client operation and its result. Every written value is unique.
+#[derive(Debug, Clone)]
+pub(super) enum ClientOp {
+    /// A put. A successful result is its revision.
+    Put {
+        key: String,
+        value: String,
+        result: Result<u64, WriteFailure>,
+    },
+    /// A put with a TTL.
+    PutWithTtl {
+        key: String,
+        ttl: Duration,
+        result: Result<u64, WriteFailure>,
+    },
+    /// A linearizable read at `revision`. `found` holds the key's revision and value.
+    Read {
+        key: String,
+        revision: u64,
+        found: Option<(u64, String)>,
+    },
+    /// The `done`th increment of a counter, retried as needed, which returned `sum`.
+    Incremented {
+        counter: String,
+        done: i64,
+        sum: i64,
+        revision: u64,
+    },
+    /// Recorded before sending a transaction, without retries, that increments each of
+    /// [`LINKED_COUNTERS`].
+    LinkedAddSent,
+    /// A session renewal, which reports whether the session is alive. `until` is the earliest time
+    /// at which it may expire.
+    Renewed {
+        session: u64,
+        until: Duration,
+        is_alive: bool,
+    },
+    /// The result of incrementing the linked counters: their new values and the revision.
+    LinkedAdd {
+        result: Result<([i64; 3], u64), WriteFailure>,
+    },
+    /// Cancelled a wait. `granted` is the state of its queue entry afterwards, while the session
+    /// was still open.
+    AbandonedWait {
+        token: u64,
+        was_granted: bool,
+        cancelled: bool,
+        granted: Option<bool>,
+    },
+    /// Revoked an API token.
+    Revoked { id: String, revision: u64 },
+    /// Wrote with an API token.
+    UsedToken { id: String, revision: u64 },
+    /// An open watcher has received every event up to this revision.
+    Watching { position: u64 },
+}
+
+impl ClientOp {
+    /// Returns the highest revision that this operation revealed to the client, or 0 if none.
+    pub(super) fn revision(&self) -> u64 {
+        match self {
+            Self::Put { result, .. } | Self::PutWithTtl { result, .. } => result.unwrap_or(0),
+            Self::Read { revision, .. }
+            | Self::Incremented { revision, .. }
+            | Self::Revoked { revision, .. }
+            | Self::UsedToken { revision, .. } => *revision,
+            Self::LinkedAddSent
+            | Self::Renewed { .. }
+            | Self::AbandonedWait { .. }
+            | Self::Watching { .. } => 0,
+            Self::LinkedAdd { result } => result.map_or(0, |(_, revision)| revision),
+        }
+    }
+}
+
+/// A completed operation.
+#[derive(Debug, Clone)]
+pub(super) struct HistoryEntry {
+    pub(super) started: Duration,
+    pub(super) ended: Duration,
+    /// The highest revision acknowledged to any client when the operation started.
+    pub(super) known_revision: u64,
+    pub(super) op: ClientOp,
+}
+
+/// A client's progress in incrementing its counter.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CounterProgress {
+    pub(super) done: i64,
+    /// Time at which the pending increment was first sent, if there is one.
+    pub(super) pending_since: Option<Duration>,
+}
+
+/// A client's session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) session: u64,
+    pub(super) ttl: Duration,
+    /// A lower bound on the time of the last renewal.
+    pub(super) renewed: Duration,
+}

@@ -1,0 +1,49 @@
+//! A write with an idempotency key is applied once, however often it is sent.
+
+use std::collections::BTreeMap;
+
+use crate::state::contents::View;
+use crate::testing::simulation::history::{ClientOp, HistoryEntry};
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct AppliedOnce {
+    /// Number of acknowledged increments per counter. One more may be in flight.
+    counters: BTreeMap<String, i64>,
+}
+
+impl Invariant for AppliedOnce {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        let ClientOp::Incremented {
+            counter, done, sum, ..
+        } = &done.op
+        else {
+            return Ok(());
+        };
+        self.counters.insert(counter.clone(), *done);
+        match sum == done {
+            true => Ok(()),
+            false => Err(format!(
+                "applied once: {counter} was incremented {done} times, but its value is {sum}"
+            )),
+        }
+    }
+
+    fn end(&mut self, view: &View) -> Result<(), String> {
+        for (counter, done) in &self.counters {
+            let sum = view
+                .keys
+                .get(counter.as_str())
+                .map(|record| record.value().to_vec());
+            if ![*done, done + 1]
+                .map(|sum| Some(sum.to_string().into_bytes()))
+                .contains(&sum)
+            {
+                return Err(format!(
+                    "applied once: {counter} was incremented {done} times, but its value is {sum:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

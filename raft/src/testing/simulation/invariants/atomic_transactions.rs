@@ -1,0 +1,57 @@
+//! A transaction is applied atomically and at most once, even without an idempotency key.
+
+use crate::state::contents::View;
+use crate::testing::simulation::history::{ClientOp, HistoryEntry, LINKED_COUNTERS, WriteFailure};
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct AtomicTransactions {
+    acknowledged: i64,
+    /// Number of transactions that may have been applied, including the acknowledged ones.
+    possible: i64,
+}
+
+impl Invariant for AtomicTransactions {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match done.op {
+            ClientOp::LinkedAddSent => self.possible += 1,
+            ClientOp::LinkedAdd {
+                result: Err(WriteFailure::NotApplied),
+            } => self.possible -= 1,
+            ClientOp::LinkedAdd {
+                result: Ok((sums, revision)),
+            } => {
+                self.acknowledged += 1;
+                if sums != [sums[0]; 3] {
+                    return Err(format!(
+                        "atomic transactions: {LINKED_COUNTERS:?} are {sums:?} at revision \
+                         {revision}"
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, view: &View) -> Result<(), String> {
+        let sums = LINKED_COUNTERS.map(|key| {
+            let sum = view
+                .keys
+                .get(key)
+                .map(|record| String::from_utf8_lossy(record.value()).parse::<i64>());
+            sum.transpose().map(Option::unwrap_or_default)
+        });
+        match sums {
+            [Ok(a), Ok(b), Ok(c)]
+                if a == b && b == c && (self.acknowledged..=self.possible).contains(&a) =>
+            {
+                Ok(())
+            }
+            _ => Err(format!(
+                "atomic transactions: {LINKED_COUNTERS:?} are {sums:?} after {} to {} additions",
+                self.acknowledged, self.possible
+            )),
+        }
+    }
+}

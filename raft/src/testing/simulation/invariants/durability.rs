@@ -1,0 +1,95 @@
+//! Durability: acknowledged writes are present, and rejected writes never are.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::state::contents::View;
+use crate::testing::simulation::history::{ClientOp, HistoryEntry, WriteFailure};
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct Durability {
+    /// The acknowledged values, by key and revision.
+    acknowledged: BTreeMap<String, BTreeMap<u64, String>>,
+    rejected: BTreeSet<String>,
+}
+
+impl Durability {
+    /// Checks the value that a state at `revision` holds for `key`.
+    fn check(&self, key: &str, revision: u64, found: Option<(u64, &str)>) -> Result<(), String> {
+        if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(*value)) {
+            return Err(format!(
+                "durability: {key} is {value}, but that write was rejected"
+            ));
+        }
+        let last = self
+            .acknowledged
+            .get(key)
+            .and_then(|values| values.range(..=revision).next_back());
+        let Some((written, value)) = last else {
+            return Ok(());
+        };
+        match found {
+            // A later write whose outcome its client does not know.
+            Some((found, _)) if found > *written => Ok(()),
+            Some((found, actual)) if found == *written && actual == value => Ok(()),
+            _ => Err(format!(
+                "durability: {key} was set to {value} at revision {written}, but is {found:?} at \
+                 revision {revision}"
+            )),
+        }
+    }
+}
+
+impl Invariant for Durability {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::Put {
+                key,
+                value,
+                result: Ok(revision),
+            } => {
+                let before = self
+                    .acknowledged
+                    .entry(key.clone())
+                    .or_default()
+                    .insert(*revision, value.clone());
+                before.map_or(Ok(()), |before| {
+                    Err(format!(
+                        "durability: {value} and {before} both have revision {revision}"
+                    ))
+                })
+            }
+            ClientOp::Put {
+                value,
+                result: Err(WriteFailure::NotApplied),
+                ..
+            } => {
+                self.rejected.insert(value.clone());
+                Ok(())
+            }
+            ClientOp::Read {
+                key,
+                revision,
+                found,
+            } => {
+                let found = found
+                    .as_ref()
+                    .map(|(revision, value)| (*revision, value.as_str()));
+                self.check(key, *revision, found)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn end(&mut self, view: &View) -> Result<(), String> {
+        self.acknowledged.keys().try_for_each(|key| {
+            let found = view.keys.get(key.as_str());
+            let value = found.map(|record| String::from_utf8_lossy(record.value()));
+            self.check(
+                key,
+                view.revision(),
+                found.map(|record| record.revision).zip(value.as_deref()),
+            )
+        })
+    }
+}

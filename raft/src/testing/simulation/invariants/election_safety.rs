@@ -1,0 +1,33 @@
+//! Election safety: each term has at most one leader.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::store::api::introspection::NodeInternals;
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct ElectionSafety {
+    leaders: BTreeMap<u64, &'static str>,
+}
+
+impl Invariant for ElectionSafety {
+    fn look(
+        &mut self,
+        node: &'static str,
+        inside: &NodeInternals,
+        _: Duration,
+    ) -> Result<(), String> {
+        if !inside.is_leader {
+            return Ok(());
+        }
+        let leader = *self.leaders.entry(inside.term).or_insert(node);
+        match leader == node {
+            true => Ok(()),
+            false => Err(format!(
+                "election safety: {leader} and {node} both lead term {}",
+                inside.term
+            )),
+        }
+    }
+}

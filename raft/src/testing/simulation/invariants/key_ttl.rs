@@ -1,0 +1,45 @@
+//! A key with a TTL exists for the full TTL, and is removed soon afterwards.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::state::contents::View;
+use crate::testing::simulation::history::{ClientOp, HistoryEntry};
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct KeyTtl {
+    /// The earliest time at which each acknowledged key may expire.
+    expiries: BTreeMap<String, Duration>,
+}
+
+impl Invariant for KeyTtl {
+    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+        match &done.op {
+            ClientOp::PutWithTtl {
+                key,
+                ttl: time,
+                result: Ok(_),
+            } => _ = self.expiries.insert(key.clone(), done.started + *time),
+            ClientOp::Read {
+                key, found: None, ..
+            } if self.expiries.get(key).is_some_and(|end| done.ended < *end) => {
+                let early = self.expiries[key] - done.ended;
+                return Err(format!("key TTL: {key} expired at least {early:?} early"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, view: &View) -> Result<(), String> {
+        match self
+            .expiries
+            .keys()
+            .find(|key| view.keys.contains_key(key.as_str()))
+        {
+            Some(key) => Err(format!("key TTL: {key} never expired")),
+            None => Ok(()),
+        }
+    }
+}

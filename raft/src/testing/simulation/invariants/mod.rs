@@ -1,0 +1,70 @@
+//! The invariants checked by the simulation, one per file.
+
+mod applied_once;
+mod atomic_transactions;
+mod durability;
+mod election_safety;
+mod key_ttl;
+mod leader_completeness;
+mod locks_stay_held;
+mod purge_safety;
+mod read_freshness;
+mod revocation_is_final;
+mod session_ttl;
+mod single_cluster;
+mod state_machine_safety;
+mod watches_are_current;
+
+use std::time::Duration;
+
+use crate::state::contents::View;
+use crate::store::api::introspection::NodeInternals;
+use crate::testing::simulation::history::HistoryEntry;
+
+/// An invariant. Each method returns a description of the violation, if there is one.
+pub(super) trait Invariant {
+    /// Inspects a node between two simulation steps.
+    fn look(
+        &mut self,
+        _node: &'static str,
+        _inside: &NodeInternals,
+        _now: Duration,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Called after all nodes have been inspected. `acknowledged` is the highest revision returned
+    /// to a client.
+    fn looked(&mut self, _acknowledged: u64) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Checks a completed client operation.
+    fn done(&mut self, _done: &HistoryEntry) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Checks a node's final state.
+    fn end(&mut self, _view: &View) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+pub(super) fn all() -> Vec<Box<dyn Invariant>> {
+    vec![
+        Box::<applied_once::AppliedOnce>::default(),
+        Box::<single_cluster::SingleCluster>::default(),
+        Box::<leader_completeness::LeaderCompleteness>::default(),
+        Box::<locks_stay_held::LocksStayHeld>::default(),
+        Box::<durability::Durability>::default(),
+        Box::<election_safety::ElectionSafety>::default(),
+        Box::<purge_safety::PurgeSafety>::default(),
+        Box::<read_freshness::ReadFreshness>::default(),
+        Box::<revocation_is_final::RevocationIsFinal>::default(),
+        Box::<state_machine_safety::StateMachineSafety>::default(),
+        Box::<session_ttl::SessionTtl>::default(),
+        Box::<key_ttl::KeyTtl>::default(),
+        Box::<watches_are_current::WatchesAreCurrent>::default(),
+        Box::<atomic_transactions::AtomicTransactions>::default(),
+    ]
+}

@@ -1,0 +1,31 @@
+//! The log is never purged beyond the last checkpoint.
+
+use std::time::Duration;
+
+use crate::store::api::introspection::NodeInternals;
+use crate::testing::simulation::invariants::Invariant;
+
+#[derive(Default)]
+pub(super) struct PurgeSafety;
+
+impl Invariant for PurgeSafety {
+    fn look(
+        &mut self,
+        node: &'static str,
+        inside: &NodeInternals,
+        _: Duration,
+    ) -> Result<(), String> {
+        let NodeInternals {
+            purged,
+            checkpointed,
+            ..
+        } = inside;
+        match purged <= checkpointed {
+            true => Ok(()),
+            false => Err(format!(
+                "purge safety: {node} has purged its log up to {purged}, but its checkpoint only \
+                 reaches {checkpointed}"
+            )),
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! TCP types that use either the real network or, inside a simulation, the simulated one.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net as real;
+use turmoil::net as simulated;
+
+pub enum TcpListener {
+    Real(real::TcpListener),
+    Simulated(simulated::TcpListener),
+}
+
+#[derive(Debug)]
+pub enum TcpStream {
+    Real(real::TcpStream),
+    Simulated(simulated::TcpStream),
+}
+
+#[derive(Debug)]
+pub enum OwnedReadHalf {
+    Real(real::tcp::OwnedReadHalf),
+    Simulated(simulated::tcp::OwnedReadHalf),
+}
+
+#[derive(Debug)]
+pub enum OwnedWriteHalf {
+    Real(real::tcp::OwnedWriteHalf),
+    Simulated(simulated::tcp::OwnedWriteHalf),
+}
+
+impl TcpListener {
+    pub async fn bind(address: &str) -> io::Result<Self> {
+        match turmoil::in_simulation() {
+            true => simulated::TcpListener::bind(address)
+                .await
+                .map(Self::Simulated),
+            false => real::TcpListener::bind(address).await.map(Self::Real),
+        }
+    }
+
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Real(listener) => listener.local_addr(),
+            Self::Simulated(listener) => listener.local_addr(),
+        }
+    }
+
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Real(listener) => listener
+                .accept()
+                .await
+                .map(|(stream, from)| (TcpStream::Real(stream), from)),
+            Self::Simulated(listener) => listener
+                .accept()
+                .await
+                .map(|(stream, from)| (TcpStream::Simulated(stream), from)),
+        }
+    }
+}
+
+impl TcpStream {
+    pub async fn connect<A: real::ToSocketAddrs + turmoil::ToSocketAddrs>(
+        address: A,
+    ) -> io::Result<Self> {
+        match turmoil::in_simulation() {
+            true => simulated::TcpStream::connect(address)
+                .await
+                .map(Self::Simulated),
+            false => real::TcpStream::connect(address).await.map(Self::Real),
+        }
+    }
+
+    /// Returns the real socket, if any, so that its options can be set.
+    pub fn socket(&self) -> Option<&real::TcpStream> {
+        match self {
+            Self::Real(stream) => Some(stream),
+            Self::Simulated(_) => None,
+        }
+    }
+
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Real(stream) => stream.peer_addr(),
+            Self::Simulated(stream) => stream.peer_addr(),
+        }
+    }
+
+    pub async fn peek(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Real(stream) => stream.peek(buffer).await,
+            Self::Simulated(stream) => stream.peek(buffer).await,
+        }
+    }
+
+    pub fn into_split(self) -> (OwnedReadHalf, OwnedWriteHalf) {
+        match self {
+            Self::Real(stream) => {
+                let (read, write) = stream.into_split();
+                (OwnedReadHalf::Real(read), OwnedWriteHalf::Real(write))
+            }
+            Self::Simulated(stream) => {
+                let (read, write) = stream.into_split();
+                (
+                    OwnedReadHalf::Simulated(read),
+                    OwnedWriteHalf::Simulated(write),
+                )
+            }
+        }
+    }
+}
+
+/// Implements an I/O trait by delegating to the real or the simulated variant.
+macro_rules! either {
+    (AsyncRead for $type:ty) => {
+        impl AsyncRead for $type {
+            fn poll_read(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                buffer: &mut ReadBuf<'_>,
+            ) -> Poll<io::Result<()>> {
+                match self.get_mut() {
+                    Self::Real(half) => Pin::new(half).poll_read(cx, buffer),
+                    Self::Simulated(half) => Pin::new(half).poll_read(cx, buffer),
+                }
+            }
+        }
+    };
+    (AsyncWrite for $type:ty) => {
+        impl AsyncWrite for $type {
+            fn poll_write(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                bytes: &[u8],
+            ) -> Poll<io::Result<usize>> {
+                match self.get_mut() {
+                    Self::Real(half) => Pin::new(half).poll_write(cx, bytes),
+                    Self::Simulated(half) => Pin::new(half).poll_write(cx, bytes),
+                }
+            }
+
+            fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                match self.get_mut() {
+                    Self::Real(half) => Pin::new(half).poll_flush(cx),
+                    Self::Simulated(half) => Pin::new(half).poll_flush(cx),
+                }
+            }
+
+            fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                match self.get_mut() {
+                    Self::Real(half) => Pin::new(half).poll_shutdown(cx),
+                    Self::Simulated(half) => Pin::new(half).poll_shutdown(cx),
+                }
+            }
+        }
+    };
+}
+
+either!(AsyncRead for TcpStream);
+either!(AsyncWrite for TcpStream);
+either!(AsyncRead for OwnedReadHalf);
+either!(AsyncWrite for OwnedWriteHalf);

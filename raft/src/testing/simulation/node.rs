@@ -1,0 +1,110 @@
+//! A simulated node: its store and its clients.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::Registry;
+
+use crate::membership::reconfiguration::MemberOptions;
+use crate::store::Store;
+use crate::store::errors::OpenError;
+use crate::store::options::StoreOptions;
+use crate::testing::simulation::world::{NODES, World, serve};
+use crate::testing::simulation::{clients, faulty_clients};
+use crate::transport::socket::tcp::TcpListener;
+use crate::types::member::{Member, Role};
+
+const PORT: u16 = 7000;
+/// Delay before a node retries a failed start.
+const RESTART_DELAY: Duration = Duration::from_millis(300);
+
+/// Runs a node until it loses power.
+pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> turmoil::Result {
+    loop {
+        let listener = TcpListener::bind(&format!("0.0.0.0:{PORT}")).await?;
+        match Store::open(options(name, &disk), listener, &Registry::new()).await {
+            Ok(store) => {
+                let store = Arc::new(store);
+                world.record_event(clients::now(), format_args!("{name} opened its store"));
+                world
+                    .stores
+                    .borrow_mut()
+                    .insert(name, Arc::downgrade(&store));
+                tokio::select! {
+                    reason = store.failed() => world.report_violation(format!("{name} failed: {reason}")),
+                    never = use_store(name, &store, &world) => match never {},
+                }
+            }
+            Err(error @ OpenError::Damaged(_)) => {
+                world.report_violation(format!("{name} failed to start: {error}"))
+            }
+            Err(error) => world.record_event(
+                clients::now(),
+                format_args!("{name} failed to start: {error}"),
+            ),
+        }
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
+async fn use_store(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
+    match world.is_scripted {
+        true => serve(name, store, world).await,
+        false => {
+            futures_util::future::join(
+                clients::run(name, store, world),
+                faulty_clients::run(name, store, world),
+            )
+            .await
+            .0
+        }
+    }
+}
+
+pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
+    StoreOptions {
+        name: name.to_owned(),
+        data_dir: disk.to_owned(),
+        initial_cluster: NODES
+            .iter()
+            .map(|name| Member::new(*name, format!("{name}:{PORT}")))
+            .collect(),
+        peer_advertise: format!("{name}:{PORT}"),
+        bootstrap: Default::default(),
+        peer_security: None,
+        join: Vec::new(),
+        replace: None,
+        members: MemberOptions {
+            role: Role::Voter,
+            auto_promote: true,
+            promote_lag_entries: 100,
+            remove_dead_after: None,
+        },
+        http_advertise: format!("{name}:80"),
+        heartbeat_interval: Duration::from_millis(100),
+        election_timeout_min: Duration::from_millis(300),
+        election_timeout_max: Duration::from_millis(600),
+        request_timeout: Duration::from_secs(2),
+        data_bytes_max: 1 << 20,
+        disk_free_min: 0,
+        stall_timeout: Duration::from_secs(2),
+        proposals_max: 1000,
+        // Checkpoint often enough that restarted nodes find the leader's log purged.
+        checkpoint_entries: 100,
+        checkpoint_bytes: 1 << 20,
+        checkpoint_interval: Duration::from_secs(5),
+        log_keep_entries: 20,
+        log_catch_up_bytes: 1 << 20,
+        idempotency_window: Duration::from_secs(600),
+        idempotency_bytes_max: 1 << 20,
+        idempotency_keys_max: 100_000,
+        verify_interval: Duration::ZERO,
+        history_events: 1000,
+        history_bytes: 1 << 20,
+        backlog_bytes: 0,
+        tracer: None,
+    }
+}

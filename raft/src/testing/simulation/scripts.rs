@@ -1,0 +1,323 @@
+//! Golden scripts that describe cluster behaviour. Each script is stored next to the module that it
+//! tests and includes the expected output of each command.
+//!
+//! | command | effect |
+//! |---|---|
+//! | `elect` | waits for all powered nodes and for a leader, then names the nodes `leader`, `follower` and `other` |
+//! | `put NODE KEY=VALUE… [once=ID]` | writes the keys sequentially through the node, optionally with an idempotency key |
+//! | `many NODE COUNT` | performs concurrent writes and reports the number of log fsyncs |
+//! | `get NODE KEY` | performs a linearizable read |
+//! | `local NODE KEY` | reads from the node's applied state |
+//! | `log NODE` | reports whether the node's log has been purged |
+//! | `hold NODE NODE`, `release NODE NODE` | holds or releases the messages between two nodes |
+//! | `off NODE…`, `on NODE…` | cuts or restores power |
+//! | `wait TIME` | advances the simulated time |
+//!
+//! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` regenerates the expected output.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use goldenscript::{Command, Context, Runner};
+use tempfile::TempDir;
+use turmoil::Sim;
+
+use crate::command::op::Op;
+use crate::command::reply::Reply;
+use crate::store::Store;
+use crate::store::errors::WriteError;
+use crate::testing::simulation::new_simulation;
+use crate::testing::simulation::world::{NODES, StoreTask, World};
+use crate::types::write_outcome::CommittedWrite;
+
+/// Timeout for a command. It exceeds the request timeout.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for all nodes to learn of a new leader.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+
+struct Script {
+    sim: Sim<'static>,
+    world: Rc<World>,
+    _disks: TempDir,
+    /// Names of the nodes in the roles `leader`, `follower` and `other`.
+    roles: [&'static str; 3],
+    off: BTreeSet<&'static str>,
+}
+
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
+
+impl Script {
+    fn new() -> Self {
+        let (sim, world, disks) = new_simulation(
+            1,
+            World {
+                is_scripted: true,
+                ..World::new()
+            },
+        );
+        Self {
+            sim,
+            world,
+            _disks: disks,
+            roles: NODES,
+            off: BTreeSet::new(),
+        }
+    }
+
+    fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
+        let role = role.ok_or("missing node argument")?;
+        let index = ["leader", "follower", "other"]
+            .iter()
+            .position(|known| *known == role);
+        Ok(self.roles[index
+            .ok_or_else(|| format!("unknown node {role}: expected leader, follower or other"))?])
+    }
+
+    fn wait(&mut self, time: Duration) -> ScriptResult<()> {
+        let until = self.sim.elapsed() + time;
+        while self.sim.elapsed() < until {
+            self.sim.step().map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn elect(&mut self) -> ScriptResult<()> {
+        loop {
+            self.wait(Duration::from_millis(10))?;
+            let stores = self.world.stores.borrow();
+            let states = stores
+                .iter()
+                .filter_map(|(name, store)| Some((*name, store.upgrade()?.internals())));
+            let states: Vec<_> = states.collect();
+            if states.len() + self.off.len() < NODES.len() {
+                continue;
+            }
+            let newest = states
+                .into_iter()
+                .max_by_key(|(_, state)| (state.term, state.is_leader));
+            if let Some((leader, _)) = newest.filter(|(_, state)| state.is_leader) {
+                let mut others = NODES.into_iter().filter(|name| *name != leader);
+                self.roles = [leader, others.next().unwrap(), others.next().unwrap()];
+                break;
+            }
+        }
+        self.wait(SETTLE_TIME)
+    }
+
+    /// Runs `task` against a node's store and returns its result.
+    fn run_on_node<T: 'static, F: Future<Output = T> + 'static>(
+        &mut self,
+        node: &'static str,
+        task: impl FnOnce(Arc<Store>) -> F + 'static,
+    ) -> ScriptResult<T> {
+        let result = Rc::new(RefCell::new(None));
+        let slot = Rc::clone(&result);
+        let task: StoreTask = Box::new(move |store| {
+            Box::pin(async move { *slot.borrow_mut() = Some(task(store).await) })
+        });
+        self.world
+            .script_tasks
+            .borrow_mut()
+            .entry(node)
+            .or_default()
+            .push(task);
+        let until = self.sim.elapsed() + COMMAND_TIMEOUT;
+        while result.borrow().is_none() && self.sim.elapsed() < until {
+            self.wait(Duration::from_millis(1))?;
+        }
+        result
+            .take()
+            .ok_or_else(|| "the node did not respond. Check that it is powered on".into())
+    }
+
+    fn inspect<T>(&self, node: &'static str, read: impl FnOnce(&Store) -> T) -> ScriptResult<T> {
+        let store = self
+            .world
+            .stores
+            .borrow()
+            .get(node)
+            .and_then(std::sync::Weak::upgrade);
+        Ok(read(&*store.ok_or("the node is powered off")?))
+    }
+}
+
+fn put(key: &str, value: &str) -> Op {
+    Op::Put {
+        key: key.into(),
+        value: value.to_owned().into(),
+        content_type: String::new(),
+    }
+}
+
+fn describe_write(written: Result<CommittedWrite, WriteError>) -> String {
+    match written {
+        Ok(CommittedWrite {
+            reply: Reply::KeyReused,
+            ..
+        }) => "rejected: the idempotency key was used for another write".into(),
+        Ok(CommittedWrite { replayed: true, .. }) => "replayed".into(),
+        Ok(_) => "written".into(),
+        Err(WriteError::OutcomeUnknown { .. }) => "outcome unknown".into(),
+        Err(error) => format!("not written: {error}"),
+    }
+}
+
+impl Runner for Script {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
+        let mut arguments = command.consume_args();
+        let mut output = Vec::new();
+        match command.name.as_str() {
+            "elect" => self.elect()?,
+            "put" => {
+                let node = self.node(arguments.next_pos())?;
+                let once = arguments.take_key("once").map(str::to_owned);
+                while let Some((key, value)) = arguments.next_key() {
+                    let (op, once) = (put(key, value), once.clone());
+                    output.push(describe_write(self.run_on_node(
+                        node,
+                        move |store| async move {
+                            match once {
+                                Some(id) => {
+                                    store
+                                        .write_idempotent(
+                                            &Default::default(),
+                                            &op,
+                                            &id.parse().unwrap(),
+                                            Duration::ZERO,
+                                        )
+                                        .await
+                                }
+                                None => store.write(&op).await,
+                            }
+                        },
+                    )?));
+                }
+            }
+            "many" => {
+                let node = self.node(arguments.next_pos())?;
+                let count: usize = arguments
+                    .next_pos()
+                    .ok_or("missing count argument")?
+                    .parse()?;
+                let before = self.inspect(node, Store::log_sync_count)?;
+                let written = self.run_on_node(node, move |store| async move {
+                    let ops: Vec<Op> = (0..count)
+                        .map(|number| put(&format!("many/{number}"), "x"))
+                        .collect();
+                    join_all(ops.iter().map(|op| store.write(op)))
+                        .await
+                        .into_iter()
+                        .filter(Result::is_ok)
+                        .count()
+                })?;
+                let groups = self.inspect(node, Store::log_sync_count)? - before;
+                output.push(format!("{written} written, log fsyncs: {groups}"));
+            }
+            "get" => {
+                let (node, key) = (
+                    self.node(arguments.next_pos())?,
+                    arguments
+                        .next_pos()
+                        .ok_or("missing key argument")?
+                        .to_owned(),
+                );
+                output.push(self.run_on_node(node, move |store| async move {
+                    match store.linearizable_view().await {
+                        Ok(view) => value(&view, &key),
+                        Err(error) => format!("read failed: {error}"),
+                    }
+                })?);
+            }
+            "local" => {
+                let (node, key) = (
+                    self.node(arguments.next_pos())?,
+                    arguments.next_pos().ok_or("missing key argument")?,
+                );
+                output.push(self.inspect(node, |store| value(&store.unchecked_view(), key))?);
+            }
+            "log" => {
+                let node = self.node(arguments.next_pos())?;
+                output.push(match self.inspect(node, Store::internals)?.purged {
+                    0 => "not purged".to_owned(),
+                    _ => "purged".to_owned(),
+                });
+            }
+            "hold" | "release" => {
+                let pair = (
+                    self.node(arguments.next_pos())?,
+                    self.node(arguments.next_pos())?,
+                );
+                match command.name.as_str() {
+                    "hold" => self.sim.hold(pair.0, pair.1),
+                    _ => self.sim.release(pair.0, pair.1),
+                }
+            }
+            "off" | "on" => {
+                while let Some(role) = arguments.next_pos() {
+                    let node = self.node(Some(role))?;
+                    if command.name == "off" {
+                        self.off.insert(node);
+                        self.sim.crash(node);
+                    } else if self.off.remove(node) {
+                        self.sim.bounce(node);
+                    }
+                }
+            }
+            "wait" => self.wait(humantime::parse_duration(
+                arguments.next_pos().ok_or("missing duration argument")?,
+            )?)?,
+            other => return Err(format!("unknown command {other}").into()),
+        }
+        arguments.reject_next()?;
+        Ok(output.join("\n"))
+    }
+}
+
+fn value(view: &crate::state::contents::View, key: &str) -> String {
+    view.keys.get(key).map_or("not found".into(), |record| {
+        String::from_utf8_lossy(record.value()).into_owned()
+    })
+}
+
+/// The path of the script that a child process runs.
+const SCRIPT: &str = "HEARTH_SCRIPT";
+
+/// Executes itself once per script, because a simulation is deterministic only in a new process.
+#[test]
+fn golden_scripts() {
+    match std::env::var(SCRIPT) {
+        Ok(path) => goldenscript::run(&mut Script::new(), path).unwrap(),
+        Err(_) => run_each_in_a_child(),
+    }
+}
+
+fn run_each_in_a_child() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let scripts = [
+        "consensus/read_index.txt",
+        "consensus/batcher.txt",
+        "storage/log/recovery.txt",
+        "state/idempotency.txt",
+    ];
+    let failed: Vec<String> = scripts
+        .iter()
+        .map(|script| source.join(script))
+        .filter_map(|script: PathBuf| {
+            let output = super::run_test_in_child(
+                "testing::simulation::scripts::golden_scripts",
+                SCRIPT,
+                script.to_str().unwrap(),
+            );
+            (!output.1).then_some(output.0)
+        })
+        .collect();
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+}

@@ -1,0 +1,116 @@
+//! State shared by the nodes, their clients and the invariants.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::state::contents::View;
+use crate::store::Store;
+use crate::testing::simulation::history::{CounterProgress, HistoryEntry, Lease};
+use crate::testing::simulation::invariants;
+use crate::testing::simulation::invariants::Invariant;
+
+pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// A task that a script runs against a node's store.
+pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
+
+/// State shared by the nodes, their clients and the invariants.
+pub(super) struct World {
+    pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
+    pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
+    /// Highest revision acknowledged to any client.
+    pub(super) acknowledged: Cell<u64>,
+    /// Counters of the clients, by name. They survive restarts of the client's node.
+    pub(super) tallies: RefCell<BTreeMap<String, CounterProgress>>,
+    /// Sessions of the clients, by name.
+    pub(super) leases: RefCell<BTreeMap<String, Lease>>,
+    /// Keys that have a TTL.
+    pub(super) expiring_keys: RefCell<Vec<String>>,
+    /// The ID of the newest token.
+    pub(super) token: RefCell<String>,
+    pub(super) faults_ended: Cell<bool>,
+    /// Whether a script drives the nodes, through `script_tasks`, instead of random clients.
+    pub(super) is_scripted: bool,
+    pub(super) script_tasks: RefCell<BTreeMap<&'static str, Vec<StoreTask>>>,
+    /// Final state of each node.
+    pub(super) final_views: RefCell<BTreeMap<&'static str, View>>,
+    pub(super) trace: RefCell<Vec<String>>,
+    pub(super) violation: RefCell<Option<String>>,
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        Self {
+            stores: RefCell::default(),
+            invariants: RefCell::new(invariants::all()),
+            acknowledged: Cell::new(0),
+            tallies: RefCell::default(),
+            leases: RefCell::default(),
+            expiring_keys: RefCell::default(),
+            token: RefCell::default(),
+            faults_ended: Cell::new(false),
+            is_scripted: false,
+            script_tasks: RefCell::default(),
+            final_views: RefCell::default(),
+            trace: RefCell::default(),
+            violation: RefCell::default(),
+        }
+    }
+
+    pub(super) fn record_event(&self, at: Duration, event: impl std::fmt::Display) {
+        self.trace
+            .borrow_mut()
+            .push(format!("{:>6} {event}", at.as_millis()));
+    }
+
+    pub(super) fn report_violation(&self, violation: String) {
+        self.violation.borrow_mut().get_or_insert(violation);
+    }
+
+    pub(super) fn check(&self, mut holds: impl FnMut(&mut dyn Invariant) -> Result<(), String>) {
+        for invariant in self.invariants.borrow_mut().iter_mut() {
+            if let Err(violation) = holds(&mut **invariant) {
+                self.report_violation(violation);
+            }
+        }
+    }
+
+    /// Records a completed client operation and checks the invariants against it.
+    pub(super) fn record_operation(&self, client: &str, done: &HistoryEntry) {
+        self.record_event(done.ended, format_args!("{client} {:?}", done.op));
+        self.check(|invariant| invariant.done(done));
+        self.acknowledged
+            .set(self.acknowledged.get().max(done.op.revision()));
+    }
+
+    /// Checks the invariants against the internal state of every running node.
+    pub(super) fn inspect_nodes(&self, now: Duration) {
+        for (name, store) in self.stores.borrow().iter() {
+            if let Some(store) = store.upgrade() {
+                let state = store.internals();
+                self.check(|invariant| invariant.look(name, &state, now));
+            }
+        }
+        self.check(|invariant| invariant.looked(self.acknowledged.get()));
+    }
+}
+
+/// Runs the tasks that a script submits to this node.
+pub(super) async fn serve(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
+    loop {
+        let task = world
+            .script_tasks
+            .borrow_mut()
+            .get_mut(name)
+            .and_then(Vec::pop);
+        match task {
+            Some(task) => task(Arc::clone(store)).await,
+            None => tokio::time::sleep(Duration::from_millis(1)).await,
+        }
+    }
+}

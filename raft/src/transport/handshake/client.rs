@@ -1,0 +1,208 @@
+//! Outbound peer connections: the client side of the
+//! [handshake](crate::transport::handshake::message).
+
+use std::future::Future;
+use std::io;
+
+use serde::de::DeserializeOwned;
+
+use crate::codec;
+use crate::transport::frame;
+use crate::transport::frame::{FRAME_BYTES_MAX, FrameReader};
+use crate::transport::handshake::message::{
+    AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeResponseV1, HandshakeV1,
+    IntroductionV1,
+};
+use crate::transport::socket::stream::{PeerReader, PeerWriter};
+use crate::transport::socket::tls::{PeerIdentity, PeerSecurity, PeerStream};
+use crate::transport::socket::{options, tls};
+
+/// An outbound connection whose handshake was accepted.
+pub(crate) struct Connection {
+    pub(crate) reader: FrameReader<PeerReader>,
+    pub(crate) writer: PeerWriter,
+    /// The identity that the peer proved.
+    pub(crate) proof: PeerIdentity,
+    /// The negotiated protocol version.
+    pub(crate) version: u16,
+    /// The remote process, which expects keepalive frames from this one. `None` on the bootstrap
+    /// channel.
+    pub(crate) process: Option<IntroductionV1>,
+}
+
+/// An error connecting to a peer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("{address}: {source}")]
+    Io { address: String, source: io::Error },
+    #[error("{address}: {rejection}")]
+    Rejected {
+        address: String,
+        rejection: HandshakeRejection,
+    },
+    #[error("{address}: the peer's certificate is not valid for {name}")]
+    CertificateMismatch { address: String, name: String },
+    /// The handshake was accepted but admission did not complete. The peer is starting, or is still
+    /// verifying the caller.
+    #[error("{address}: not admitted yet: {source}")]
+    NotAdmitted { address: String, source: io::Error },
+}
+
+impl ConnectError {
+    /// Returns the address that was dialed.
+    pub(crate) fn address(&self) -> &str {
+        match self {
+            Self::Io { address, .. }
+            | Self::Rejected { address, .. }
+            | Self::CertificateMismatch { address, .. }
+            | Self::NotAdmitted { address, .. } => address,
+        }
+    }
+
+    /// Returns whether the attempt timed out without any response.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut)
+    }
+
+    fn io(address: &str) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Io {
+            address: address.to_owned(),
+            source,
+        }
+    }
+}
+
+/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if the result
+/// does not say.
+pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
+    match result {
+        Err(ConnectError::Rejected {
+            rejection: HandshakeRejection::ClusterMismatch,
+            ..
+        }) => Some(false),
+        // A peer that is also starting accepts the handshake and then closes the connection.
+        Ok(_)
+        | Err(
+            ConnectError::NotAdmitted { .. }
+            | ConnectError::Rejected {
+                rejection:
+                    HandshakeRejection::NodeMismatch { .. } | HandshakeRejection::NotMember { .. },
+                ..
+            },
+        ) => Some(true),
+        Err(_) => None,
+    }
+}
+
+/// Connects to `address` and sends the handshake `handshake`. On every channel except the bootstrap
+/// channel, call [`request_admission`] next.
+pub(crate) async fn connect(
+    address: &str,
+    handshake: &HandshakeV1,
+    security: Option<&PeerSecurity>,
+) -> Result<Connection, ConnectError> {
+    let attempt = async {
+        let send_timeout = match handshake.channel {
+            Channel::Snapshot => options::SNAPSHOT_SEND_TIMEOUT,
+            _ => options::SEND_TIMEOUT,
+        };
+        let PeerStream {
+            input,
+            output: mut writer,
+            proof,
+        } = tls::connect(address, security, send_timeout).await?;
+        writer
+            .write_all(&frame::encode("handshake", 0, handshake)?)
+            .await?;
+        let mut reader = FrameReader::new(input);
+        let response: HandshakeResponseV1 = read_record(&mut reader, "handshake response").await?;
+        let (version, process) = match response {
+            HandshakeResponseV1::Accepted { version }
+                if handshake.channel == Channel::Bootstrap =>
+            {
+                (version, None)
+            }
+            HandshakeResponseV1::Accepted { version } => (
+                version,
+                Some(read_record(&mut reader, "introduction").await?),
+            ),
+            HandshakeResponseV1::Rejected(_) => (0, None),
+        };
+        Ok((
+            Connection {
+                reader,
+                writer,
+                proof,
+                version,
+                process,
+            },
+            response,
+        ))
+    };
+    // A TLS rejection of this node may only surface when reading the response.
+    let attempt = with_handshake_timeout(attempt)
+        .await
+        .map_err(tls::explain_tls_error);
+    let (mut connection, response) = attempt.map_err(ConnectError::io(address))?;
+    match response {
+        HandshakeResponseV1::Accepted { .. } => {
+            connection.reader.set_frame_limit(FRAME_BYTES_MAX);
+            Ok(connection)
+        }
+        HandshakeResponseV1::Rejected(rejection) => Err(ConnectError::Rejected {
+            address: address.to_owned(),
+            rejection,
+        }),
+    }
+}
+
+/// Sends this process's introduction and waits to be admitted.
+pub(crate) async fn request_admission(
+    address: &str,
+    connection: &mut Connection,
+    introduction: &IntroductionV1,
+) -> Result<(), ConnectError> {
+    if connection.process.is_none() {
+        return Ok(());
+    }
+    let attempt = async {
+        connection
+            .writer
+            .write_all(&frame::encode("introduction", 0, introduction)?)
+            .await?;
+        read_record(&mut connection.reader, "admission").await
+    };
+    let not_admitted = |source| ConnectError::NotAdmitted {
+        address: address.to_owned(),
+        source,
+    };
+    match with_handshake_timeout(attempt)
+        .await
+        .map_err(not_admitted)?
+    {
+        AdmissionV1::Admitted => Ok(()),
+        AdmissionV1::Rejected(rejection) => Err(ConnectError::Rejected {
+            address: address.to_owned(),
+            rejection,
+        }),
+    }
+}
+
+pub(crate) async fn with_handshake_timeout<T>(
+    attempt: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?
+}
+
+pub(crate) async fn read_record<T: DeserializeOwned>(
+    reader: &mut FrameReader<PeerReader>,
+    record_name: &'static str,
+) -> io::Result<T> {
+    let frame = reader
+        .next()
+        .await?
+        .ok_or(io::ErrorKind::ConnectionAborted)?;
+    Ok(codec::decode(record_name, &frame.body)?)
+}

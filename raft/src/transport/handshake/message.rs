@@ -1,0 +1,490 @@
+//! The handshake that opens a peer connection.
+//!
+//! The caller sends its supported protocol versions, its cluster ID, its own identity, the node
+//! that it wants to reach, and the channel. The callee either accepts with the negotiated version
+//! or rejects with an actionable reason. The layout of these two records is frozen across all
+//! versions, so that mismatched versions always produce a clear error.
+//!
+//! On every channel except the bootstrap channel, both sides then send an introduction that
+//! identifies their process: the callee directly after its response, and the caller after reading
+//! that. The callee then sends an admission decision, because it may know of another process that
+//! claims to be the same member; see [`crate::transport::handshake::registry`]. An introduction
+//! also carries the sender's addresses and the log index of its membership.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec::MIGRATION_ADVICE;
+use crate::command::level::LEVEL_LATEST;
+use crate::storage::disk::data_dir::Identity;
+use crate::transport::frame::FRAME_BYTES_MAX;
+
+/// The oldest supported peer protocol version. Versions 1 to 7 belonged to unreleased builds and
+/// must not be reused.
+pub(crate) const VERSION_OLDEST: u16 = 8;
+/// Peer protocol versions that this build supports.
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = VERSION_OLDEST..=8;
+
+/// Time after which a connection is closed if the handshake or its response has not arrived.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const MAGIC: [u8; 8] = *b"HEARTHPR";
+/// Maximum length of a caller's name in bytes. The name is logged when the caller is rejected.
+const NAME_BYTES_MAX: usize = 256;
+
+/// The kind of traffic that a connection carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Channel {
+    Control,
+    Append,
+    Forward,
+    Snapshot,
+    Bootstrap,
+    Admin,
+}
+
+impl Channel {
+    /// Returns the maximum size of a frame received on this channel, in bytes.
+    pub(crate) fn frame_bytes_max(self) -> usize {
+        match self {
+            Self::Control | Self::Bootstrap | Self::Admin => 64 * 1024,
+            Self::Append | Self::Forward | Self::Snapshot => FRAME_BYTES_MAX,
+        }
+    }
+}
+
+impl fmt::Display for Channel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // These strings are metric label values, so they must not change.
+        f.write_str(match self {
+            Self::Control => "vital",
+            Self::Append => "append",
+            Self::Forward => "forward",
+            Self::Snapshot => "snapshot",
+            Self::Bootstrap => "found",
+            Self::Admin => "ask",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HandshakeV1 {
+    magic: [u8; 8],
+    version_min: u16,
+    version_max: u16,
+    pub(crate) channel: Channel,
+    /// 0 on the bootstrap channel, where neither side may have a cluster ID yet.
+    pub(crate) cluster_id: u128,
+    pub(crate) from: u64,
+    pub(crate) from_name: String,
+    /// ID of the target node, or 0 if the caller only knows its address.
+    pub(crate) to: u64,
+}
+
+impl HandshakeV1 {
+    pub(crate) fn new(
+        channel: Channel,
+        cluster_id: u128,
+        from: u64,
+        from_name: &str,
+        to: u64,
+    ) -> Self {
+        Self {
+            magic: MAGIC,
+            version_min: *PROTOCOL_VERSIONS.start(),
+            version_max: *PROTOCOL_VERSIONS.end(),
+            channel,
+            cluster_id,
+            from,
+            from_name: from_name.to_owned(),
+            to,
+        }
+    }
+
+    /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
+    pub(crate) fn version(&self) -> u16 {
+        self.version_max.min(*PROTOCOL_VERSIONS.end())
+    }
+
+    /// Validates the handshake against this node's identity and returns the response.
+    pub(crate) fn check(&self, local: &LocalIdentity<'_>) -> HandshakeResponseV1 {
+        let is_valid_name =
+            self.from_name.len() <= NAME_BYTES_MAX && !self.from_name.contains(char::is_control);
+        if self.magic != MAGIC || !is_valid_name {
+            return HandshakeResponseV1::Rejected(HandshakeRejection::NotHearth);
+        }
+        let version = self.version();
+        if version < self.version_min || version < *PROTOCOL_VERSIONS.start() {
+            return HandshakeResponseV1::Rejected(HandshakeRejection::Version {
+                spoken_min: *PROTOCOL_VERSIONS.start(),
+                spoken_max: *PROTOCOL_VERSIONS.end(),
+            });
+        }
+        if self.channel != Channel::Bootstrap {
+            if local.cluster_id == 0 {
+                return HandshakeResponseV1::Rejected(HandshakeRejection::EmptyNode {
+                    name: local.name.to_owned(),
+                });
+            }
+            if self.cluster_id != local.cluster_id {
+                // Do not disclose the cluster ID, which distinguishes members from unidentified
+                // peers.
+                return HandshakeResponseV1::Rejected(HandshakeRejection::ClusterMismatch);
+            }
+            if self.to != local.node_id {
+                return HandshakeResponseV1::Rejected(HandshakeRejection::NodeMismatch {
+                    name: local.name.to_owned(),
+                    id: local.node_id,
+                });
+            }
+        }
+        HandshakeResponseV1::Accepted { version }
+    }
+}
+
+/// The identity of the node that receives a handshake.
+pub(crate) struct LocalIdentity<'a> {
+    pub(crate) cluster_id: u128,
+    pub(crate) node_id: u64,
+    pub(crate) name: &'a str,
+}
+
+impl Identity {
+    /// Returns the identity that this node presents in a peer handshake.
+    pub(crate) fn handshake_identity(&self) -> LocalIdentity<'_> {
+        LocalIdentity {
+            cluster_id: self.cluster_id,
+            node_id: self.node_id,
+            name: &self.name,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HandshakeResponseV1 {
+    Accepted { version: u16 },
+    Rejected(HandshakeRejection),
+}
+
+/// The reason why a peer rejected a connection. It is sent to the caller so that the caller can
+/// report it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum HandshakeRejection {
+    /// The received bytes were not a valid handshake.
+    #[error("the peer does not recognize this node as a Hearth node")]
+    NotHearth,
+    /// No common protocol version.
+    #[error("{}", version_mismatch(*.spoken_min, *.spoken_max))]
+    Version {
+        /// Lowest version that the peer supports.
+        spoken_min: u16,
+        /// Highest version that the peer supports.
+        spoken_max: u16,
+    },
+    /// The peer belongs to a different cluster.
+    #[error(
+        "cluster ID mismatch: the peer belongs to a different cluster. Check the data directories \
+         and peer addresses of both nodes"
+    )]
+    ClusterMismatch,
+    /// A different node listens at this address.
+    #[error(
+        "node ID mismatch: found {name} (ID {id}) at this address instead of the expected node. \
+         Check peer_advertise"
+    )]
+    NodeMismatch {
+        /// Name of the node at this address.
+        name: String,
+        /// ID of that node.
+        id: u64,
+    },
+    /// The peer's data directory is empty.
+    #[error("{name} has an empty data directory and is waiting to bootstrap or to be replaced")]
+    EmptyNode {
+        /// Name of the peer.
+        name: String,
+    },
+    /// The caller is not a member.
+    #[error(
+        "{name} does not recognize this node as a member: it was removed or never added. To add \
+         this node, start it with an empty data directory"
+    )]
+    NotMember {
+        /// Name of the rejecting node.
+        name: String,
+    },
+    /// Another process is running as the same member.
+    #[error(
+        "another process is running as this node at {address}, so one of them uses a copied data \
+         directory. Stop the copy. Start new members with an empty data directory"
+    )]
+    DuplicateProcess {
+        /// The member's address, at which the other process responds.
+        address: String,
+    },
+    /// The caller does not use TLS.
+    #[error(
+        "the peer only accepts TLS connections. Configure the cluster's security.peer_secret or a \
+         certificate on this node"
+    )]
+    TlsRequired,
+    /// The caller's certificate does not match its name.
+    #[error(
+        "the peer rejected this node's certificate because it is not valid for {name}. Add {name} \
+         to the certificate's DNS names"
+    )]
+    CertificateMismatch {
+        /// The name that the caller claimed.
+        name: String,
+    },
+}
+
+/// Explains that a peer with the protocol versions `peer_min..=peer_max` has none in common with
+/// this node.
+fn version_mismatch(peer_min: u16, peer_max: u16) -> String {
+    let (own_min, own_max) = PROTOCOL_VERSIONS.into_inner();
+    format!(
+        "the peer supports protocol versions {peer_min} to {peer_max} and this node {own_min} to \
+         {own_max}, so they cannot run in one cluster. {MIGRATION_ADVICE}"
+    )
+}
+
+impl HandshakeRejection {
+    /// Describes the rejection from the rejecting node's point of view, for its log.
+    pub(crate) fn describe_for_callee(&self, handshake: &HandshakeV1) -> String {
+        match self {
+            Self::NotHearth => "the peer is not a Hearth node".to_owned(),
+            Self::Version { .. } => version_mismatch(handshake.version_min, handshake.version_max),
+            Self::ClusterMismatch => {
+                "cluster ID mismatch: the peer belongs to a different cluster. Check the data \
+                 directories and peer addresses of both nodes"
+                    .to_owned()
+            }
+            Self::NodeMismatch { .. } => {
+                "node ID mismatch: the peer expected a different node at this address. Its \
+                 membership may be out of date. If this persists, check peer_advertise"
+                    .to_owned()
+            }
+            Self::EmptyNode { .. } => {
+                "the peer expected a member at this address, but this node has not joined yet"
+                    .to_owned()
+            }
+            Self::NotMember { .. } => {
+                "the peer is not a member: it was removed or never added".to_owned()
+            }
+            Self::DuplicateProcess { address } => format!(
+                "another process is running as that node at {address}, so one of them uses a \
+                 copied data directory. Stop the copy"
+            ),
+            Self::TlsRequired => "the peer does not use TLS".to_owned(),
+            Self::CertificateMismatch { name } => {
+                format!("the peer's certificate is not valid for {name}")
+            }
+        }
+    }
+}
+
+/// Identifies the process at one end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProcessV1 {
+    /// Random ID generated at each startup.
+    pub(crate) incarnation: u64,
+    /// The highest feature level that the process supports. See [`crate::membership`].
+    pub(crate) command_level: u16,
+}
+
+impl ProcessV1 {
+    /// Creates the identity of the current process at startup.
+    pub(crate) fn start() -> Self {
+        Self {
+            incarnation: rand::random(),
+            command_level: LEVEL_LATEST,
+        }
+    }
+}
+
+/// The information that a process sends about itself after the handshake.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct IntroductionV1 {
+    pub(crate) process: ProcessV1,
+    /// Log index of the latest membership entry in the sender's log, or 0 if there is none.
+    pub(crate) membership: u64,
+    /// The `host:port` of the peer listener, or empty if not advertised.
+    pub(crate) peer: String,
+    /// The `host:port` of the HTTP listener, or empty if not advertised.
+    pub(crate) http: String,
+}
+
+/// The callee's response to the caller's introduction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AdmissionV1 {
+    Admitted,
+    Rejected(HandshakeRejection),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[test]
+    fn accepts_only_valid_handshakes() {
+        let local = LocalIdentity {
+            cluster_id: 7,
+            node_id: 2,
+            name: "n2",
+        };
+        let empty = LocalIdentity {
+            cluster_id: 0,
+            node_id: 0,
+            name: "n2",
+        };
+        let good = HandshakeV1::new(Channel::Append, 7, 1, "n1", 2);
+        let accepted = HandshakeResponseV1::Accepted { version: 8 };
+        let version = HandshakeRejection::Version {
+            spoken_min: 8,
+            spoken_max: 8,
+        };
+        let rejected = HandshakeResponseV1::Rejected;
+        let name = || "n2".to_owned();
+        let cases = [
+            ("good", good.clone(), &local, accepted.clone()),
+            (
+                "newer, still supports 8",
+                HandshakeV1 {
+                    version_max: 9,
+                    ..good.clone()
+                },
+                &local,
+                accepted.clone(),
+            ),
+            (
+                "older, already supports 8",
+                HandshakeV1 {
+                    version_min: 2,
+                    ..good.clone()
+                },
+                &local,
+                accepted.clone(),
+            ),
+            (
+                "too new",
+                HandshakeV1 {
+                    version_min: 9,
+                    version_max: 9,
+                    ..good.clone()
+                },
+                &local,
+                rejected(version.clone()),
+            ),
+            (
+                "too old",
+                HandshakeV1 {
+                    version_min: 2,
+                    version_max: 6,
+                    ..good.clone()
+                },
+                &local,
+                rejected(version),
+            ),
+            (
+                "other cluster",
+                HandshakeV1 {
+                    cluster_id: 8,
+                    ..good.clone()
+                },
+                &local,
+                rejected(HandshakeRejection::ClusterMismatch),
+            ),
+            (
+                "other node",
+                HandshakeV1 {
+                    to: 3,
+                    ..good.clone()
+                },
+                &local,
+                rejected(HandshakeRejection::NodeMismatch {
+                    name: name(),
+                    id: 2,
+                }),
+            ),
+            (
+                "empty node",
+                good.clone(),
+                &empty,
+                rejected(HandshakeRejection::EmptyNode { name: name() }),
+            ),
+            (
+                "bootstrap channel",
+                HandshakeV1 {
+                    channel: Channel::Bootstrap,
+                    cluster_id: 0,
+                    to: 0,
+                    ..good.clone()
+                },
+                &empty,
+                accepted,
+            ),
+            (
+                "not Hearth",
+                HandshakeV1 {
+                    magic: *b"GET / HT",
+                    ..good.clone()
+                },
+                &local,
+                rejected(HandshakeRejection::NotHearth),
+            ),
+            (
+                "name that would inject log lines",
+                HandshakeV1 {
+                    from_name: "n1\nERROR".to_owned(),
+                    ..good.clone()
+                },
+                &local,
+                rejected(HandshakeRejection::NotHearth),
+            ),
+        ];
+        for (case, handshake, local, expected) in cases {
+            assert_eq!(handshake.check(local), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn rejection_by_outdated_peer_suggests_backup_and_restore() {
+        // As sent by commit 5c7bca9.
+        let response = codec::decode(
+            "handshake response",
+            &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0],
+        )
+        .unwrap();
+        let HandshakeResponseV1::Rejected(rejection) = response else {
+            panic!("{response:?}")
+        };
+        let message = rejection.to_string();
+        assert!(
+            message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
+            "{message}"
+        );
+    }
+
+    /// Every future version must be able to decode these bytes.
+    #[test]
+    fn golden_bytes() {
+        let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
+        let mut expected = b"\x01HEARTHPR\x08\0\x08\0\x02\0\0\0\0\x01".to_vec();
+        expected.extend([0; 14]);
+        expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
+        assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);
+        let response = HandshakeResponseV1::Rejected(HandshakeRejection::NodeMismatch {
+            name: "b".into(),
+            id: 3,
+        });
+        let expected = b"\x01\x01\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0b\x03\0\0\0\0\0\0\0";
+        assert_eq!(
+            codec::encode("handshake response", &response).unwrap(),
+            expected
+        );
+    }
+}

@@ -1,0 +1,556 @@
+//! Admission control for peer connections.
+//!
+//! **Membership.** The handshake proves that the caller knows the cluster ID, which is random and
+//! never disclosed in a rejection. In addition, one of the following must hold:
+//! - The caller is in the latest membership in this node's log. Learners are included as soon as
+//!   the leader has proposed them, and only the leader contacts them before they have that entry
+//!   themselves.
+//! - Nothing has been replicated to this node yet, and the caller is one of the initial members
+//!   that the bootstrap node sent with the cluster ID. This lets the first leader reach members
+//!   that have no membership yet.
+//! - The caller has a newer membership than this node, which was offline in the meantime. Every
+//!   member that this node knew may have been replaced, and the new members must be able to reach
+//!   it.
+//!
+//! Any other node is rejected, and none of its votes, terms, entries or snapshots reach Raft or the
+//! disk. A removed node is rejected as soon as this node has the entry that removes it. The removed
+//! node receives the reason and records which members rejected it; see
+//! [`PeerRegistry::rejecting_members`].
+//!
+//! **Addresses.** Each process advertises its addresses. They take effect immediately, before they
+//! are stored in the membership, so all members can move at once as long as one node of each pair
+//! can reach the other. The configured address and the address in the current membership are tried
+//! as well, because an openraft replication stream keeps the member record that it started with.
+//!
+//! **A member only acts as itself.** It may only request votes for itself, and may only send
+//! entries and snapshots under its own leadership. See [`check_candidate`] and [`check_leader`].
+//!
+//! **One process per member.** Copying a data directory, by cloning a machine or a volume snapshot,
+//! creates two processes that vote as the same member. Each startup therefore generates a random
+//! *incarnation* number. When an unknown incarnation connects, this node probes the member's listed
+//! address. The process that responds there is the member, and any other is rejected. If nothing
+//! listens there, the caller is admitted once the previous process's connections have closed or
+//! timed out. If the probe times out, the caller is admitted after a delay that exceeds a typical
+//! process pause. A restart therefore succeeds, while a copy is rejected as long as the original is
+//! running.
+//!
+//! **Log regression.** A process that is missing entries that its member had acknowledged to this
+//! node is rejected from then on, with [`HandshakeRejection::EmptyNode`] carrying the caller's own
+//! name. That rejection has no other use at the admission stage. The process records it and exits;
+//! see [`crate::store::regressed`].
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::command::level::LEVEL_OLDEST;
+use crate::transport::frame::{READ_TIMEOUT, invalid};
+use crate::transport::handshake::client::{ConnectError, Connection, connect, request_admission};
+use crate::transport::handshake::message::{
+    Channel, HandshakeRejection, HandshakeV1, IntroductionV1, ProcessV1,
+};
+use crate::transport::log_throttle::LogThrottle;
+use crate::transport::socket::tls::PeerSecurity;
+use crate::types::id_codec::VoteV1;
+use crate::types::member::Member;
+use crate::types::raft::StoredMembership;
+
+/// Timeout for probing a member's address. Shorter than the time a caller waits for admission.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent connections from one member. A member needs only a few.
+const CONNECTIONS_MAX: usize = 64;
+/// Maximum distance by which a vote's term may exceed the local term. Each election increments the
+/// term by one, so a vote beyond this is corrupt and would exhaust the term space.
+const TERMS_AHEAD_MAX: u64 = 1 << 32;
+
+/// Tracks the process and addresses of each member, and admits or rejects peer connections.
+pub(crate) struct PeerRegistry {
+    pub(crate) own: ProcessV1,
+    /// The peer and HTTP addresses that this process advertises.
+    local_addresses: NodeAddresses,
+    /// Peer authentication settings. If `None`, anyone who can reach the port is treated as a peer.
+    security: Option<Arc<PeerSecurity>>,
+    /// One plus the log index of the latest membership in this node's log, or 0 if there is none.
+    /// The offset is needed because the first membership has index 0.
+    membership: AtomicU64,
+    /// Throttles repeated log messages about peers.
+    pub(crate) log_throttle: LogThrottle,
+    /// The current process of each member. This and the following std mutexes are never held across
+    /// an await.
+    known: Mutex<HashMap<u64, watch::Sender<Option<ProcessV1>>>>,
+    /// The addresses that each member has advertised.
+    advertised: Mutex<HashMap<u64, NodeAddresses>>,
+    /// Name and peer address of each member, from the latest membership in this node's log.
+    listed: Mutex<HashMap<u64, (String, String)>>,
+    /// The address of each member according to this node's configuration.
+    configured: Mutex<HashMap<u64, String>>,
+    /// Names of the members that reject this node as a non-member, by ID.
+    rejected_by: Mutex<BTreeMap<u64, String>>,
+    /// For each member whose process appears to have changed, the time at which probes of its
+    /// address started timing out.
+    unresponsive_since: Mutex<HashMap<u64, Instant>>,
+    /// Processes that are missing log entries that their member had acknowledged to this node.
+    regressed: Mutex<HashMap<u64, ProcessV1>>,
+    /// The member that detected a log regression in this process, if any.
+    regression_reported_by: watch::Sender<Option<u64>>,
+    /// The last node that called this address for a cluster that this process is not in, and the
+    /// ID of the member that it expected.
+    pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
+}
+
+/// The `host:port` addresses of a process. Each is empty if not advertised.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NodeAddresses {
+    pub(crate) peer: String,
+    pub(crate) http: String,
+}
+
+/// Permit held by each admitted connection from a member.
+pub(crate) struct ConnectionPermit {
+    known: watch::Receiver<Option<ProcessV1>>,
+    process: ProcessV1,
+}
+
+impl ConnectionPermit {
+    /// Resolves when a different process takes over as this member.
+    pub(crate) async fn superseded(mut self) {
+        // The sender is only dropped together with the store.
+        drop(
+            self.known
+                .wait_for(|known| *known != Some(self.process))
+                .await,
+        );
+    }
+}
+
+impl PeerRegistry {
+    /// Creates the registry. Must be called exactly once per startup.
+    pub(crate) fn new(
+        local_addresses: NodeAddresses,
+        security: Option<Arc<PeerSecurity>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            own: ProcessV1::start(),
+            local_addresses,
+            security,
+            membership: AtomicU64::new(0),
+            log_throttle: LogThrottle::default(),
+            known: Mutex::default(),
+            advertised: Mutex::default(),
+            listed: Mutex::default(),
+            configured: Mutex::default(),
+            rejected_by: Mutex::default(),
+            unresponsive_since: Mutex::default(),
+            regressed: Mutex::default(),
+            regression_reported_by: watch::Sender::new(None),
+            foreign_caller: watch::Sender::new(None),
+        })
+    }
+
+    /// Returns the peer authentication settings, if authentication is enabled.
+    pub(crate) fn security(&self) -> Option<&PeerSecurity> {
+        self.security.as_deref()
+    }
+
+    /// Returns the introduction that this process sends to peers.
+    pub(crate) fn introduction(&self) -> IntroductionV1 {
+        let NodeAddresses { peer, http } = self.local_addresses.clone();
+        let membership = self.membership.load(Ordering::Relaxed).saturating_sub(1);
+        IntroductionV1 {
+            process: self.own,
+            membership,
+            peer,
+            http,
+        }
+    }
+
+    /// Connects to the member that `handshake` targets, trying `address` and any other known
+    /// addresses.
+    pub(crate) async fn connect(
+        &self,
+        address: &str,
+        handshake: &HandshakeV1,
+    ) -> Result<Connection, ConnectError> {
+        let mut connection = self.dial_any(address, handshake).await?;
+        let expected_name = lock(&self.listed)
+            .get(&handshake.to)
+            .map(|(name, _)| name.clone());
+        if let Some(name) = expected_name.filter(|name| !connection.proof.allows_name(name)) {
+            return Err(ConnectError::CertificateMismatch {
+                address: address.to_owned(),
+                name,
+            });
+        }
+        let admission = request_admission(address, &mut connection, &self.introduction()).await;
+        if handshake.channel != Channel::Bootstrap {
+            self.record_admission_result(handshake.to, admission.as_ref().err());
+        }
+        admission?;
+        if let Some(remote) = &connection.process {
+            self.set_process(handshake.to, remote.process);
+            self.record_advertised_addresses(handshake.to, remote);
+        }
+        Ok(connection)
+    }
+
+    /// Dials all known addresses concurrently, because an unreachable one may take long to fail.
+    /// The first successful connection wins.
+    async fn dial_any(
+        &self,
+        address: &str,
+        handshake: &HandshakeV1,
+    ) -> Result<Connection, ConnectError> {
+        let others = match handshake.channel {
+            Channel::Bootstrap => Vec::new(),
+            _ => self.other_addresses(handshake.to, address),
+        };
+        if others.is_empty() {
+            return connect(address, handshake, self.security()).await;
+        }
+        // The address may be empty if the member had not advertised one when the caller started.
+        let known = std::iter::once(address).filter(|address| !address.is_empty());
+        let all = known.chain(others.iter().map(String::as_str));
+        let mut attempts: FuturesUnordered<_> = all
+            .map(|at| connect(at, handshake, self.security()))
+            .collect();
+        let mut failed = Vec::new();
+        while let Some(attempt) = attempts.next().await {
+            match attempt {
+                Ok(connection) => return Ok(connection),
+                Err(error) => failed.push(error),
+            }
+        }
+        // Report the error for the listed address, which is the one that operators see.
+        let listed_position = failed.iter().position(|error| error.address() == address);
+        Err(failed.swap_remove(listed_position.unwrap_or(0)))
+    }
+
+    /// Returns the known addresses of member `id` other than `address`.
+    fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
+        let advertised = lock(&self.advertised)
+            .get(&id)
+            .map(|addresses| addresses.peer.clone());
+        let listed = lock(&self.listed)
+            .get(&id)
+            .map(|(_, address)| address.clone());
+        let configured = lock(&self.configured).get(&id).cloned();
+        let mut others = Vec::new();
+        for other in [advertised, listed, configured].into_iter().flatten() {
+            if !other.is_empty() && other != address && !others.contains(&other) {
+                others.push(other);
+            }
+        }
+        others
+    }
+
+    /// Records the address of member `id` from this node's configuration.
+    pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
+        lock(&self.configured).insert(id, address.to_owned());
+    }
+
+    /// Records the addresses that member `id` advertises.
+    pub(crate) fn record_advertised_addresses(&self, id: u64, introduction: &IntroductionV1) {
+        if !introduction.peer.is_empty() {
+            let addresses = NodeAddresses {
+                peer: introduction.peer.clone(),
+                http: introduction.http.clone(),
+            };
+            lock(&self.advertised).insert(id, addresses);
+        }
+    }
+
+    /// Returns the addresses that member `id` has advertised to this process, if any.
+    pub(crate) fn advertised_addresses(&self, id: u64) -> Option<NodeAddresses> {
+        lock(&self.advertised).get(&id).cloned()
+    }
+
+    /// Records the latest membership in this node's log, which is empty if there is none.
+    pub(crate) fn record_membership(&self, stored: &StoredMembership) {
+        self.membership.store(
+            stored.log_id().map_or(0, |id| id.index + 1),
+            Ordering::Relaxed,
+        );
+        let listed =
+            |(id, member): (&u64, &Member)| (*id, (member.name.clone(), member.peer.clone()));
+        *lock(&self.listed) = stored.nodes().map(listed).collect();
+    }
+
+    fn record_admission_result(&self, id: u64, error: Option<&ConnectError>) {
+        match error {
+            None => drop(lock(&self.rejected_by).remove(&id)),
+            // A node that has no membership yet may simply be too new for its peers to know.
+            Some(ConnectError::Rejected {
+                rejection: HandshakeRejection::NotMember { name },
+                ..
+            }) if self.membership.load(Ordering::Relaxed) > 0 => {
+                lock(&self.rejected_by).insert(id, name.clone());
+            }
+            Some(ConnectError::Rejected {
+                rejection: HandshakeRejection::EmptyNode { .. },
+                ..
+            }) => {
+                self.regression_reported_by.send_replace(Some(id));
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Records that the current process of `member`, whose ID is `id`, is missing log entries that
+    /// it had acknowledged.
+    pub(crate) fn record_log_regression(&self, id: u64, member: &Member) {
+        let process = lock(&self.known)
+            .get(&id)
+            .and_then(|process| *process.borrow());
+        if let Some(process) = process {
+            lock(&self.regressed).insert(id, process);
+        }
+        if self
+            .log_throttle
+            .should_log(format!("{member} log regression"))
+        {
+            tracing::warn!(
+                %member,
+                "a member is missing log entries that it had acknowledged. Either an older copy \
+                 of its data directory was restored or its disk lost data. It is rejected until \
+                 it is started with --rejoin"
+            );
+        }
+    }
+
+    /// Waits until a member reports a log regression in this process, and returns that member's ID.
+    pub(crate) async fn wait_for_regression_report(&self) -> u64 {
+        let mut reporter = self.regression_reported_by.subscribe();
+        loop {
+            if let Some(id) = *reporter.borrow_and_update() {
+                return id;
+            }
+            // This cannot fail, because `self` owns the sender.
+            drop(reporter.changed().await);
+        }
+    }
+
+    /// Returns the names of the members whose latest response rejected this node as a non-member.
+    pub(crate) fn rejecting_members(&self) -> Vec<String> {
+        lock(&self.rejected_by).values().cloned().collect()
+    }
+
+    /// Clears the recorded rejections. Called when a leader contacts this node, which proves that
+    /// it is a member.
+    pub(crate) fn clear_rejections(&self) {
+        let mut rejected_by = lock(&self.rejected_by);
+        if !rejected_by.is_empty() {
+            rejected_by.clear();
+        }
+    }
+
+    /// Returns the current process of member `id`, or `None` if it has not introduced itself.
+    pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
+        lock(&self.known)
+            .get(&id)
+            .and_then(|process| *process.borrow())
+    }
+
+    /// Returns whether member `id` has open connections to this node. The kernel closes the
+    /// connections of a dead process.
+    pub(crate) fn is_connected(&self, id: u64) -> bool {
+        lock(&self.known)
+            .get(&id)
+            .is_some_and(|process| process.receiver_count() > 0)
+    }
+
+    /// Returns the highest feature level that member `id` supports, or `None` if it has not
+    /// introduced itself.
+    pub(crate) fn level_max(&self, id: u64) -> Option<u16> {
+        self.process(id).map(|process| process.command_level)
+    }
+
+    /// Returns whether member `id` might not support feature level `level`.
+    pub(crate) fn may_lack_level(&self, level: u16, id: u64) -> bool {
+        self.level_max(id).unwrap_or(LEVEL_OLDEST) < level
+    }
+
+    fn with<T>(&self, id: u64, f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T) -> T {
+        let mut known = lock(&self.known);
+        f(known.entry(id).or_insert_with(|| watch::Sender::new(None)))
+    }
+
+    /// Records a probe result. Returns how long probes of member `id` have been timing out, or
+    /// `None` if this one did not.
+    fn record_probe(&self, id: u64, timed_out: bool) -> Option<Duration> {
+        let mut unresponsive_since = lock(&self.unresponsive_since);
+        if !timed_out {
+            unresponsive_since.remove(&id);
+            return None;
+        }
+        Some(
+            unresponsive_since
+                .entry(id)
+                .or_insert_with(Instant::now)
+                .elapsed(),
+        )
+    }
+
+    /// Makes `process` the current process of member `id`. Connections from any other process are
+    /// closed.
+    fn set_process(&self, id: u64, process: ProcessV1) {
+        self.with(id, |known| {
+            known.send_if_modified(|known| known.replace(process) != Some(process))
+        });
+    }
+
+    /// Decides whether the process in `introduction` may act as `member`.
+    ///
+    /// # Errors
+    /// Fails if that cannot be determined yet, in which case the caller retries.
+    pub(crate) async fn admit(
+        &self,
+        id: u64,
+        member: &Member,
+        introduction: &IntroductionV1,
+        probe: &HandshakeV1,
+    ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
+        let process = introduction.process;
+        if lock(&self.regressed).get(&id) == Some(&process) {
+            return Ok(Err(HandshakeRejection::EmptyNode {
+                name: member.name.clone(),
+            }));
+        }
+        if self.with(id, |known| *known.borrow() != Some(process)) {
+            let probed =
+                tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security()))
+                    .await;
+            let timed_out = probed.as_ref().map_or(
+                true,
+                |remote| matches!(remote, Err(error) if error.is_timeout()),
+            );
+            let unresponsive_for = self.record_probe(id, timed_out);
+            match probed {
+                Ok(Ok(remote))
+                    if remote
+                        .process
+                        .as_ref()
+                        .is_some_and(|remote| remote.process == process) => {}
+                Ok(Ok(_)) => {
+                    return Ok(Err(HandshakeRejection::DuplicateProcess {
+                        address: member.peer.clone(),
+                    }));
+                }
+                Ok(Err(_)) | Err(_) if self.with(id, |known| known.receiver_count() > 0) => {
+                    return Err(io::Error::other(
+                        "another process of this member may still be connected",
+                    ));
+                }
+                // A running host responds or refuses the connection. Treat timeouts as a dead
+                // process only once they outlast a typical pause.
+                Ok(Err(_)) | Err(_) if unresponsive_for.is_some_and(|time| time < READ_TIMEOUT) => {
+                    return Err(io::Error::other(
+                        "another process of this member may only be paused",
+                    ));
+                }
+                Ok(Err(_)) | Err(_) if has_moved(introduction, member) => {
+                    tracing::info!(%member, to = introduction.peer, "a member has changed its address");
+                }
+                Ok(Err(_)) | Err(_) => {
+                    if self
+                        .log_throttle
+                        .should_log(format!("{member} unreachable"))
+                    {
+                        tracing::warn!(%member, "a member connected but is not reachable at its own address. Check \
+                            its peer_advertise");
+                    }
+                }
+            }
+            self.set_process(id, process);
+        }
+        self.record_advertised_addresses(id, introduction);
+        let permit = self.with(id, |known| {
+            (known.receiver_count() < CONNECTIONS_MAX).then(|| ConnectionPermit {
+                known: known.subscribe(),
+                process,
+            })
+        });
+        permit.map(Ok).ok_or_else(|| {
+            io::Error::other(format!(
+                "{member} already has the maximum of {CONNECTIONS_MAX} open connections"
+            ))
+        })
+    }
+}
+
+/// Returns whether the caller advertises a peer address other than the one in the membership.
+fn has_moved(caller: &IntroductionV1, member: &Member) -> bool {
+    !caller.peer.is_empty() && caller.peer != member.peer
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // No code in this file panics while holding a lock.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Builds the handshake that probes which process listens at a member's address. The probe does not
+/// request admission.
+pub(crate) fn probe(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HandshakeV1 {
+    HandshakeV1::new(Channel::Control, cluster_id, own_id, own_name, id)
+}
+
+/// Validates a request from member `from` for `vote`. `current` is this node's current vote.
+///
+/// # Errors
+/// Returns `InvalidData` if the vote is for another node, or has a term that no election could have
+/// reached.
+pub(crate) fn check_candidate(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
+    if vote.committed {
+        return Err(invalid(format!(
+            "node {from} requested a vote that is already committed"
+        )));
+    }
+    check_own_vote(from, vote, current)
+}
+
+/// Validates the claim of member `from` to be the leader under `vote`. `current` is this node's
+/// current vote.
+///
+/// # Errors
+/// Same as [`check_candidate`].
+pub(crate) fn check_leader(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
+    if !vote.committed {
+        return Err(invalid(format!(
+            "node {from} acts as leader with an uncommitted vote"
+        )));
+    }
+    check_own_vote(from, vote, current)
+}
+
+fn check_own_vote(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
+    if vote.node_id != from {
+        return Err(invalid(format!(
+            "node {from} sent a vote that belongs to node {}",
+            vote.node_id
+        )));
+    }
+    check_term(vote, current.term)
+}
+
+/// Checks that the term of `vote` is plausible for a node whose current term is `term`.
+///
+/// # Errors
+/// Returns `InvalidData` for a term that no election could have reached.
+pub(crate) fn check_term(vote: VoteV1, term: u64) -> io::Result<()> {
+    if vote.term > term.saturating_add(TERMS_AHEAD_MAX) {
+        return Err(invalid(format!(
+            "term {} is implausibly far ahead of the current term {term}",
+            vote.term
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

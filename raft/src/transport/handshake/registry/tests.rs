@@ -1,0 +1,213 @@
+//! Tests of peer admission, in particular when two processes claim to be the same member.
+
+use super::*;
+use crate::transport::handshake::message::{LocalIdentity, ProcessV1};
+use crate::transport::handshake::server;
+use crate::transport::socket::tcp::TcpListener;
+use crate::types::raft::{LogId, Membership};
+
+fn process(incarnation: u64) -> ProcessV1 {
+    ProcessV1 {
+        incarnation,
+        command_level: LEVEL_OLDEST,
+    }
+}
+
+/// Starts node 2, which serves handshakes on a fresh address.
+async fn spawn_member(incarnation: u64) -> (Member, tokio::task::JoinHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let member = Member::new("n2", listener.local_addr().unwrap().to_string());
+    let mut registry = PeerRegistry::new(NodeAddresses::default(), None);
+    Arc::get_mut(&mut registry).unwrap().own = process(incarnation);
+    let task = tokio::spawn(async move {
+        let local = LocalIdentity {
+            cluster_id: 7,
+            node_id: 2,
+            name: "n2",
+        };
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            drop(server::accept_handshake(stream, &local, &registry).await);
+        }
+    });
+    (member, task)
+}
+
+async fn admit(
+    registry: &PeerRegistry,
+    member: &Member,
+    incarnation: u64,
+) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
+    let introduction = IntroductionV1 {
+        process: process(incarnation),
+        membership: 0,
+        peer: String::new(),
+        http: String::new(),
+    };
+    registry
+        .admit(2, member, &introduction, &probe(7, 1, "n1", 2))
+        .await
+}
+
+#[tokio::test]
+async fn admits_process_at_listed_address_and_rejects_copy() {
+    let (peer, original) = spawn_member(5).await;
+    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let permit = admit(&registry, &peer, 5).await.unwrap().unwrap();
+    let copy = admit(&registry, &peer, 6).await.unwrap().err().unwrap();
+    assert_eq!(
+        copy,
+        HandshakeRejection::DuplicateProcess {
+            address: peer.peer.clone()
+        }
+    );
+
+    // The original stops responding but its connection is still open, so the decision is deferred.
+    original.abort();
+    assert!(original.await.unwrap_err().is_cancelled());
+    assert!(admit(&registry, &peer, 6).await.is_err());
+    drop(permit);
+    // A restart at another address.
+    let permit = admit(&registry, &peer, 6).await.unwrap().unwrap();
+    let (restarted, _original) = spawn_member(5).await;
+    drop(admit(&registry, &restarted, 5).await.unwrap().unwrap());
+    permit.superseded().await;
+}
+
+#[tokio::test]
+async fn rejects_regressed_process_but_admits_its_successor() {
+    let (peer, _task) = spawn_member(5).await;
+    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    drop(admit(&registry, &peer, 5).await.unwrap().unwrap());
+    registry.record_log_regression(2, &peer);
+    let rejection = admit(&registry, &peer, 5).await.unwrap().err().unwrap();
+    assert_eq!(
+        rejection,
+        HandshakeRejection::EmptyNode {
+            name: "n2".to_owned()
+        }
+    );
+
+    let rejected_node = PeerRegistry::new(NodeAddresses::default(), None);
+    rejected_node.record_admission_result(
+        1,
+        Some(&ConnectError::Rejected {
+            address: String::new(),
+            rejection,
+        }),
+    );
+    assert_eq!(rejected_node.wait_for_regression_report().await, 1);
+
+    let (peer, _task) = spawn_member(6).await;
+    assert!(admit(&registry, &peer, 6).await.unwrap().is_ok());
+}
+
+#[tokio::test]
+async fn limits_connections_per_member() {
+    let (peer, _task) = spawn_member(5).await;
+    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let mut permits = Vec::new();
+    for _ in 0..CONNECTIONS_MAX {
+        permits.push(admit(&registry, &peer, 5).await.unwrap().unwrap());
+    }
+    assert!(admit(&registry, &peer, 5).await.is_err());
+    permits.pop();
+    assert!(admit(&registry, &peer, 5).await.is_ok());
+}
+
+/// An openraft replication stream keeps the member record that it started with, and a manually
+/// added member may have had no address then.
+#[tokio::test]
+async fn dials_address_from_current_membership() {
+    let (peer, _task) = spawn_member(5).await;
+    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let handshake = probe(7, 1, "n1", 2);
+    assert!(registry.dial_any("", &handshake).await.is_err());
+    let membership = Membership::new(vec![[2].into()], BTreeMap::from([(2, peer)])).unwrap();
+    registry.record_membership(&StoredMembership::new(
+        Some(LogId::new_term_index(1, 1)),
+        membership,
+    ));
+    for stale_address in ["", "127.0.0.1:1"] {
+        registry.dial_any(stale_address, &handshake).await.unwrap();
+    }
+}
+
+#[test]
+fn tracks_feature_level_per_member() {
+    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    registry.set_process(
+        2,
+        ProcessV1 {
+            incarnation: 1,
+            command_level: LEVEL_OLDEST + 2,
+        },
+    );
+    registry.set_process(
+        3,
+        ProcessV1 {
+            incarnation: 1,
+            command_level: LEVEL_OLDEST + 1,
+        },
+    );
+    for (level, id, expected) in [
+        (0, 4, false),
+        (1, 2, false),
+        (1, 3, false),
+        (1, 4, true),
+        (2, 2, false),
+        (2, 3, true),
+    ] {
+        let level = LEVEL_OLDEST + level;
+        assert_eq!(
+            registry.may_lack_level(level, id),
+            expected,
+            "level {level}, member {id}"
+        );
+    }
+}
+
+#[test]
+fn vote_must_be_for_sender_with_plausible_term() {
+    let current = VoteV1 {
+        term: 5,
+        node_id: 1,
+        committed: true,
+    };
+    let vote = |term, node_id| VoteV1 {
+        term,
+        node_id,
+        committed: false,
+    };
+    for check in [
+        |vote, current| check_candidate(2, vote, current),
+        |vote, current| {
+            check_leader(
+                2,
+                VoteV1 {
+                    committed: true,
+                    ..vote
+                },
+                current,
+            )
+        },
+    ] {
+        check(vote(6, 2), current).unwrap();
+        // A stale term is allowed. Raft responds with the newer one.
+        check(vote(1, 2), current).unwrap();
+        assert!(check(vote(6, 3), current).is_err());
+        assert!(check(vote(u64::MAX, 2), current).is_err());
+    }
+    assert!(
+        check_candidate(
+            2,
+            VoteV1 {
+                committed: true,
+                ..vote(6, 2)
+            },
+            current
+        )
+        .is_err()
+    );
+    assert!(check_leader(2, vote(6, 2), current).is_err());
+}

@@ -1,0 +1,303 @@
+//! Inbound peer connections: the server side of the
+//! [handshake](crate::transport::handshake::message).
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{AbortHandle, Abortable};
+use futures_util::stream::FuturesUnordered;
+
+use crate::codec;
+use crate::transport::frame;
+use crate::transport::frame::{ForeignProtocol, FrameReader, READ_TIMEOUT};
+use crate::transport::handshake::client::{read_record, with_handshake_timeout};
+use crate::transport::handshake::message::{
+    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, IntroductionV1,
+    LocalIdentity,
+};
+use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::log_throttle::LogThrottle;
+use crate::transport::socket::stream::{PeerReader, PeerWriter};
+use crate::transport::socket::tcp::{TcpListener, TcpStream};
+use crate::transport::socket::tls;
+use crate::transport::socket::tls::{AcceptOutcome, PeerIdentity, PeerStream};
+
+/// Maximum number of concurrent connections from unidentified peers. The oldest is closed to make
+/// way for a new one.
+pub(crate) const UNIDENTIFIED_CONNECTIONS_MAX: usize = 128;
+/// Delay before accepting again after an error such as too many open files.
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The only HTTP response sent on the peer port. It tells someone using curl that they have the
+/// wrong port.
+pub(crate) const WRONG_PORT_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 95\r\n\
+    Connection: close\r\n\r\n\
+    This is the Hearth peer port (peer_listen). Send HTTP requests to the HTTP port (http_listen).\n";
+
+/// An inbound connection whose handshake was accepted.
+pub(crate) struct Caller {
+    pub(crate) handshake: HandshakeV1,
+    pub(crate) reader: FrameReader<PeerReader>,
+    pub(crate) writer: PeerWriter,
+    /// The identity that the caller proved.
+    pub(crate) proof: PeerIdentity,
+}
+
+/// Reads and responds to the handshake of a new connection. Returns `None` if the caller is
+/// rejected. Repeated rejections are logged only once.
+///
+/// # Errors
+/// Returns connection errors, and fails if the caller times out or sends anything other than a
+/// handshake.
+pub(crate) async fn accept_handshake(
+    stream: TcpStream,
+    local: &LocalIdentity<'_>,
+    processes: &PeerRegistry,
+) -> io::Result<Option<Caller>> {
+    let address = stream.peer_addr()?;
+    with_handshake_timeout(async {
+        let opening = tls::accept(stream, processes.security()).await;
+        // Log only invalid TLS data. A node that reaches a peer at two addresses uses the first
+        // connection and just closes the other.
+        if let Err(error) = &opening
+            && error.kind() == io::ErrorKind::InvalidData
+            && processes.log_throttle.should_log("TLS".to_owned())
+        {
+            tracing::warn!(%address, %error, "rejected a connection on the peer port");
+        }
+        let (PeerStream { input, output: mut writer, proof }, is_plaintext) = match opening? {
+            AcceptOutcome::Allowed(secured) => (secured, false),
+            AcceptOutcome::TlsRequired(secured) => (secured, true),
+        };
+        let mut reader = FrameReader::new(input);
+        let frame = reader.next().await;
+        match frame.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
+            Some(foreign @ ForeignProtocol::HttpRequest) => {
+                if processes.log_throttle.should_log("HTTP".to_owned()) {
+                    tracing::warn!(%address, "rejected a connection: {foreign}");
+                }
+                return writer.write_all(WRONG_PORT_RESPONSE).await.map(|()| None);
+            }
+            Some(foreign @ ForeignProtocol::Tls) if processes.log_throttle.should_log("TLS".to_owned()) => {
+                tracing::warn!(%address, "rejected a connection on the peer port: {foreign}");
+            }
+            _ => {}
+        }
+        let Some(frame) = frame? else { return Ok(None) };
+        if is_plaintext {
+            // Do not decode anything from a plaintext caller.
+            if processes.log_throttle.should_log("exposed".to_owned()) {
+                tracing::warn!(%address, "rejected a peer that does not use TLS. Configure the cluster's \
+                    security.peer_secret or a certificate on that node");
+            }
+            let response = frame::encode("handshake response", 0, &HandshakeResponseV1::Rejected(HandshakeRejection::TlsRequired))?;
+            return writer.write_all(&response).await.map(|()| None);
+        }
+        let handshake: HandshakeV1 = codec::decode("handshake", &frame.body)?;
+        let response = match proof.allows_name(&handshake.from_name) {
+            true => handshake.check(local),
+            false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch { name: handshake.from_name.clone() }),
+        };
+        let mut response_bytes = frame::encode("handshake response", 0, &response)?.to_vec();
+        if let HandshakeResponseV1::Rejected(rejection) = response {
+            if matches!(rejection, HandshakeRejection::EmptyNode { .. } | HandshakeRejection::ClusterMismatch) && handshake.to != 0 {
+                processes.foreign_caller.send_replace(Some((format!("{} ({})", handshake.from_name, address.ip()), handshake.to)));
+            }
+            writer.write_all(&response_bytes).await?;
+            log_rejection(&processes.log_throttle, &address, &handshake, &rejection);
+            return Ok(None);
+        }
+        if handshake.channel != Channel::Bootstrap {
+            response_bytes.extend_from_slice(&frame::encode("introduction", 0, &processes.introduction())?);
+        }
+        writer.write_all(&response_bytes).await?;
+        Ok(Some(Caller { handshake, reader, writer, proof }))
+    })
+    .await
+}
+
+/// Responds to handshakes and then closes each connection. Used while the node cannot serve
+/// requests yet.
+pub(crate) async fn serve_handshakes(
+    listener: &TcpListener,
+    local: &LocalIdentity<'_>,
+    registry: &PeerRegistry,
+) -> std::convert::Infallible {
+    let mut handshakes = BoundedConnections::new(UNIDENTIFIED_CONNECTIONS_MAX);
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => handshakes.push(accept_handshake(stream, local, registry)),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a peer connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+            // Ignore the outcome. The peer has its response and reconnects when it needs more.
+            Some(result) = handshakes.next() => drop(result),
+        }
+    }
+}
+
+/// A bounded set of connections that are served concurrently. When it is full, the oldest is
+/// aborted. A connection flood therefore cannot lock out real peers, which complete their handshake
+/// long before they become the oldest.
+pub(crate) struct BoundedConnections<F> {
+    capacity: usize,
+    running: FuturesUnordered<Abortable<F>>,
+    /// Abort handles in arrival order. Some connections may already have finished.
+    abort_handles: VecDeque<AbortHandle>,
+}
+
+impl<F: Future> BoundedConnections<F> {
+    /// Creates a set that holds at most `capacity` connections.
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            running: FuturesUnordered::new(),
+            abort_handles: VecDeque::with_capacity(capacity),
+        }
+    }
+
+    /// Adds a connection, aborting the oldest if the set is full.
+    pub(crate) fn push(&mut self, connection: F) {
+        if self.abort_handles.len() >= self.capacity
+            && let Some(oldest) = self.abort_handles.pop_front()
+        {
+            oldest.abort();
+        }
+        let (handle, registration) = AbortHandle::new_pair();
+        self.abort_handles.push_back(handle);
+        self.running.push(Abortable::new(connection, registration));
+    }
+
+    /// Returns the output of the next connection to finish, or `None` if the set is empty.
+    pub(crate) async fn next(&mut self) -> Option<F::Output> {
+        loop {
+            if let Ok(output) = self.running.next().await? {
+                return Some(output);
+            }
+        }
+    }
+}
+
+impl Caller {
+    /// Reads the caller's introduction, which is sent on every channel except the bootstrap
+    /// channel.
+    ///
+    /// # Errors
+    /// Same as [`accept_handshake`].
+    pub(crate) async fn read_introduction(&mut self) -> io::Result<IntroductionV1> {
+        let introduction =
+            with_handshake_timeout(read_record(&mut self.reader, "introduction")).await?;
+        self.reader.set_read_timeout(READ_TIMEOUT);
+        Ok(introduction)
+    }
+
+    /// Sends the admission decision. Frames above the handshake limit are accepted only from an
+    /// admitted caller.
+    ///
+    /// # Errors
+    /// Returns any connection error.
+    pub(crate) async fn admit(&mut self, admission: &AdmissionV1) -> io::Result<()> {
+        if *admission == AdmissionV1::Admitted {
+            self.reader
+                .set_frame_limit(self.handshake.channel.frame_bytes_max());
+        }
+        self.writer
+            .write_all(&frame::encode("admission", 0, admission)?)
+            .await
+    }
+}
+
+/// Logs a rejected peer, suppressing repeats for the same node and reason.
+///
+/// Members connect to a node as soon as they know about it, so rejections are expected until it has
+/// joined and are logged at debug level. If that takes long, the node itself logs why it is
+/// waiting.
+pub(crate) fn log_rejection(
+    throttle: &LogThrottle,
+    address: &SocketAddr,
+    handshake: &HandshakeV1,
+    rejection: &HandshakeRejection,
+) {
+    let node = &handshake.from_name;
+    if !throttle.should_log(format!("{node}: {rejection}")) {
+        return;
+    }
+    let cause = rejection.describe_for_callee(handshake);
+    match rejection {
+        HandshakeRejection::EmptyNode { .. } => {
+            tracing::debug!(%address, node, channel = %handshake.channel, cause, "rejected a peer");
+        }
+        _ => tracing::warn!(%address, node, channel = %handshake.channel, cause, "rejected a peer"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::transport::handshake::registry::NodeAddresses;
+    use crate::transport::socket::tcp::TcpListener;
+
+    #[tokio::test]
+    async fn aborts_oldest_connection_when_full() {
+        let mut connections = BoundedConnections::new(2);
+        let (first, mut ended) = tokio::sync::oneshot::channel::<()>();
+        let silent = |held: Option<tokio::sync::oneshot::Sender<()>>| async move {
+            std::future::pending::<()>().await;
+            drop(held);
+            0
+        };
+        connections.push(futures_util::future::Either::Left(silent(Some(first))));
+        connections.push(futures_util::future::Either::Left(silent(None)));
+        assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty));
+        connections.push(futures_util::future::Either::Right(std::future::ready(3)));
+        assert_eq!(connections.next().await, Some(3));
+        assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Closed));
+    }
+
+    #[tokio::test]
+    async fn http_client_is_pointed_to_http_port() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        client
+            .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            .await
+            .unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let local = LocalIdentity {
+            cluster_id: 1,
+            node_id: 1,
+            name: "n1",
+        };
+        assert!(
+            accept_handshake(
+                stream,
+                &local,
+                &PeerRegistry::new(NodeAddresses::default(), None)
+            )
+            .await
+            .unwrap()
+            .is_none()
+        );
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        let (headers, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(
+            headers.starts_with("HTTP/1.1 400 ") && body.contains("http_listen"),
+            "{response}"
+        );
+        assert!(
+            headers.contains(&format!("Content-Length: {}\r\n", body.len())),
+            "{response}"
+        );
+    }
+}

@@ -1,0 +1,56 @@
+//! Rate limiting for log messages about persistent conditions.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Minimum interval between log messages with the same subject.
+pub(crate) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum number of tracked subjects. Unidentified peers can influence subjects, so new ones are
+/// suppressed beyond this limit until older ones expire.
+const SUBJECTS_MAX: usize = 64;
+
+/// Records when each subject was last logged.
+#[derive(Debug, Default)]
+pub(crate) struct LogThrottle(Mutex<HashMap<String, Instant>>);
+
+impl LogThrottle {
+    /// Returns whether `subject` should be logged now. If so, it is recorded as logged.
+    pub(crate) fn should_log(&self, subject: String) -> bool {
+        self.should_log_at(subject, Instant::now())
+    }
+
+    fn should_log_at(&self, subject: String, now: Instant) -> bool {
+        // Poisoning is harmless, because map operations do not panic midway.
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged_at.retain(|_, at| now - *at < LOG_REPEAT_INTERVAL);
+        if logged_at.contains_key(&subject) || logged_at.len() >= SUBJECTS_MAX {
+            return false;
+        }
+        logged_at.insert(subject, now);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_each_subject_once_per_interval_up_to_limit() {
+        let (throttle, start) = (LogThrottle::default(), Instant::now());
+        let due = |subject: usize, seconds| {
+            throttle.should_log_at(subject.to_string(), start + Duration::from_secs(seconds))
+        };
+        assert!(due(1, 0) && due(2, 10));
+        assert!(!due(1, 0) && !due(1, 299) && due(1, 300));
+        assert!((3..=SUBJECTS_MAX).all(|subject| due(subject, 301)));
+        assert!(
+            !due(SUBJECTS_MAX + 1, 302),
+            "unidentified peers must not be able to flood the log"
+        );
+        assert!(due(SUBJECTS_MAX + 1, 601));
+    }
+}

@@ -1,0 +1,450 @@
+//! A multiplexed RPC connection to one peer.
+//!
+//! A link connects on first use and reconnects after a failure. Queued frames are written together.
+//! A caller that times out does not affect other callers, and a connection attempt continues for
+//! the next caller. Connecting takes several round trips, which on a high-latency network is longer
+//! than most callers wait. A connection that accepts requests but never responds receives no new
+//! requests after [`READ_TIMEOUT`].
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::Instant;
+
+use crate::codec;
+use crate::transport::frame;
+use crate::transport::frame::{KEEPALIVE, READ_TIMEOUT};
+use crate::transport::handshake::client::{ConnectError, Connection};
+use crate::transport::handshake::message::HandshakeV1;
+use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+
+/// Maximum number of frames queued for writing. Callers wait when the queue is full.
+const QUEUE_FRAMES: usize = 1024;
+
+/// The reason why an RPC produced no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    /// The request was never sent, or the peer reported that it did not accept it. It is safe to
+    /// retry.
+    #[error("not sent: {0}")]
+    NotSent(String),
+    /// The request may have been received and executed.
+    #[error("no response: {0}")]
+    NoResponse(String),
+    /// The request was not sent because the peer runs an older release. That peer would close the
+    /// connection and fail all other requests on it.
+    #[error("{0}: the peer runs an older release that does not support this request")]
+    TooOld(String),
+}
+
+impl From<ConnectError> for CallError {
+    fn from(error: ConnectError) -> Self {
+        Self::NotSent(error.to_string())
+    }
+}
+
+/// An RPC client for one channel to one peer.
+pub(crate) struct Link {
+    address: String,
+    handshake: HandshakeV1,
+    registry: Arc<PeerRegistry>,
+    slot: tokio::sync::Mutex<Slot>,
+    next_id: AtomicU64,
+}
+
+/// A link's current connection and any connection attempt in progress.
+#[derive(Default)]
+struct Slot {
+    live: Option<Arc<LiveConnection>>,
+    attempt: Option<JoinHandle<Result<Arc<LiveConnection>, ConnectError>>>,
+}
+
+/// An established connection that is not known to have failed.
+struct LiveConnection {
+    /// The negotiated protocol version.
+    version: u16,
+    frames: mpsc::Sender<Bytes>,
+    pending: Arc<PendingRequests>,
+    tasks: [AbortHandle; 2],
+}
+
+impl Drop for LiveConnection {
+    fn drop(&mut self) {
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+/// The requests that are awaiting a response on one connection.
+struct PendingRequests(Mutex<PendingState>);
+
+struct PendingState {
+    /// Response senders by request ID. `None` once the connection has failed.
+    senders: Option<HashMap<u64, oneshot::Sender<ResponseV1>>>,
+    /// Send time of the first request that timed out since the last response.
+    timed_out_since: Option<Instant>,
+    /// Whether the connection has stopped responding. Pending requests may still complete, but new
+    /// ones use another connection.
+    is_unresponsive: bool,
+    /// Whether the peer announced that it is shutting down. It has not accepted any request that it
+    /// did not respond to.
+    is_stopped: bool,
+}
+
+impl PendingRequests {
+    fn new() -> Self {
+        Self(Mutex::new(PendingState {
+            senders: Some(HashMap::new()),
+            timed_out_since: None,
+            is_unresponsive: false,
+            is_stopped: false,
+        }))
+    }
+
+    fn with<T>(&self, f: impl FnOnce(&mut PendingState) -> T) -> T {
+        // Poisoning is harmless, because map operations do not panic midway.
+        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Registers a request. Returns false if the connection has failed.
+    fn add(&self, id: u64, sender: oneshot::Sender<ResponseV1>) -> bool {
+        self.with(|state| {
+            state
+                .senders
+                .as_mut()
+                .map(|senders| senders.insert(id, sender))
+                .is_some()
+        })
+    }
+
+    fn remove(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
+        self.with(|state| state.senders.as_mut()?.remove(&id))
+    }
+
+    /// Records that the response to `id` has arrived, and returns the sender for its caller.
+    fn complete(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
+        self.with(|state| {
+            state.timed_out_since = None;
+            state.senders.as_mut()?.remove(&id)
+        })
+    }
+
+    /// Records that a request sent at `sent_at` has timed out.
+    fn record_timeout(&self, sent_at: Instant) {
+        self.with(|state| {
+            let since = *state.timed_out_since.get_or_insert(sent_at);
+            state.is_unresponsive |= since.elapsed() >= READ_TIMEOUT;
+        });
+    }
+
+    fn is_open(&self) -> bool {
+        self.with(|state| state.senders.is_some() && !state.is_unresponsive)
+    }
+
+    /// Records that the peer is shutting down.
+    fn mark_stopped(&self) {
+        self.with(|state| state.is_stopped = true);
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.with(|state| state.is_stopped)
+    }
+
+    /// Fails all pending requests.
+    fn close(&self) {
+        drop(self.with(|state| state.senders.take()));
+    }
+}
+
+/// Guard that unregisters a request if its caller gives up before the response arrives.
+struct PendingGuard<'a> {
+    pending: &'a PendingRequests,
+    id: u64,
+    is_complete: bool,
+}
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.pending.remove(self.id);
+        }
+    }
+}
+
+impl Link {
+    /// Creates a link to `address` without connecting.
+    pub(crate) fn new(
+        address: String,
+        handshake: HandshakeV1,
+        registry: Arc<PeerRegistry>,
+    ) -> Self {
+        Self {
+            address,
+            handshake,
+            registry,
+            slot: tokio::sync::Mutex::default(),
+            next_id: AtomicU64::new(1),
+        }
+    }
+
+    /// Sends `request` and waits for the response. `timeout` includes the time to connect.
+    ///
+    /// # Errors
+    /// Returns a [`CallError`], which indicates whether the request may have been received.
+    pub(crate) async fn call(
+        &self,
+        request: &RequestV1<'_>,
+        timeout: Duration,
+    ) -> Result<ResponseV1, CallError> {
+        self.call_frame(
+            request.version(),
+            |id| frame::encode("request", id, request),
+            timeout,
+        )
+        .await
+    }
+
+    /// Like [`Link::call`], but `encode` builds the frame from the request ID. `version` is the
+    /// minimum protocol version that supports the request.
+    pub(crate) async fn call_frame(
+        &self,
+        version: u16,
+        encode: impl FnOnce(u64) -> io::Result<Bytes>,
+        timeout: Duration,
+    ) -> Result<ResponseV1, CallError> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let frame = encode(id).map_err(|error| CallError::NotSent(error.to_string()))?;
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let timed_out = |_| {
+            CallError::NotSent(format!(
+                "{}: could not connect within {timeout:?}",
+                self.address
+            ))
+        };
+
+        // Fast path: a connection with queue capacity almost always exists, so create a timer only
+        // when it does not.
+        let live = match self.try_connection() {
+            Some(live) => live,
+            None => tokio::time::timeout_at(deadline, self.get_or_connect())
+                .await
+                .map_err(timed_out)??,
+        };
+        if live.version < version {
+            return Err(CallError::TooOld(self.address.clone()));
+        }
+        let permit = match live.frames.try_reserve() {
+            Ok(permit) => Ok(permit),
+            Err(_) => tokio::time::timeout_at(deadline, live.frames.reserve())
+                .await
+                .map_err(timed_out)?,
+        };
+        let Ok(permit) = permit else {
+            return Err(CallError::NotSent(format!(
+                "{}: connection lost",
+                self.address
+            )));
+        };
+        let (sender, receiver) = oneshot::channel();
+        if !live.pending.add(id, sender) {
+            return Err(CallError::NotSent(format!(
+                "{}: connection lost",
+                self.address
+            )));
+        }
+        let mut guard = PendingGuard {
+            pending: &live.pending,
+            id,
+            is_complete: false,
+        };
+        permit.send(frame);
+
+        match tokio::time::timeout_at(deadline, receiver).await {
+            Ok(Ok(response)) => {
+                guard.is_complete = true;
+                Ok(response)
+            }
+            Ok(Err(_)) if live.pending.is_stopped() => Err(CallError::NotSent(format!(
+                "{}: the node is shutting down",
+                self.address
+            ))),
+            Ok(Err(_)) => Err(CallError::NoResponse(format!(
+                "{}: connection lost",
+                self.address
+            ))),
+            Err(_) => {
+                live.pending.record_timeout(started);
+                Err(CallError::NoResponse(format!(
+                    "{}: no response within {timeout:?}",
+                    self.address
+                )))
+            }
+        }
+    }
+
+    /// Returns the open connection without waiting, or `None` if there is none or the slot is
+    /// locked.
+    fn try_connection(&self) -> Option<Arc<LiveConnection>> {
+        if_open(&self.slot.try_lock().ok()?.live)
+    }
+
+    /// Returns the open connection, connecting if necessary. Concurrent callers share one attempt.
+    async fn get_or_connect(&self) -> Result<Arc<LiveConnection>, CallError> {
+        let mut slot = self.slot.lock().await;
+        if let Some(live) = if_open(&slot.live) {
+            return Ok(live);
+        }
+        slot.live = None;
+        loop {
+            // An attempt that finished while no caller was waiting may be stale.
+            let is_stale = slot.attempt.as_ref().is_some_and(JoinHandle::is_finished);
+            let result = slot
+                .attempt
+                .get_or_insert_with(|| tokio::spawn(self.connect_attempt()))
+                .await;
+            slot.attempt = None;
+            let live = match result {
+                Ok(Ok(live)) => live,
+                _ if is_stale => continue,
+                Ok(Err(error)) => return Err(error.into()),
+                Err(result) => {
+                    return Err(CallError::NotSent(format!("{}: {result}", self.address)));
+                }
+            };
+            if is_stale && !live.is_open() {
+                continue;
+            }
+            slot.live = Some(Arc::clone(&live));
+            return Ok(live);
+        }
+    }
+
+    /// Returns a connection attempt that can outlive its caller.
+    fn connect_attempt(
+        &self,
+    ) -> impl Future<Output = Result<Arc<LiveConnection>, ConnectError>> + use<> {
+        let (address, handshake, registry) = (
+            self.address.clone(),
+            self.handshake.clone(),
+            Arc::clone(&self.registry),
+        );
+        async move {
+            Ok(Arc::new(LiveConnection::start(
+                registry.connect(&address, &handshake).await?,
+            )))
+        }
+    }
+}
+
+/// Returns the connection in `slot` unless it has failed.
+fn if_open(slot: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
+    slot.as_ref().filter(|live| live.is_open()).map(Arc::clone)
+}
+
+impl LiveConnection {
+    fn is_open(&self) -> bool {
+        self.pending.is_open() && !self.frames.is_closed()
+    }
+
+    fn start(connection: Connection) -> Self {
+        let Connection {
+            mut reader,
+            mut writer,
+            version,
+            ..
+        } = connection;
+        let pending = Arc::new(PendingRequests::new());
+        let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES);
+
+        let write = tokio::spawn(async move {
+            let (mut buffer, mut keepalive) = (BytesMut::new(), frame::keepalive_interval());
+            loop {
+                let frame = tokio::select! {
+                    biased;
+                    frame = queue.recv() => frame,
+                    _ = keepalive.tick() => Some(KEEPALIVE),
+                };
+                let Some(frame) = frame else { break };
+                // Yield so that other tasks can queue their frames first. The whole batch then
+                // costs one system call and one wakeup on the peer.
+                tokio::task::yield_now().await;
+                buffer.clear();
+                frame::gather(frame, &mut queue, &mut buffer);
+                // The read task reports the failure to callers, after delivering any responses that
+                // arrived first.
+                if writer.write_all(&buffer).await.is_err() {
+                    break;
+                }
+            }
+        });
+
+        let reader_pending = Arc::clone(&pending);
+        let read = tokio::spawn(async move {
+            let failure = loop {
+                match reader.next().await {
+                    Ok(None) => break None,
+                    Err(error) => break Some(error),
+                    Ok(Some(frame)) => match codec::decode::<ResponseV1>("response", &frame.body) {
+                        Ok(ResponseV1::Stopped) => {
+                            reader_pending.mark_stopped();
+                            break None;
+                        }
+                        // A caller that gave up is no longer registered.
+                        Ok(response) => drop(
+                            reader_pending
+                                .complete(frame.id)
+                                .map(|sender| sender.send(response)),
+                        ),
+                        Err(error) => break Some(io::Error::from(error)),
+                    },
+                }
+            };
+            if let Some(error) = failure {
+                tracing::debug!(%error, "peer connection lost");
+            }
+            reader_pending.close();
+        });
+        Self {
+            version,
+            frames,
+            pending,
+            tasks: [write.abort_handle(), read.abort_handle()],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A leader without a quorum does not respond to writes, but may respond later.
+    #[tokio::test]
+    async fn pending_request_can_complete_on_unresponsive_connection() {
+        let pending = PendingRequests::new();
+        let (sender, receiver) = oneshot::channel();
+        assert!(pending.add(7, sender) && pending.is_open());
+        pending.record_timeout(Instant::now());
+        assert!(pending.is_open());
+        pending.complete(1);
+        pending.record_timeout(Instant::now().checked_sub(READ_TIMEOUT).unwrap());
+        assert!(
+            !pending.is_open(),
+            "the next request must use a new connection"
+        );
+        pending
+            .complete(7)
+            .unwrap()
+            .send(ResponseV1::TransferLeader)
+            .unwrap();
+        assert!(matches!(receiver.await, Ok(ResponseV1::TransferLeader)));
+    }
+}

@@ -1,0 +1,640 @@
+//! Peer protocol messages: their frozen wire layouts, and conversions to and from openraft's types.
+
+use std::io;
+
+use bytes::Bytes;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::clock::cluster_clock::ClockV1;
+use crate::codec::CodecError;
+use crate::command::reply::Reply;
+use crate::storage::hash_check::StateDigest;
+use crate::transport::handshake::message::VERSION_OLDEST;
+use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::join_message::{JoinRequest, JoinResponse};
+use crate::types::member_change::{ChangeOutcome, ChangeRequest};
+use crate::types::member_change_error::ChangeError;
+use crate::types::membership_codec::{MemberAddressV1, StoredMembershipV2};
+use crate::types::payload_codec::{payload_from_parts, payload_parts};
+use crate::types::raft::{Entry, SnapshotMeta, TypeConfig};
+use crate::types::write_outcome::{CommittedWrite, ProposeError};
+
+/// A request to a peer. Slices borrow from the frame.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RequestV1<'a> {
+    Vote(VoteRequestV1),
+    PreVote(VoteRequestV1),
+    #[serde(borrow)]
+    Append(AppendV1<'a>),
+    TransferLeader {
+        from: VoteV1,
+        to: u64,
+        last_log_id: Option<LogIdV1>,
+    },
+    /// Requests a read index. The sender read its vote, `held`, after the reads began.
+    ReadIndex {
+        sender_vote: VoteV1,
+    },
+    Status,
+    Write {
+        #[serde(with = "serde_bytes")]
+        command: &'a [u8],
+    },
+    SnapshotBegin {
+        vote: VoteV1,
+        last_log_id: Option<LogIdV1>,
+        membership: StoredMembershipV2,
+    },
+    SnapshotChunk {
+        #[serde(with = "serde_bytes")]
+        bytes: &'a [u8],
+    },
+    SnapshotEnd,
+    Bootstrap(BootstrapRequestV1),
+    /// Requests the node's current vote.
+    CurrentVote,
+    /// Requests the time on the cluster clock.
+    Clock,
+    /// A membership change, sent to the leader.
+    Change(ChangeRequest),
+    /// A join request from a node without an identity, sent on the bootstrap channel.
+    Join(JoinRequest),
+    /// An application-level request that does not involve Raft. See
+    /// [`crate::transport::rpc::admin`].
+    Admin {
+        topic: &'a str,
+        #[serde(with = "serde_bytes")]
+        payload: &'a [u8],
+    },
+    /// Requests the node's state hash at the hash-check entry with this log index.
+    StateHash {
+        index: u64,
+    },
+    /// Reports that the recipient's state hash at `index` differs from the majority's, `agreed`.
+    StateDiffers {
+        index: u64,
+        agreed: DigestV1,
+    },
+    /// Renews sessions on the leader. The sender read its vote, `held`, after the renewals began.
+    RenewSessions {
+        sender_vote: VoteV1,
+        ids: Vec<u64>,
+    },
+    /// A [`RequestV1::Write`] that carries trace context.
+    WriteTraced {
+        #[serde(with = "serde_bytes")]
+        command: &'a [u8],
+        trace_id: u128,
+        span_id: u64,
+    },
+}
+
+/// A response from a peer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ResponseV1 {
+    Vote(VoteResponseV1),
+    Append(AppendResultV1),
+    StreamAppend(StreamAppendV1),
+    TransferLeader,
+    ReadIndex(Result<u64, ReadRejectionV1>),
+    Status(Box<StatusV1>),
+    Write(Result<WriteOutcomeV1, WriteRejectionV1>),
+    Snapshot {
+        vote: VoteV1,
+    },
+    Bootstrap(BootstrapResponseV1),
+    /// The request was valid but failed for the given reason.
+    Failed(String),
+    CurrentVote(VoteV1),
+    Clock(ClockV1),
+    Change(Result<ChangeOutcome, ChangeError>),
+    Join(JoinResponse),
+    /// The response to [`RequestV1::Admin`].
+    Admin(Bytes),
+    StateHash(StateHashV1),
+    /// The node has quarantined itself.
+    StateDiffers,
+    /// IDs of the requested sessions that no longer exist, or `None` if the node is not the leader.
+    RenewSessions(Option<Vec<u64>>),
+    /// The final response on the forward channel. The node is shutting down and has not accepted
+    /// any request that it did not respond to.
+    Stopped,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct VoteRequestV1 {
+    vote: VoteV1,
+    last_log_id: Option<LogIdV1>,
+    leadership_transfer: bool,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct VoteResponseV1 {
+    vote: VoteV1,
+    granted: bool,
+    last_log_id: Option<LogIdV1>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AppendV1<'a> {
+    vote: VoteV1,
+    prev_log_id: Option<LogIdV1>,
+    committed: Option<LogIdV1>,
+    #[serde(borrow)]
+    entries: Vec<EntryV1<'a>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct EntryV1<'a> {
+    log_id: LogIdV1,
+    kind: u8,
+    #[serde(with = "serde_bytes")]
+    body: &'a [u8],
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum AppendResultV1 {
+    Success,
+    PartialSuccess(Option<LogIdV1>),
+    Conflict,
+    HigherVote(VoteV1),
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum StreamAppendV1 {
+    Matched(Option<LogIdV1>),
+    Conflict(LogIdV1),
+    HigherVote(VoteV1),
+}
+
+/// The reason why a read index request failed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum ReadRejectionV1 {
+    /// The node is not the leader. Contains the leader's ID if known.
+    NotLeader(Option<u64>),
+    /// The leader could not reach a quorum in time.
+    NoQuorum,
+}
+
+/// The result of an applied write.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct WriteOutcomeV1 {
+    pub(crate) revision: u64,
+    pub(crate) reply: Reply,
+    /// Whether the write had already been applied under the same idempotency key.
+    pub(crate) replayed: bool,
+}
+
+/// The reason why a forwarded write was not acknowledged.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum WriteRejectionV1 {
+    /// Not proposed: the node is not the leader. Contains the leader's ID if known.
+    NotLeader(Option<u64>),
+    /// Not proposed: the data limit has been reached.
+    StorageFull {
+        /// The limit, in bytes.
+        data_bytes_max: u64,
+    },
+    /// Not proposed: too many writes are pending.
+    Overloaded,
+    /// Proposed, but it is unknown whether the write was or will be applied.
+    OutcomeUnknown(String),
+    /// Not proposed: the leader's disk is nearly full.
+    DiskLow {
+        /// Free space, in bytes.
+        free_bytes: u64,
+        /// Minimum required free space, in bytes.
+        free_min: u64,
+    },
+    /// Not proposed: the idempotency table is full.
+    IdempotencyTableFull {
+        /// Number of cached responses.
+        cached_responses: u64,
+        /// Milliseconds until the oldest cached response expires.
+        expires_in_ms: u64,
+    },
+    /// Not proposed: the members cannot apply the write, or it exceeds a limit.
+    Invalid {
+        /// The invalid field, such as `then[3].key`.
+        field: String,
+        /// Description of the problem, including any limit.
+        reason: String,
+    },
+}
+
+impl From<CommittedWrite> for WriteOutcomeV1 {
+    fn from(
+        CommittedWrite {
+            revision,
+            reply,
+            replayed,
+        }: CommittedWrite,
+    ) -> Self {
+        Self {
+            revision,
+            reply,
+            replayed,
+        }
+    }
+}
+
+impl From<WriteOutcomeV1> for CommittedWrite {
+    fn from(
+        WriteOutcomeV1 {
+            revision,
+            reply,
+            replayed,
+        }: WriteOutcomeV1,
+    ) -> Self {
+        Self {
+            revision,
+            reply,
+            replayed,
+        }
+    }
+}
+
+impl From<ProposeError> for WriteRejectionV1 {
+    fn from(rejection: ProposeError) -> Self {
+        match rejection {
+            ProposeError::NotLeader(leader) => Self::NotLeader(leader),
+            ProposeError::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
+            ProposeError::Overloaded => Self::Overloaded,
+            ProposeError::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
+            ProposeError::DiskLow {
+                free_bytes,
+                free_min,
+            } => Self::DiskLow {
+                free_bytes,
+                free_min,
+            },
+            ProposeError::IdempotencyFull {
+                entries: answers,
+                expires_in_ms: ends_in_ms,
+            } => Self::IdempotencyTableFull {
+                cached_responses: answers,
+                expires_in_ms: ends_in_ms,
+            },
+            ProposeError::Invalid { field, reason } => Self::Invalid { field, reason },
+        }
+    }
+}
+
+impl From<WriteRejectionV1> for ProposeError {
+    fn from(rejection: WriteRejectionV1) -> Self {
+        match rejection {
+            WriteRejectionV1::NotLeader(leader) => Self::NotLeader(leader),
+            WriteRejectionV1::StorageFull { data_bytes_max } => {
+                Self::StorageFull { data_bytes_max }
+            }
+            WriteRejectionV1::Overloaded => Self::Overloaded,
+            WriteRejectionV1::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
+            WriteRejectionV1::DiskLow {
+                free_bytes,
+                free_min,
+            } => Self::DiskLow {
+                free_bytes,
+                free_min,
+            },
+            WriteRejectionV1::IdempotencyTableFull {
+                cached_responses: answers,
+                expires_in_ms: ends_in_ms,
+            } => Self::IdempotencyFull {
+                entries: answers,
+                expires_in_ms: ends_in_ms,
+            },
+            WriteRejectionV1::Invalid { field, reason } => Self::Invalid { field, reason },
+        }
+    }
+}
+
+/// A node's self-reported status.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StatusV1 {
+    pub(crate) version: String,
+    pub(crate) http: String,
+    pub(crate) state: String,
+    pub(crate) term: u64,
+    pub(crate) last_log_index: u64,
+    pub(crate) applied_index: u64,
+    pub(crate) keys: u64,
+    pub(crate) data_bytes: u64,
+    pub(crate) disk_free_bytes: u64,
+    pub(crate) state_hash: u64,
+}
+
+/// The wire form of [`StateDigest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DigestV1 {
+    contents: u64,
+    incremental: u64,
+}
+
+impl From<StateDigest> for DigestV1 {
+    fn from(
+        StateDigest {
+            recomputed: contents,
+            incremental: kept,
+        }: StateDigest,
+    ) -> Self {
+        Self {
+            contents,
+            incremental: kept,
+        }
+    }
+}
+
+impl From<DigestV1> for StateDigest {
+    fn from(
+        DigestV1 {
+            contents,
+            incremental: kept,
+        }: DigestV1,
+    ) -> Self {
+        Self {
+            recomputed: contents,
+            incremental: kept,
+        }
+    }
+}
+
+/// The status of a node's state hash at a hash-check entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StateHashV1 {
+    Hashed(DigestV1),
+    /// The hash is being computed.
+    Hashing,
+    /// The node has only applied entries up to `applied`.
+    Behind {
+        applied: u64,
+    },
+    /// The node does not have the state at that index, and never will.
+    Missed,
+    /// The node has been quarantined since the hash check at this log index.
+    Quarantined {
+        index: u64,
+    },
+    /// The node cannot hash its state, for the given reason.
+    Failed(String),
+}
+
+/// A bootstrap request from an empty node. See [`crate::membership::bootstrap`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BootstrapRequestV1 {
+    /// ID of the cluster whose invitation the node has persisted, if any.
+    pub(crate) cluster_id: Option<u128>,
+    /// The initial members, with IDs assigned in name order.
+    pub(crate) members: Vec<(u64, MemberAddressV1)>,
+}
+
+/// The responder's bootstrap status, or the bootstrap node's decision about the caller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum BootstrapResponseV1 {
+    /// The responder belongs to no cluster and has the same `initial_cluster`.
+    Empty,
+    /// The responder durably belongs to this cluster. The ID is 0 unless the caller already knew
+    /// it.
+    Member { cluster_id: u128 },
+    /// The responder belongs to no cluster but has a different `initial_cluster`, given here.
+    ListMismatch(String),
+    /// The caller should persist this invitation and send another request.
+    Invited { cluster_id: u128 },
+    /// The bootstrap node has durably recorded that the caller joined.
+    Admitted { cluster_id: u128 },
+    /// The caller joined earlier and has since lost its disk. The ID may be 0, as in
+    /// [`Self::Member`].
+    Lost { cluster_id: u128 },
+    /// The responder's cluster was bootstrapped with a member list that differs from the caller's.
+    /// The ID may be 0, as in [`Self::Member`].
+    FormedWith { cluster_id: u128, members: String },
+    /// The responder created its cluster by a restore or recovery, and empty nodes should join it.
+    Restored,
+}
+
+impl BootstrapResponseV1 {
+    /// Returns whether the response indicates that a cluster exists.
+    pub(crate) fn indicates_existing_cluster(&self) -> bool {
+        !matches!(self, Self::Empty | Self::ListMismatch(_))
+    }
+}
+
+impl VoteRequestV1 {
+    /// Returns the vote that the candidate requests.
+    pub(crate) fn vote(&self) -> VoteV1 {
+        self.vote
+    }
+}
+
+impl From<VoteRequest<TypeConfig>> for VoteRequestV1 {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        Self {
+            vote: request.vote.into(),
+            last_log_id: request.last_log_id.map(Into::into),
+            leadership_transfer: request.leadership_transfer,
+        }
+    }
+}
+
+impl From<VoteRequestV1> for VoteRequest<TypeConfig> {
+    fn from(request: VoteRequestV1) -> Self {
+        Self {
+            vote: request.vote.into(),
+            last_log_id: request.last_log_id.map(Into::into),
+            leadership_transfer: request.leadership_transfer,
+        }
+    }
+}
+
+impl VoteResponseV1 {
+    /// Returns the responder's current vote.
+    pub(crate) fn vote(&self) -> VoteV1 {
+        self.vote
+    }
+}
+
+impl From<VoteResponse<TypeConfig>> for VoteResponseV1 {
+    fn from(response: VoteResponse<TypeConfig>) -> Self {
+        Self {
+            vote: response.vote.into(),
+            granted: response.vote_granted,
+            last_log_id: response.last_log_id.map(Into::into),
+        }
+    }
+}
+
+impl From<VoteResponseV1> for VoteResponse<TypeConfig> {
+    fn from(response: VoteResponseV1) -> Self {
+        Self {
+            vote: response.vote.into(),
+            vote_granted: response.granted,
+            last_log_id: response.last_log_id.map(Into::into),
+        }
+    }
+}
+
+impl RequestV1<'_> {
+    /// Returns the first protocol version that supports this request.
+    pub(crate) fn version(&self) -> u16 {
+        match self {
+            Self::Vote(_)
+            | Self::PreVote(_)
+            | Self::Append(_)
+            | Self::TransferLeader { .. }
+            | Self::ReadIndex { .. }
+            | Self::Status
+            | Self::Write { .. }
+            | Self::SnapshotBegin { .. }
+            | Self::SnapshotChunk { .. }
+            | Self::SnapshotEnd
+            | Self::Bootstrap(_)
+            | Self::CurrentVote
+            | Self::Clock
+            | Self::Change(_)
+            | Self::Join(_)
+            | Self::Admin { .. }
+            | Self::StateHash { .. }
+            | Self::StateDiffers { .. }
+            | Self::RenewSessions { .. }
+            | Self::WriteTraced { .. } => VERSION_OLDEST,
+        }
+    }
+
+    /// Encodes `request` as one frame. Entry bodies are copied only once, into the frame.
+    pub(crate) fn append_frame(
+        id: u64,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<Bytes> {
+        let mut parts: Vec<(LogIdV1, u8, Bytes)> = Vec::with_capacity(request.entries.len());
+        for entry in &request.entries {
+            let (kind, body) = payload_parts(&entry.payload)?;
+            parts.push((entry.log_id.into(), kind, body));
+        }
+        let append = AppendV1 {
+            vote: request.vote.into(),
+            prev_log_id: request.prev_log_id.map(Into::into),
+            committed: request.leader_commit.map(Into::into),
+            entries: parts
+                .iter()
+                .map(|(log_id, kind, body)| EntryV1 {
+                    log_id: *log_id,
+                    kind: *kind,
+                    body,
+                })
+                .collect(),
+        };
+        crate::transport::frame::encode("append", id, &RequestV1::Append(append))
+    }
+}
+
+impl AppendV1<'_> {
+    /// Returns the vote that establishes the sender as leader.
+    pub(crate) fn vote(&self) -> VoteV1 {
+        self.vote
+    }
+
+    /// Converts to openraft's request type. Each entry is copied into its own allocation, so that a
+    /// long-lived entry does not keep the whole frame alive.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if an entry is malformed or the entries are not consecutive, which
+    /// openraft considers impossible.
+    pub(crate) fn into_request(self) -> io::Result<AppendEntriesRequest<TypeConfig>> {
+        let mut entries = Vec::with_capacity(self.entries.len());
+        let mut previous = self.prev_log_id;
+        for entry in self.entries {
+            let (index, term) =
+                previous.map_or((Some(0), 0), |id| (id.index.checked_add(1), id.term));
+            let LogIdV1 {
+                term: entry_term,
+                index: entry_index,
+            } = entry.log_id;
+            if Some(entry_index) != index || !(term..=self.vote.term).contains(&entry_term) {
+                let message = format!(
+                    "entry {entry_index} of term {entry_term} does not follow {previous:?}"
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
+            previous = Some(entry.log_id);
+            let payload = payload_from_parts(entry.kind, Bytes::copy_from_slice(entry.body))?;
+            entries.push(Entry {
+                log_id: entry.log_id.into(),
+                payload,
+            });
+        }
+        Ok(AppendEntriesRequest {
+            vote: self.vote.into(),
+            prev_log_id: self.prev_log_id.map(Into::into),
+            entries,
+            leader_commit: self.committed.map(Into::into),
+        })
+    }
+}
+
+impl From<AppendEntriesResponse<TypeConfig>> for AppendResultV1 {
+    fn from(response: AppendEntriesResponse<TypeConfig>) -> Self {
+        match response {
+            AppendEntriesResponse::Success => Self::Success,
+            AppendEntriesResponse::PartialSuccess(id) => Self::PartialSuccess(id.map(Into::into)),
+            AppendEntriesResponse::Conflict => Self::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+        }
+    }
+}
+
+impl From<AppendResultV1> for AppendEntriesResponse<TypeConfig> {
+    fn from(result: AppendResultV1) -> Self {
+        match result {
+            AppendResultV1::Success => Self::Success,
+            AppendResultV1::PartialSuccess(id) => Self::PartialSuccess(id.map(Into::into)),
+            AppendResultV1::Conflict => Self::Conflict,
+            AppendResultV1::HigherVote(vote) => Self::HigherVote(vote.into()),
+        }
+    }
+}
+
+impl From<StreamAppendResult<TypeConfig>> for StreamAppendV1 {
+    fn from(result: StreamAppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(id) => Self::Matched(id.map(Into::into)),
+            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
+            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+        }
+    }
+}
+
+impl From<StreamAppendV1> for StreamAppendResult<TypeConfig> {
+    fn from(result: StreamAppendV1) -> Self {
+        match result {
+            StreamAppendV1::Matched(id) => Ok(id.map(Into::into)),
+            StreamAppendV1::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
+            StreamAppendV1::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        }
+    }
+}
+
+/// Builds openraft's leadership transfer request.
+pub(crate) fn transfer_request(
+    from: VoteV1,
+    to: u64,
+    last_log_id: Option<LogIdV1>,
+) -> TransferLeaderRequest<TypeConfig> {
+    TransferLeaderRequest::new(from.into(), to, last_log_id.map(Into::into))
+}
+
+/// Builds openraft's snapshot metadata.
+pub(crate) fn snapshot_meta(
+    last_log_id: Option<LogIdV1>,
+    membership: StoredMembershipV2,
+) -> Result<SnapshotMeta, CodecError> {
+    Ok(SnapshotMeta {
+        last_log_id: last_log_id.map(Into::into),
+        last_membership: membership.try_into()?,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,904 @@
+//! Golden-byte tests for every peer message, and fuzz tests for the decoders.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
+
+use super::*;
+use crate::codec;
+use crate::command::Command;
+use crate::command::op::Op;
+use crate::command::reply::{Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
+use crate::state::tests::{NullSink, sample_state};
+use crate::storage::snapshot::transfer;
+use crate::testing::golden;
+use crate::testing::seed::seed;
+use crate::transport::handshake::message::{
+    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, IntroductionV1,
+    ProcessV1,
+};
+use crate::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use crate::types::member::{Member, Role};
+use crate::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
+use crate::types::member_change_error::{ChangeError, Risk};
+use crate::types::raft::{LogId, Membership, Vote};
+
+const VOTE: VoteV1 = VoteV1 {
+    term: 3,
+    node_id: 2,
+    committed: true,
+};
+const DIGEST: DigestV1 = DigestV1 {
+    contents: 1,
+    incremental: 2,
+};
+const ID: Option<LogIdV1> = Some(LogIdV1 {
+    term: 3,
+    index: 258,
+});
+
+fn requests() -> Vec<RequestV1<'static>> {
+    let vote = VoteRequestV1 {
+        vote: VOTE,
+        last_log_id: ID,
+        leadership_transfer: true,
+    };
+    let members = vec![(
+        1,
+        MemberAddressV1 {
+            name: "a".into(),
+            peer: "h:1".into(),
+        },
+    )];
+    let voter = Member {
+        http: "h:2".into(),
+        ..Member::new("a", "h:1")
+    };
+    let membership =
+        Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
+    let membership = StoredMembershipV2 {
+        log_id: ID,
+        membership: (&membership).into(),
+    };
+    let change = |change| {
+        RequestV1::Change(ChangeRequest {
+            change,
+            accepted: None,
+            step: ChangeMode::Apply,
+        })
+    };
+    let member = || "a".to_owned();
+    let join = |reserved_id| {
+        RequestV1::Join(JoinRequest {
+            name: "a".into(),
+            peer: "h:1".into(),
+            http: "h:2".into(),
+            role: Role::Learner,
+            replaces: None,
+            reserved_id,
+            level: 4,
+        })
+    };
+    let entry = |kind, body| EntryV1 {
+        log_id: LogIdV1 {
+            term: 3,
+            index: 259,
+        },
+        kind,
+        body,
+    };
+    vec![
+        RequestV1::Vote(vote),
+        RequestV1::PreVote(VoteRequestV1 {
+            last_log_id: None,
+            leadership_transfer: false,
+            ..vote
+        }),
+        RequestV1::Append(AppendV1 {
+            vote: VOTE,
+            prev_log_id: ID,
+            committed: None,
+            entries: vec![entry(0, b""), entry(1, b"a command")],
+        }),
+        RequestV1::TransferLeader {
+            from: VOTE,
+            to: 1,
+            last_log_id: ID,
+        },
+        RequestV1::ReadIndex { sender_vote: VOTE },
+        RequestV1::Status,
+        RequestV1::Write {
+            command: b"a command",
+        },
+        RequestV1::SnapshotBegin {
+            vote: VOTE,
+            last_log_id: ID,
+            membership,
+        },
+        RequestV1::SnapshotChunk {
+            bytes: b"some bytes",
+        },
+        RequestV1::SnapshotEnd,
+        RequestV1::Bootstrap(BootstrapRequestV1 {
+            cluster_id: None,
+            members: members.clone(),
+        }),
+        RequestV1::Bootstrap(BootstrapRequestV1 {
+            cluster_id: Some(7),
+            members,
+        }),
+        RequestV1::CurrentVote,
+        RequestV1::Clock,
+        change(Change::Add {
+            name: "a".into(),
+            peer: "h:1".into(),
+            role: Role::Voter,
+            replaces: Some(member()),
+        }),
+        change(Change::Promote { member: member() }),
+        change(Change::Demote { member: member() }),
+        change(Change::Remove { member: member() }),
+        change(Change::UpdateAddress {
+            member: member(),
+            peer: Some("h:1".into()),
+            http: None,
+        }),
+        change(Change::Transfer { to: None }),
+        change(Change::Upgrade),
+        join(None),
+        join(Some(258)),
+        RequestV1::Admin {
+            topic: "logs",
+            payload: b"a question",
+        },
+        RequestV1::StateHash { index: 258 },
+        RequestV1::StateDiffers {
+            index: 258,
+            agreed: DIGEST,
+        },
+        RequestV1::RenewSessions {
+            sender_vote: VOTE,
+            ids: vec![258],
+        },
+        RequestV1::WriteTraced {
+            command: b"c",
+            trace_id: 258,
+            span_id: 3,
+        },
+    ]
+}
+
+/// Returns one sample of each variant.
+fn txn_results() -> Vec<TxnResult> {
+    let key_value = TxnValue {
+        value: Bytes::from_static(b"v"),
+        content_type: "t".into(),
+        revision: 2,
+        created_revision: 1,
+        expires_in_ms: Some(258),
+    };
+    vec![
+        TxnResult::Put { created: true },
+        TxnResult::Deleted { existed: true },
+        TxnResult::Get(None),
+        TxnResult::Get(Some(key_value)),
+        TxnResult::Added(-258),
+    ]
+}
+
+fn responses() -> Vec<ResponseV1> {
+    let status = StatusV1 {
+        version: "0.1.0".into(),
+        http: "h:80".into(),
+        state: "leader".into(),
+        term: 1,
+        last_log_index: 2,
+        applied_index: 3,
+        keys: 4,
+        data_bytes: 5,
+        disk_free_bytes: 6,
+        state_hash: 7,
+    };
+    let written = |reply| {
+        ResponseV1::Write(Ok(WriteOutcomeV1 {
+            revision: 258,
+            reply,
+            replayed: false,
+        }))
+    };
+    let rejected = |rejection| ResponseV1::Write(Err(rejection));
+    vec![
+        ResponseV1::Vote(VoteResponseV1 {
+            vote: VOTE,
+            granted: true,
+            last_log_id: ID,
+        }),
+        ResponseV1::Append(AppendResultV1::Success),
+        ResponseV1::Append(AppendResultV1::PartialSuccess(ID)),
+        ResponseV1::Append(AppendResultV1::Conflict),
+        ResponseV1::Append(AppendResultV1::HigherVote(VOTE)),
+        ResponseV1::StreamAppend(StreamAppendV1::Matched(ID)),
+        ResponseV1::StreamAppend(StreamAppendV1::Conflict(LogIdV1 { term: 1, index: 2 })),
+        ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
+        ResponseV1::TransferLeader,
+        ResponseV1::ReadIndex(Ok(258)),
+        ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2)))),
+        ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum)),
+        ResponseV1::Status(Box::new(status)),
+        written(Reply::Nothing),
+        written(Reply::Written { created: true }),
+        written(Reply::Deleted { existed: true }),
+        written(Reply::PrefixDeleted { keys: 258 }),
+        written(Reply::PrefixTooLarge { keys_max: 258 }),
+        written(Reply::PreconditionFailed { current: Some(258) }),
+        written(Reply::Txn(Box::new(TxnReply {
+            succeeded: true,
+            results: txn_results(),
+        }))),
+        written(Reply::TxnFailed {
+            succeeded: true,
+            operation: 258,
+            reason: TxnError::NotAnInteger,
+        }),
+        written(Reply::Expired { keys: 258 }),
+        written(Reply::KeyReused),
+        written(Reply::Lock {
+            token: 258,
+            granted: true,
+        }),
+        written(Reply::Added(-258)),
+        written(Reply::Rejected(crate::Rejection::QuotaExceeded(258))),
+        written(Reply::SessionFailed(SessionError::NoSession)),
+        written(Reply::SessionFailed(SessionError::SessionFull {
+            keys_max: 258,
+        })),
+        written(Reply::SessionFailed(SessionError::LockTaken)),
+        written(Reply::SessionFailed(SessionError::PermitsMismatch {
+            permits: 258,
+        })),
+        written(Reply::SessionFailed(SessionError::TooManyWaiters {
+            waiting_max: 258,
+        })),
+        written(Reply::SessionFailed(SessionError::NotHeld)),
+        rejected(WriteRejectionV1::NotLeader(None)),
+        rejected(WriteRejectionV1::StorageFull {
+            data_bytes_max: 258,
+        }),
+        rejected(WriteRejectionV1::Overloaded),
+        rejected(WriteRejectionV1::OutcomeUnknown("why".into())),
+        rejected(WriteRejectionV1::DiskLow {
+            free_bytes: 1,
+            free_min: 2,
+        }),
+        rejected(WriteRejectionV1::IdempotencyTableFull {
+            cached_responses: 1,
+            expires_in_ms: 2,
+        }),
+        rejected(WriteRejectionV1::Invalid {
+            field: "key".into(),
+            reason: "why".into(),
+        }),
+        ResponseV1::Snapshot { vote: VOTE },
+        ResponseV1::Bootstrap(BootstrapResponseV1::Empty),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Member { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch("a=h:1".into())),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Invited { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Admitted { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Lost { cluster_id: 258 }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::FormedWith {
+            cluster_id: 258,
+            members: "a=h:1".into(),
+        }),
+        ResponseV1::Bootstrap(BootstrapResponseV1::Restored),
+        ResponseV1::Failed("why".into()),
+        ResponseV1::CurrentVote(VOTE),
+        ResponseV1::Clock(ClockV1::Known(258)),
+        ResponseV1::Clock(ClockV1::Estimated(258)),
+        ResponseV1::Change(Ok(change_outcome())),
+        ResponseV1::Join(JoinResponse::Redirect("h:1".into())),
+        ResponseV1::Join(JoinResponse::RetryLater("why".into())),
+        ResponseV1::Join(JoinResponse::Reserved(reservation())),
+        ResponseV1::Join(JoinResponse::Claimed(reservation())),
+        ResponseV1::Join(JoinResponse::Rejected(ChangeError::NoEffect("why".into()))),
+        ResponseV1::Admin(Bytes::from_static(b"an answer")),
+        ResponseV1::StateHash(StateHashV1::Hashed(DIGEST)),
+        ResponseV1::StateHash(StateHashV1::Hashing),
+        ResponseV1::StateHash(StateHashV1::Behind { applied: 258 }),
+        ResponseV1::StateHash(StateHashV1::Missed),
+        ResponseV1::StateHash(StateHashV1::Quarantined { index: 258 }),
+        ResponseV1::StateHash(StateHashV1::Failed("why".into())),
+        ResponseV1::StateDiffers,
+        ResponseV1::RenewSessions(None),
+        ResponseV1::RenewSessions(Some(vec![258])),
+        ResponseV1::Stopped,
+    ]
+    .into_iter()
+    .chain(change_errors().map(|rejection| ResponseV1::Change(Err(rejection))))
+    .collect()
+}
+
+fn change_outcome() -> ChangeOutcome {
+    let member = MemberSummary {
+        id: 1,
+        name: "a".into(),
+        is_voter: true,
+        is_reachable: false,
+    };
+    ChangeOutcome {
+        before: vec![member],
+        after: Vec::new(),
+        leader_before: "a".into(),
+        leader_after: "b".into(),
+        revision: Some(258),
+    }
+}
+
+fn reservation() -> ReservationV1 {
+    ReservationV1 {
+        cluster_id: 258,
+        id: 1,
+        members: vec![(
+            1,
+            MemberAddressV1 {
+                name: "a".into(),
+                peer: "h:1".into(),
+            },
+        )],
+    }
+}
+
+fn change_errors() -> [ChangeError; 14] {
+    let reason = || "why".to_owned();
+    [
+        ChangeError::NotLeader(Some(2)),
+        ChangeError::UnknownMember {
+            member: "a".into(),
+            members: "b, c".into(),
+        },
+        ChangeError::NameTaken {
+            name: "a".into(),
+            id: 1,
+        },
+        ChangeError::AddressTaken {
+            address: "h:1".into(),
+            by: "a".into(),
+        },
+        ChangeError::Invalid {
+            field: "name".into(),
+            reason: reason(),
+        },
+        ChangeError::NoEffect(reason()),
+        ChangeError::Risky {
+            risk: Risk::EvenVoters,
+            explanation: reason(),
+        },
+        ChangeError::Impossible(reason()),
+        ChangeError::NotCaughtUp {
+            member: "a".into(),
+            lag_entries: 2,
+            lag_max: 1,
+        },
+        ChangeError::Unreachable { member: "a".into() },
+        ChangeError::InProgress(reason()),
+        ChangeError::NoQuorum {
+            reachable: 1,
+            voters: 3,
+            quorum: 2,
+        },
+        ChangeError::LevelTooLow(reason()),
+        ChangeError::OutcomeUnknown(reason()),
+    ]
+}
+
+fn handshakes() -> Vec<HandshakeV1> {
+    let channels = [
+        Channel::Control,
+        Channel::Append,
+        Channel::Forward,
+        Channel::Snapshot,
+        Channel::Bootstrap,
+        Channel::Admin,
+    ];
+    channels
+        .map(|channel| HandshakeV1::new(channel, 258, 1, "a", 2))
+        .to_vec()
+}
+
+fn handshake_responses() -> Vec<HandshakeResponseV1> {
+    let rejected = HandshakeResponseV1::Rejected;
+    vec![
+        HandshakeResponseV1::Accepted { version: 7 },
+        rejected(HandshakeRejection::NotHearth),
+        rejected(HandshakeRejection::Version {
+            spoken_min: 1,
+            spoken_max: 2,
+        }),
+        rejected(HandshakeRejection::ClusterMismatch),
+        rejected(HandshakeRejection::NodeMismatch {
+            name: "b".into(),
+            id: 3,
+        }),
+        rejected(HandshakeRejection::EmptyNode { name: "b".into() }),
+        rejected(HandshakeRejection::NotMember { name: "b".into() }),
+        rejected(HandshakeRejection::DuplicateProcess {
+            address: "h:1".into(),
+        }),
+        rejected(HandshakeRejection::TlsRequired),
+        rejected(HandshakeRejection::CertificateMismatch { name: "b".into() }),
+    ]
+}
+
+const PROCESS: ProcessV1 = ProcessV1 {
+    incarnation: 258,
+    command_level: 5,
+};
+
+fn introduction() -> IntroductionV1 {
+    IntroductionV1 {
+        process: PROCESS,
+        membership: 258,
+        peer: "h:1".into(),
+        http: "h:2".into(),
+    }
+}
+
+fn admissions() -> [(&'static str, AdmissionV1); 2] {
+    let rejection = HandshakeRejection::DuplicateProcess {
+        address: "h:1".into(),
+    };
+    [
+        ("admitted", AdmissionV1::Admitted),
+        ("refused", AdmissionV1::Rejected(rejection)),
+    ]
+}
+
+/// Returns the key of `request` in the golden file. The match has no wildcard, so a new variant
+/// fails to compile until it is covered.
+fn request_name(request: &RequestV1<'_>) -> &'static str {
+    match request {
+        RequestV1::Vote(_) => "vote",
+        RequestV1::PreVote(_) => "pre-vote",
+        RequestV1::Append(_) => "append",
+        RequestV1::TransferLeader { .. } => "transfer leader",
+        RequestV1::ReadIndex { .. } => "read index",
+        RequestV1::Status => "status",
+        RequestV1::Write { .. } => "write",
+        RequestV1::SnapshotBegin { .. } => "snapshot begin",
+        RequestV1::SnapshotChunk { .. } => "snapshot chunk",
+        RequestV1::SnapshotEnd => "snapshot end",
+        RequestV1::Bootstrap(BootstrapRequestV1 {
+            cluster_id: None, ..
+        }) => "found, question",
+        RequestV1::Bootstrap(BootstrapRequestV1 {
+            cluster_id: Some(_),
+            ..
+        }) => "found, order",
+        RequestV1::CurrentVote => "held vote",
+        RequestV1::Clock => "clock",
+        RequestV1::Change(request) => match request.change {
+            Change::Add { .. } => "change, add",
+            Change::Promote { .. } => "change, promote",
+            Change::Demote { .. } => "change, demote",
+            Change::Remove { .. } => "change, remove",
+            Change::UpdateAddress { .. } => "change, update address",
+            Change::Transfer { .. } => "change, transfer",
+            Change::Upgrade => "change, upgrade",
+        },
+        RequestV1::Join(JoinRequest {
+            reserved_id: None, ..
+        }) => "join",
+        RequestV1::Join(JoinRequest {
+            reserved_id: Some(_),
+            ..
+        }) => "join, with a place",
+        RequestV1::Admin { .. } => "ask",
+        RequestV1::StateHash { .. } => "state hash",
+        RequestV1::StateDiffers { .. } => "state differs",
+        RequestV1::RenewSessions { .. } => "renew sessions",
+        RequestV1::WriteTraced { .. } => "write, traced",
+    }
+}
+
+fn response_name(response: &ResponseV1) -> &'static str {
+    match response {
+        ResponseV1::Vote(_) => "vote",
+        ResponseV1::Append(result) => match result {
+            AppendResultV1::Success => "append success",
+            AppendResultV1::PartialSuccess(_) => "append partial success",
+            AppendResultV1::Conflict => "append conflict",
+            AppendResultV1::HigherVote(_) => "append higher vote",
+        },
+        ResponseV1::StreamAppend(result) => match result {
+            StreamAppendV1::Matched(_) => "stream matched",
+            StreamAppendV1::Conflict(_) => "stream conflict",
+            StreamAppendV1::HigherVote(_) => "stream higher vote",
+        },
+        ResponseV1::TransferLeader => "transfer leader",
+        ResponseV1::ReadIndex(result) => match result {
+            Ok(_) => "read index",
+            Err(ReadRejectionV1::NotLeader(_)) => "read not leader",
+            Err(ReadRejectionV1::NoQuorum) => "read no quorum",
+        },
+        ResponseV1::Status(_) => "status",
+        ResponseV1::Write(Ok(WriteOutcomeV1 { reply, .. })) => match reply {
+            Reply::Nothing => "written nothing",
+            Reply::Written { .. } => "written",
+            Reply::Deleted { .. } => "deleted",
+            Reply::PrefixDeleted { .. } => "deleted prefix",
+            Reply::PrefixTooLarge { .. } => "prefix too large",
+            Reply::PreconditionFailed { .. } => "precondition failed",
+            Reply::Txn(_) => "txn",
+            Reply::TxnFailed { .. } => "txn refused",
+            Reply::Expired { .. } => "expired",
+            Reply::KeyReused => "key reused",
+            Reply::Lock { .. } => "lock",
+            Reply::Added(_) => "added",
+            Reply::Rejected(_) => "rejected",
+            Reply::SessionFailed(rejection) => match rejection {
+                SessionError::NoSession => "no session",
+                SessionError::SessionFull { .. } => "session full",
+                SessionError::LockTaken => "lock taken",
+                SessionError::PermitsMismatch { .. } => "other permits",
+                SessionError::TooManyWaiters { .. } => "too many wait",
+                SessionError::NotHeld => "not held",
+            },
+        },
+        ResponseV1::Write(Err(rejection)) => match rejection {
+            WriteRejectionV1::NotLeader(_) => "write not leader",
+            WriteRejectionV1::StorageFull { .. } => "write storage full",
+            WriteRejectionV1::Overloaded => "write overloaded",
+            WriteRejectionV1::OutcomeUnknown(_) => "write unknown",
+            WriteRejectionV1::DiskLow { .. } => "write disk low",
+            WriteRejectionV1::IdempotencyTableFull { .. } => "write answers full",
+            WriteRejectionV1::Invalid { .. } => "write invalid",
+        },
+        ResponseV1::Snapshot { .. } => "snapshot",
+        ResponseV1::Bootstrap(status) => match status {
+            BootstrapResponseV1::Empty => "found blank",
+            BootstrapResponseV1::Member { .. } => "found member",
+            BootstrapResponseV1::ListMismatch(_) => "found other list",
+            BootstrapResponseV1::Invited { .. } => "found invited",
+            BootstrapResponseV1::Admitted { .. } => "found admitted",
+            BootstrapResponseV1::Lost { .. } => "found lost",
+            BootstrapResponseV1::FormedWith { .. } => "found formed with",
+            BootstrapResponseV1::Restored => "found restored",
+        },
+        ResponseV1::Failed(_) => "failed",
+        ResponseV1::CurrentVote(_) => "held vote",
+        ResponseV1::Clock(ClockV1::Known(_)) => "clock known",
+        ResponseV1::Clock(ClockV1::Estimated(_)) => "clock estimated",
+        ResponseV1::Change(Ok(_)) => "changed",
+        ResponseV1::Change(Err(rejection)) => match rejection {
+            ChangeError::NotLeader(_) => "change not leader",
+            ChangeError::UnknownMember { .. } => "change unknown member",
+            ChangeError::NameTaken { .. } => "change name taken",
+            ChangeError::AddressTaken { .. } => "change address taken",
+            ChangeError::Invalid { .. } => "change invalid",
+            ChangeError::NoEffect(_) => "change pointless",
+            ChangeError::Risky { .. } => "change risky",
+            ChangeError::Impossible(_) => "change impossible",
+            ChangeError::NotCaughtUp { .. } => "change not caught up",
+            ChangeError::Unreachable { .. } => "change unreachable",
+            ChangeError::InProgress(_) => "change underway",
+            ChangeError::NoQuorum { .. } => "change no quorum",
+            ChangeError::LevelTooLow(_) => "change level",
+            ChangeError::OutcomeUnknown(_) => "change unknown",
+        },
+        ResponseV1::Join(status) => match status {
+            JoinResponse::Redirect(_) => "join ask",
+            JoinResponse::RetryLater(_) => "join wait",
+            JoinResponse::Reserved(_) => "join place",
+            JoinResponse::Claimed(_) => "join taken",
+            JoinResponse::Rejected(_) => "join refused",
+        },
+        ResponseV1::Admin(_) => "answer",
+        ResponseV1::StateHash(hash) => match hash {
+            StateHashV1::Hashed(_) => "state hashed",
+            StateHashV1::Hashing => "state hashing",
+            StateHashV1::Behind { .. } => "state behind",
+            StateHashV1::Missed => "state missed",
+            StateHashV1::Quarantined { .. } => "state quarantined",
+            StateHashV1::Failed(_) => "state failed",
+        },
+        ResponseV1::StateDiffers => "state differs",
+        ResponseV1::RenewSessions(None) => "sessions not renewed",
+        ResponseV1::RenewSessions(Some(_)) => "sessions renewed",
+        ResponseV1::Stopped => "stopped",
+    }
+}
+
+fn handshake_response_name(response: &HandshakeResponseV1) -> &'static str {
+    match response {
+        HandshakeResponseV1::Accepted { .. } => "accepted",
+        HandshakeResponseV1::Rejected(rejection) => match rejection {
+            HandshakeRejection::NotHearth => "refused, not Hearth",
+            HandshakeRejection::Version { .. } => "refused, version",
+            HandshakeRejection::ClusterMismatch => "refused, other cluster",
+            HandshakeRejection::NodeMismatch { .. } => "refused, other node",
+            HandshakeRejection::EmptyNode { .. } => "refused, blank",
+            HandshakeRejection::NotMember { .. } => "refused, not a member",
+            HandshakeRejection::DuplicateProcess { .. } => "refused, copy",
+            HandshakeRejection::TlsRequired => "refused, exposed",
+            HandshakeRejection::CertificateMismatch { .. } => "refused, other name",
+        },
+    }
+}
+
+/// Returns the name and encoding of every sample message.
+fn encoded_messages() -> Vec<(String, Vec<u8>)> {
+    fn line(
+        kind: &str,
+        name: impl std::fmt::Display,
+        message: &impl Serialize,
+    ) -> (String, Vec<u8>) {
+        (
+            format!("{kind} {name}"),
+            codec::encode("message", message).unwrap(),
+        )
+    }
+    let mut all = Vec::new();
+    all.extend(
+        requests()
+            .iter()
+            .map(|message| line("request", request_name(message), message)),
+    );
+    all.extend(
+        responses()
+            .iter()
+            .map(|message| line("response", response_name(message), message)),
+    );
+    all.extend(
+        handshakes()
+            .iter()
+            .map(|message| line("hello", message.channel, message)),
+    );
+    all.extend(
+        handshake_responses()
+            .iter()
+            .map(|message| line("answer", handshake_response_name(message), message)),
+    );
+    all.push(line("introduction", "of a member", &introduction()));
+    all.extend(
+        admissions()
+            .iter()
+            .map(|(name, message)| line("admission", name, message)),
+    );
+    all
+}
+
+/// Decodes and re-encodes `bytes` as the message kind that `name` starts with. Returns `None` if
+/// decoding fails.
+fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
+    let encode = |message: &dyn erased::Encode| message.encode();
+    match name.split(' ').next() {
+        Some("request") => codec::decode::<RequestV1<'_>>("request", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+        Some("response") => codec::decode::<ResponseV1>("response", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+        Some("hello") => codec::decode::<HandshakeV1>("hello", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+        Some("introduction") => codec::decode::<IntroductionV1>("process", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+        Some("admission") => codec::decode::<AdmissionV1>("admission", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+        _ => codec::decode::<HandshakeResponseV1>("answer", bytes)
+            .ok()
+            .map(|message| encode(&message)),
+    }
+}
+
+mod erased {
+    /// A type-erased encodable message.
+    pub(super) trait Encode {
+        fn encode(&self) -> Vec<u8>;
+    }
+    impl<T: serde::Serialize> Encode for T {
+        fn encode(&self) -> Vec<u8> {
+            crate::codec::encode("message", self).unwrap()
+        }
+    }
+}
+
+#[test]
+fn golden_bytes() {
+    let all = encoded_messages();
+    let names: BTreeSet<&str> = all.iter().map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names.len(), all.len(), "duplicate message name");
+    golden::check(golden::PEER, "", &all);
+    for (name, bytes) in &all {
+        assert_eq!(
+            recode(name, bytes).as_ref(),
+            Some(bytes),
+            "{name} does not round-trip"
+        );
+    }
+}
+
+/// Append requests round-trip unchanged for every kind of entry.
+#[test]
+fn append_requests_round_trip() {
+    let members = BTreeMap::from([(1, Member::new("a", "h:1"))]);
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Normal(Command::encode(&Op::Delete { key: "k".into() }).unwrap()),
+        EntryPayload::Membership(Membership::new(vec![[1].into()], members).unwrap()),
+    ];
+    let entries: Vec<Entry> = (5..)
+        .zip(payloads)
+        .map(|(index, payload)| Entry {
+            log_id: LogId::new_term_index(2, index),
+            payload,
+        })
+        .collect();
+    let request = AppendEntriesRequest {
+        vote: Vote::new_committed(2, 1),
+        prev_log_id: Some(LogId::new_term_index(1, 4)),
+        leader_commit: Some(LogId::new_term_index(1, 3)),
+        entries: entries.clone(),
+    };
+    let mut gap = request.clone();
+    gap.entries.remove(1);
+    let frame = RequestV1::append_frame(9, &gap).unwrap();
+    let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
+        panic!()
+    };
+    assert!(
+        append.into_request().is_err(),
+        "a gap in the entries must be rejected before it reaches openraft"
+    );
+
+    let frame = RequestV1::append_frame(9, &request).unwrap();
+    let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
+        panic!()
+    };
+    let decoded = append.into_request().unwrap();
+    assert_eq!(decoded.entries, entries);
+    assert_eq!(
+        (decoded.vote, decoded.prev_log_id, decoded.leader_commit),
+        (request.vote, request.prev_log_id, request.leader_commit)
+    );
+}
+
+/// Feeds the decoders random bytes and messages with flipped, truncated, duplicated or inserted
+/// bytes. No decoder may panic, or make a single allocation larger than serde's 1 MiB cap for an
+/// untrusted length.
+#[test]
+fn decoders_never_panic_or_overallocate() {
+    const ALLOCATION_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+    let mut rng = StdRng::seed_from_u64(seed());
+    let mut good: Vec<Vec<u8>> = encoded_messages()
+        .into_iter()
+        .map(|(_, bytes)| bytes)
+        .collect();
+    let mut stream = Vec::new();
+    transfer::write(&sample_state(), &mut stream).unwrap();
+    good.push(
+        Command::encode(&Op::Delete { key: "k".into() })
+            .unwrap()
+            .bytes()
+            .to_vec(),
+    );
+    allocations::reset();
+    for _ in 0..20_000 {
+        let mut bytes = good[rng.random_range(0..good.len())].clone();
+        mutate(&mut bytes, &mut rng);
+        drop(codec::decode::<HandshakeV1>("hello", &bytes));
+        drop(codec::decode::<HandshakeResponseV1>("answer", &bytes));
+        drop(codec::decode::<IntroductionV1>("process", &bytes));
+        drop(codec::decode::<AdmissionV1>("admission", &bytes));
+        drop(codec::decode::<ResponseV1>("response", &bytes));
+        match codec::decode("request", &bytes) {
+            Ok(RequestV1::Append(append)) => drop(append.into_request()),
+            Ok(RequestV1::SnapshotBegin {
+                last_log_id,
+                membership,
+                ..
+            }) => {
+                drop(snapshot_meta(last_log_id, membership));
+            }
+            _ => {}
+        }
+        drop(Command::from_bytes(bytes.into()).and_then(|command| command.decode()));
+    }
+    let largest = allocations::largest();
+    println!("largest allocation: {largest} bytes");
+    assert!(
+        largest <= ALLOCATION_BYTES_MAX,
+        "decoding a message allocated {largest} bytes at once"
+    );
+
+    // Snapshot records are allocated at the length in their header, up to the record size limit.
+    for _ in 0..2_000 {
+        let mut bytes = stream.clone();
+        mutate(&mut bytes, &mut rng);
+        drop(transfer::read(&bytes[..], |_| NullSink));
+    }
+    let largest = allocations::largest();
+    println!("largest allocation for a snapshot: {largest} bytes");
+    assert!(
+        largest as u64 <= codec::RECORD_BYTES_MAX,
+        "decoding a snapshot allocated {largest} bytes at once"
+    );
+}
+
+fn mutate(bytes: &mut Vec<u8>, rng: &mut StdRng) {
+    for _ in 0..rng.random_range(1..4) {
+        let at = rng.random_range(0..=bytes.len());
+        match rng.random_range(0..6) {
+            0 => bytes.truncate(at),
+            1 => bytes.insert(at, rng.random()),
+            2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
+            3 => {
+                let tail = bytes[at..].to_vec();
+                bytes.extend(tail);
+            }
+            4 => {
+                bytes.resize(rng.random_range(0..64), 0);
+                rng.fill_bytes(bytes);
+                if let Some(format) = bytes.first_mut() {
+                    *format = 1;
+                }
+            }
+            _ if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
+            _ => {}
+        }
+    }
+}
+
+mod allocations {
+    use std::alloc::{GlobalAlloc, Layout, System};
+    use std::cell::Cell;
+
+    thread_local! {
+        static LARGEST: Cell<usize> = const { Cell::new(0) };
+    }
+
+    struct TrackingAllocator;
+
+    fn record(bytes: usize) {
+        LARGEST.with(|largest| largest.set(largest.get().max(bytes)));
+    }
+
+    #[allow(
+        unsafe_code,
+        reason = "implementing GlobalAlloc requires unsafe; this allocator only records sizes"
+    )]
+    // SAFETY: every call is forwarded unchanged to the system allocator.
+    unsafe impl GlobalAlloc for TrackingAllocator {
+        unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+            record(layout.size());
+            unsafe { System.alloc(layout) }
+        }
+        unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+            record(layout.size());
+            unsafe { System.alloc_zeroed(layout) }
+        }
+        unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+            unsafe { System.dealloc(memory, layout) }
+        }
+        unsafe fn realloc(&self, memory: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+            record(bytes);
+            unsafe { System.realloc(memory, layout, bytes) }
+        }
+    }
+
+    #[global_allocator]
+    static ALLOCATOR: TrackingAllocator = TrackingAllocator;
+
+    pub(super) fn reset() {
+        LARGEST.with(|largest| largest.set(0));
+    }
+
+    /// Returns the size of this thread's largest allocation since [`reset`], in bytes.
+    pub(super) fn largest() -> usize {
+        LARGEST.with(Cell::get)
+    }
+}

@@ -1,0 +1,49 @@
+//! A single request on a dedicated connection.
+
+use std::io;
+
+use crate::codec;
+use crate::transport::frame;
+use crate::transport::handshake::client::Connection;
+use crate::transport::handshake::message::{HANDSHAKE_TIMEOUT, HandshakeV1};
+use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::rpc::link::CallError;
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+
+/// Connects to `address` with the handshake `handshake` and sends `request`. Returns the response
+/// and the peer's protocol version.
+///
+/// # Errors
+/// Returns a [`CallError`] if connecting or the request fails. Each step is limited to
+/// [`HANDSHAKE_TIMEOUT`].
+pub(crate) async fn call(
+    address: &str,
+    handshake: &HandshakeV1,
+    registry: &PeerRegistry,
+    request: &RequestV1<'_>,
+) -> Result<(ResponseV1, u16), CallError> {
+    let Connection {
+        mut reader,
+        mut writer,
+        version,
+        ..
+    } = registry.connect(address, handshake).await?;
+    let exchange = async {
+        writer
+            .write_all(&frame::encode("request", 0, request)?)
+            .await?;
+        let response = reader
+            .next()
+            .await?
+            .ok_or(io::ErrorKind::ConnectionAborted)?;
+        io::Result::Ok((
+            codec::decode::<ResponseV1>("response", &response.body)?,
+            version,
+        ))
+    };
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
+        .flatten()
+        .map_err(|error| CallError::NoResponse(error.to_string()))
+}

@@ -1,0 +1,71 @@
+//! A member of the cluster.
+
+use std::fmt;
+
+use crate::command::level::LEVEL_OLDEST;
+
+/// A cluster member, as recorded in the replicated membership.
+///
+/// Addresses are stored as configured, including host names, and are resolved on each connection
+/// attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The configured, unique name of the node.
+    pub name: String,
+    /// `host:port` of the peer listener. Empty for a reserved member whose address is not known
+    /// yet.
+    pub peer: String,
+    /// `host:port` of the HTTP listener. Empty until the member has advertised it.
+    pub http: String,
+    /// The member's intended role.
+    pub role: Role,
+    /// ID of the member that this one replaces once it has caught up.
+    pub replaces: Option<u64>,
+    /// Whether this is a reserved member that no node has claimed yet.
+    pub reserved: bool,
+    /// Reserved for a key that proves the member's identity. Currently always empty.
+    pub public_key: Vec<u8>,
+    /// The cluster's feature level, which all members support. It is the same in every member
+    /// record.
+    pub level: u16,
+}
+
+/// Intended role of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+pub enum Role {
+    /// Votes once it has caught up.
+    #[default]
+    Voter,
+    /// Replicates all data and serves all requests, but never votes.
+    Learner,
+}
+
+impl Member {
+    /// A voter with only a name and a peer address, at the oldest supported feature level.
+    #[must_use]
+    pub fn new(name: impl Into<String>, peer: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            peer: peer.into(),
+            http: String::new(),
+            role: Role::Voter,
+            replaces: None,
+            reserved: false,
+            public_key: Vec::new(),
+            level: LEVEL_OLDEST,
+        }
+    }
+}
+
+/// Required by openraft. No real member is created from the default.
+impl Default for Member {
+    fn default() -> Self {
+        Self::new("", "")
+    }
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.name, self.peer)
+    }
+}
