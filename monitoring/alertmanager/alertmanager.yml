@@ -1,5 +1,6 @@
-# Groups alerts and shows them on its page. To be told, add a receiver's `webhook_configs`, `email_configs`,
-# `slack_configs` or another of https://prometheus.io/docs/alerting/latest/configuration/#receiver-integration-settings
+# Groups alerts and shows them in the Alertmanager UI. To receive notifications, add
+# `webhook_configs`, `email_configs`, `slack_configs` or another integration to the receiver:
+# https://prometheus.io/docs/alerting/latest/configuration/#receiver-integration-settings
 route:
   receiver: page
   group_by: [alertname]
@@ -11,9 +12,10 @@ receivers:
   - name: page
 
 inhibit_rules:
-  # Without a quorum requests fail and nodes are missing: one message says it.
+  # Quorum loss implies failed requests and unreachable nodes, so one notification is enough.
   - source_matchers: [alertname = "HearthNoQuorum"]
-    target_matchers: ['alertname =~ "HearthQuorumAtRisk|HearthNodeDown|HearthErrors.*|HearthSlow.*"']
+    target_matchers:
+      - 'alertname =~ "HearthQuorumAtRisk|HearthNodeDown|HearthErrors.*|HearthSlow.*"'
   - source_matchers: [severity = "critical"]
     target_matchers: [severity = "warning"]
     equal: [alertname]

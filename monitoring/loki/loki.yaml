@@ -1,4 +1,4 @@
-# Loki as one process that keeps a week of logs on its own disk.
+# Runs Loki as a single process that keeps one week of logs on local disk.
 auth_enabled: false
 
 server:

@@ -1,29 +1,31 @@
-# `severity` critical: requests fail or data is in danger, now. warning: it will come to that, or something
-# is lost that can be spared. Each alert's runbook says what to do.
+# Severity `critical`: requests are failing or data is at risk now.
+# Severity `warning`: a failure is likely, or redundancy or a non-essential function has been lost.
+# Each alert links to its runbook.
 groups:
   - name: hearth-cluster
     rules:
       - alert: HearthNoQuorum
-        expr: job:hearth_raft_voters:spare < 0 or absent(hearth_raft_voters_reachable)
+        expr: job:hearth_raft_voters:failure_tolerance < 0 or absent(hearth_raft_voters_reachable)
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No leader reaches a majority of the voters. Writes and linearizable reads fail.
+          summary: No leader can reach a quorum. Writes and linearizable reads are failing.
           runbook: docs/operations.md#hearthnoquorum
 
       - alert: HearthMultipleClusters
         expr: count(count by (cluster_id) (hearth_cluster_info)) > 1
         labels: {severity: critical}
         annotations:
-          summary: 'The nodes belong to {{ $value }} different clusters. Clients may see different data.'
+          summary: >-
+            The nodes belong to {{ $value }} different clusters. Clients may see different data.
           runbook: docs/operations.md#hearthmultipleclusters
 
       - alert: HearthQuorumAtRisk
-        expr: job:hearth_raft_voters:spare == 0 and on () max(hearth_raft_voters) > 1
+        expr: job:hearth_raft_voters:failure_tolerance == 0 and on () max(hearth_raft_voters) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: One more voter lost, and writes stop.
+          summary: The cluster will lose quorum if one more voter fails.
           runbook: docs/operations.md#hearthquorumatrisk
 
       - alert: HearthNodeDown
@@ -31,7 +33,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: 'The leader does not reach {{ $labels.peer }}.'
+          summary: The leader cannot reach {{ $labels.peer }}.
           runbook: docs/operations.md#hearthnodedown
 
       - alert: HearthNotScraped
@@ -39,83 +41,97 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'Prometheus gets no metrics from {{ $labels.instance }} ({{ $labels.job }}).'
+          summary: Prometheus cannot scrape {{ $labels.instance }} ({{ $labels.job }}).
           runbook: docs/operations.md#hearthnotscraped
 
       - alert: HearthElections
         expr: changes(max(hearth_raft_term)[15m:15s]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: 'The leader changed {{ $value }} times within 15 minutes.'
+          summary: The leader changed {{ $value }} times in 15 minutes.
           runbook: docs/operations.md#hearthelections
 
       - alert: HearthReplicationLag
-        expr: max by (peer) (hearth_raft_replication_lag) > 10000 and on (peer) max by (peer) (hearth_raft_peer_reachable) == 1
+        expr: |
+          max by (peer) (hearth_raft_replication_lag) > 10000
+            and on (peer) max by (peer) (hearth_raft_peer_reachable) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.peer }} lacks {{ $value }} entries of the log.'
+          summary: '{{ $labels.peer }} is {{ $value }} log entries behind the leader.'
           runbook: docs/operations.md#hearthreplicationlag
 
-      # Compares the nodes that have applied the same, and most: a pause in the writes is enough.
+      # Compares the nodes at the highest applied index. A pause in writes lets all nodes reach it.
       - alert: HearthStatesDiffer
         expr: |
-          max(hearth_store_state_hash and on (node) hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
-            != min(hearth_store_state_hash and on (node) hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
+          max(hearth_store_state_hash and on (node)
+              hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
+            != min(hearth_store_state_hash and on (node)
+              hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
         keep_firing_for: 1h
         labels: {severity: critical}
         annotations:
-          summary: Nodes that applied the same entries hold different data.
+          summary: Nodes at the same applied index have different state hashes.
           runbook: docs/operations.md#hearthstatesdiffer
-      # The members compare all that they hold, every cluster.verify_interval.
+      # The members compare hashes of their entire state every cluster.verify_interval.
       - alert: HearthStatesDiffer
         expr: sum(increase(hearth_store_verifications_total{result="different"}[1h])) > 0
         labels: {severity: critical, found_by: comparison}
         annotations:
-          summary: The members compared their data, and it is not the same.
+          summary: The periodic hash check found a mismatch between members.
           runbook: docs/operations.md#hearthstatesdiffer
 
       - alert: HearthNodeQuarantined
         expr: hearth_store_quarantined == 1
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.node }} holds wrong data and has taken itself out of service.'
+          summary: '{{ $labels.node }} has inconsistent data and has taken itself out of service.'
           runbook: docs/operations.md#hearthnodequarantined
 
       - alert: HearthNotVerified
         expr: time() - (max(hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}
         annotations:
-          summary: 'Since {{ $value | humanizeDuration }} no comparison found all members equal.'
+          summary: No hash check has passed on all members for {{ $value | humanizeDuration }}.
           runbook: docs/operations.md#hearthnotverified
 
   - name: hearth-requests
     rules:
-      # Burn rates of the error budget over two windows each: 2 % of a month's budget in an hour, 5 % in six.
+      # Multiwindow burn rates: 2 % of the monthly error budget in one hour, or 5 % in six hours.
       - alert: HearthErrors
-        expr: job:hearth_http_errors:ratio_rate1h > 14.4 * 0.001 and job:hearth_http_errors:ratio_rate5m > 14.4 * 0.001
+        expr: |
+          job:hearth_http_errors:ratio_rate1h > 14.4 * 0.001
+            and job:hearth_http_errors:ratio_rate5m > 14.4 * 0.001
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the requests of the last hour failed.'
+          summary: '{{ $value | humanizePercentage }} of requests failed in the last hour.'
           runbook: docs/operations.md#heartherrors
       - alert: HearthErrors
-        expr: job:hearth_http_errors:ratio_rate6h > 6 * 0.001 and job:hearth_http_errors:ratio_rate30m > 6 * 0.001
+        expr: |
+          job:hearth_http_errors:ratio_rate6h > 6 * 0.001
+            and job:hearth_http_errors:ratio_rate30m > 6 * 0.001
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the requests of the last 6 hours failed.'
+          summary: '{{ $value | humanizePercentage }} of requests failed in the last 6 hours.'
           runbook: docs/operations.md#heartherrors
 
       - alert: HearthSlow
-        expr: job:hearth_http_slow:ratio_rate1h > 14.4 * 0.01 and job:hearth_http_slow:ratio_rate5m > 14.4 * 0.01
+        expr: |
+          job:hearth_http_slow:ratio_rate1h > 14.4 * 0.01
+            and job:hearth_http_slow:ratio_rate5m > 14.4 * 0.01
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the last hour''s requests about data took over 102 ms.'
+          summary: >-
+            {{ $value | humanizePercentage }} of data requests took over 102 ms in the last hour.
           runbook: docs/operations.md#hearthslow
       - alert: HearthSlow
-        expr: job:hearth_http_slow:ratio_rate6h > 6 * 0.01 and job:hearth_http_slow:ratio_rate30m > 6 * 0.01
+        expr: |
+          job:hearth_http_slow:ratio_rate6h > 6 * 0.01
+            and job:hearth_http_slow:ratio_rate30m > 6 * 0.01
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the last 6 hours'' requests about data took over 102 ms.'
+          summary: >-
+            {{ $value | humanizePercentage }} of data requests took over 102 ms in the last 6 hours.
           runbook: docs/operations.md#hearthslow
 
       - alert: HearthOverloaded
@@ -125,17 +141,19 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} refuses {{ $value | humanizePercentage }} of its requests.'
+          summary: '{{ $labels.node }} is rejecting {{ $value | humanizePercentage }} of requests.'
           runbook: docs/operations.md#hearthoverloaded
 
-      - alert: HearthEdgeBrokenAnswers
+      - alert: HearthAbortedResponses
         expr: |
           sum by (proxy) (increase(haproxy_backend_response_errors_total[5m]))
             + sum by (proxy) (increase(haproxy_backend_server_aborts_total[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'Nodes broke off {{ $value | printf "%.0f" }} answers within 5 minutes. Writes without an idempotency key have an unknown outcome.'
-          runbook: docs/operations.md#hearthedgebrokenanswers
+          summary: >-
+            Nodes aborted {{ $value | printf "%.0f" }} responses in 5 minutes. Writes without an
+            idempotency key have an unknown outcome.
+          runbook: docs/operations.md#hearthabortedresponses
 
   - name: hearth-storage
     rules:
@@ -143,7 +161,7 @@ groups:
         expr: hearth_raft_fsync_stalled == 1
         labels: {severity: critical}
         annotations:
-          summary: 'The disk of {{ $labels.node }} does not answer.'
+          summary: Log fsync is stalled on {{ $labels.node }}.
           runbook: docs/operations.md#hearthdiskstalled
 
       - alert: HearthDiskSlow
@@ -151,7 +169,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'One fsync in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.node }}.'
+          summary: The p99 fsync latency is {{ $value | humanizeDuration }} on {{ $labels.node }}.
           runbook: docs/operations.md#hearthdiskslow
 
       - alert: HearthDiskFull
@@ -159,14 +177,18 @@ groups:
           hearth_store_disk_free_bytes < on (node) hearth_limit{key="storage.disk_free_min"}
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.node }} has {{ $value | humanize1024 }}B of disk left. Writes that grow the data are refused while it leads.'
+          summary: >-
+            {{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space. While it is the
+            leader, writes that grow the data are rejected.
           runbook: docs/operations.md#hearthdiskfull
       - alert: HearthDiskFull
-        expr: predict_linear(hearth_store_disk_free_bytes[1h], 4 * 3600) < 0 and hearth_store_disk_free_bytes < 20e9
+        expr: |
+          predict_linear(hearth_store_disk_free_bytes[1h], 4 * 3600) < 0
+            and hearth_store_disk_free_bytes < 20e9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'The disk of {{ $labels.node }} will be full within 4 hours.'
+          summary: The disk on {{ $labels.node }} will be full within 4 hours.
           runbook: docs/operations.md#hearthdiskfull
 
       - alert: HearthStoreFull
@@ -174,7 +196,9 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} holds {{ $value | humanize1024 }}B of data, over 90 % of storage.data_bytes_max.'
+          summary: >-
+            {{ $labels.node }} holds {{ $value | humanize1024 }}B of data, over 90 % of
+            storage.data_bytes_max.
           runbook: docs/operations.md#hearthstorefull
 
       - alert: HearthCheckpointOld
@@ -184,7 +208,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} wrote its last checkpoint {{ $value | humanizeDuration }} ago. Its log grows.'
+          summary: >-
+            {{ $labels.node }} wrote its last checkpoint {{ $value | humanizeDuration }} ago. Its
+            Raft log is growing.
           runbook: docs/operations.md#hearthcheckpointold
 
       - alert: HearthBackupFailing
@@ -192,7 +218,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'The scheduled backup on {{ $labels.node }} is failing.'
+          summary: The scheduled backup on {{ $labels.node }} is failing.
           runbook: docs/operations.md#hearthbackupfailing
 
       - alert: HearthBackupOld
@@ -202,23 +228,27 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The newest scheduled backup is {{ $value | humanizeDuration }} old.'
+          summary: The newest scheduled backup is {{ $value | humanizeDuration }} old.
           runbook: docs/operations.md#hearthbackupold
 
   - name: hearth-process
     rules:
-      - alert: HearthCertificateEnds
+      - alert: HearthCertificateExpiring
         expr: hearth_certificate_expiry_timestamp_seconds - time() < 3 * 86400
         labels: {severity: critical}
         annotations:
-          summary: 'The certificate of {{ $labels.key }} of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.'
-          runbook: docs/operations.md#hearthcertificateends
-      - alert: HearthCertificateEnds
+          summary: >-
+            The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
+            {{ $value | humanizeDuration }}.
+          runbook: docs/operations.md#hearthcertificateexpiring
+      - alert: HearthCertificateExpiring
         expr: hearth_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: 'The certificate of {{ $labels.key }} of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.'
-          runbook: docs/operations.md#hearthcertificateends
+          summary: >-
+            The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
+            {{ $value | humanizeDuration }}.
+          runbook: docs/operations.md#hearthcertificateexpiring
 
       # The delay excludes short-lived tokens.
       - alert: HearthTokenExpiring
@@ -226,28 +256,34 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'The token {{ $labels.name }} expires in {{ $value | humanizeDuration }}.'
+          summary: The token {{ $labels.name }} expires in {{ $value | humanizeDuration }}.
           runbook: docs/operations.md#hearthtokenexpiring
 
-      - alert: HearthAnswersFull
-        # One principal may use only 0.75 of the table.
-        expr: hearth_store_idempotency_bytes > on (node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
+      - alert: HearthIdempotencyTableFull
+        # One principal may use only 75 % of the table.
+        expr: |
+          hearth_store_idempotency_bytes
+            > on (node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
         labels: {severity: warning}
         annotations:
-          summary: 'Soon writes with idempotency keys are refused, because there is no memory for more answers.'
-          runbook: docs/operations.md#hearthanswersfull
+          summary: >-
+            The idempotency table is nearly full. Writes with an idempotency key will soon be
+            rejected.
+          runbook: docs/operations.md#hearthidempotencytablefull
 
       - alert: HearthLogLinesDropped
         expr: increase(hearth_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} lost {{ $value | printf "%.0f" }} lines of its log.'
+          summary: '{{ $labels.node }} dropped {{ $value | printf "%.0f" }} log lines.'
           runbook: docs/operations.md#hearthloglinesdropped
 
-      - alert: HearthFilesRunOut
+      - alert: HearthFileDescriptorsHigh
         expr: process_open_fds{job="hearth"} / process_max_fds{job="hearth"} > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} has {{ $value | humanizePercentage }} of its open files in use.'
-          runbook: docs/operations.md#hearthfilesrunout
+          summary: >-
+            {{ $labels.node }} is using {{ $value | humanizePercentage }} of its file descriptor
+            limit.
+          runbook: docs/operations.md#hearthfiledescriptorshigh

@@ -1,5 +1,5 @@
-# Scrapes every node that the name `nodes` has, and the load balancer in front of them. Series of nodes
-# carry the label `node` by themselves.
+# Scrapes the load balancer and every node that the DNS name `nodes` resolves to. Nodes add the
+# label `node` to their own series.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -9,7 +9,7 @@ rule_files: [rules.yml, alerts.yml]
 
 alerting:
   alertmanagers:
-    # Without the profile `alerts` there is none, and alerts are seen here only.
+    # Without the Compose profile `alerts`, alerts are visible only in Prometheus.
     - dns_sd_configs:
         - {names: [alertmanager], type: A, port: 9093}
 
@@ -19,7 +19,7 @@ scrape_configs:
       - {names: [nodes], type: A, port: 8080, refresh_interval: 5s}
 
   - job_name: edge
-    # Without the slots that no node has.
+    # Omit unused server slots.
     params: {no-maint: ['']}
     static_configs:
       - targets: ['edge:8404']

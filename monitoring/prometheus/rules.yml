@@ -1,8 +1,8 @@
-# What alerts and dashboards need more than once.
+# Recording rules shared by alerts and dashboards.
 #
-# Two promises are watched: 99.9 % of requests get an answer that is not our error, and 99 % of requests
-# about data are answered within 102.4 ms, a bound of the histogram's buckets. What asks for a node's
-# health does not count, nor do streams, which last.
+# There are two SLOs: 99.9 % of requests complete without a server error, and 99 % of data requests
+# complete within 102.4 ms (a histogram bucket boundary). Health checks and long-lived streams are
+# excluded.
 groups:
   - name: hearth-requests
     rules:
@@ -28,25 +28,35 @@ groups:
 
       - record: job:hearth_http_slow:ratio_rate5m
         expr: |
-          1 - sum(rate(hearth_http_request_duration_seconds_bucket{route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[5m]))
-            / (sum(rate(hearth_http_request_duration_seconds_count{route=~"/age.*|/v1/kv.*|/v1/txn"}[5m])) > 0)
+          1 - sum(rate(hearth_http_request_duration_seconds_bucket{
+              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[5m]))
+            / (sum(rate(hearth_http_request_duration_seconds_count{
+              route=~"/age.*|/v1/kv.*|/v1/txn"}[5m])) > 0)
       - record: job:hearth_http_slow:ratio_rate30m
         expr: |
-          1 - sum(rate(hearth_http_request_duration_seconds_bucket{route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[30m]))
-            / (sum(rate(hearth_http_request_duration_seconds_count{route=~"/age.*|/v1/kv.*|/v1/txn"}[30m])) > 0)
+          1 - sum(rate(hearth_http_request_duration_seconds_bucket{
+              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[30m]))
+            / (sum(rate(hearth_http_request_duration_seconds_count{
+              route=~"/age.*|/v1/kv.*|/v1/txn"}[30m])) > 0)
       - record: job:hearth_http_slow:ratio_rate1h
         expr: |
-          1 - sum(rate(hearth_http_request_duration_seconds_bucket{route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[1h]))
-            / (sum(rate(hearth_http_request_duration_seconds_count{route=~"/age.*|/v1/kv.*|/v1/txn"}[1h])) > 0)
+          1 - sum(rate(hearth_http_request_duration_seconds_bucket{
+              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[1h]))
+            / (sum(rate(hearth_http_request_duration_seconds_count{
+              route=~"/age.*|/v1/kv.*|/v1/txn"}[1h])) > 0)
       - record: job:hearth_http_slow:ratio_rate6h
         expr: |
-          1 - sum(rate(hearth_http_request_duration_seconds_bucket{route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[6h]))
-            / (sum(rate(hearth_http_request_duration_seconds_count{route=~"/age.*|/v1/kv.*|/v1/txn"}[6h])) > 0)
+          1 - sum(rate(hearth_http_request_duration_seconds_bucket{
+              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[6h]))
+            / (sum(rate(hearth_http_request_duration_seconds_count{
+              route=~"/age.*|/v1/kv.*|/v1/txn"}[6h])) > 0)
 
   - name: hearth-raft
     rules:
-      # How many more voters may go before writes stop. Below zero they have.
-      - record: job:hearth_raft_voters:spare
+      # Number of additional voter failures that the cluster tolerates. Negative after quorum loss.
+      - record: job:hearth_raft_voters:failure_tolerance
         expr: max(hearth_raft_voters_reachable) - (floor(max(hearth_raft_voters) / 2) + 1)
       - record: node:hearth_raft_fsync_seconds:p99_5m
-        expr: histogram_quantile(0.99, sum by (node, le) (rate(hearth_raft_fsync_duration_seconds_bucket[5m])))
+        expr: |
+          histogram_quantile(0.99,
+            sum by (node, le) (rate(hearth_raft_fsync_duration_seconds_bucket[5m])))

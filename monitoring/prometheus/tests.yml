@@ -1,9 +1,9 @@
-# promtool test rules tests.yml
+# Alert tests. Run with: promtool test rules tests.yml tests-long-range.yml
 rule_files: [rules.yml, alerts.yml]
 evaluation_interval: 15s
 
 tests:
-  - name: a healthy cluster raises no alarm
+  - name: a healthy cluster raises no alert
     interval: 15s
     input_series:
       - {series: 'hearth_raft_voters{node="n1"}', values: 3x400}
@@ -41,8 +41,10 @@ tests:
       - {series: 'hearth_log_lines_dropped_total{node="n1", output="stdout"}', values: 3x400}
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+1000x400}
       - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0x400}
-      - {series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/v1/kv/{key}", le="0.1024"}', values: 0+999x400}
-      - {series: 'hearth_http_request_duration_seconds_count{node="n1", route="/v1/kv/{key}"}', values: 0+1000x400}
+      - series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/v1/kv/{key}", le="0.1024"}'
+        values: 0+999x400
+      - series: 'hearth_http_request_duration_seconds_count{node="n1", route="/v1/kv/{key}"}'
+        values: 0+1000x400
       - {series: 'up{job="hearth", instance="10.0.0.1:8080"}', values: 1x400}
     alert_rule_test:
       - {alertname: HearthNoQuorum, eval_time: 90m}
@@ -61,10 +63,10 @@ tests:
       - {alertname: HearthStoreFull, eval_time: 90m}
       - {alertname: HearthCheckpointOld, eval_time: 90m}
       - {alertname: HearthBackupOld, eval_time: 90m}
-      - {alertname: HearthAnswersFull, eval_time: 90m}
+      - {alertname: HearthIdempotencyTableFull, eval_time: 90m}
       - {alertname: HearthLogLinesDropped, eval_time: 90m}
 
-  - name: one of three nodes goes away and comes back
+  - name: one of three nodes fails and recovers
     interval: 15s
     input_series:
       - {series: 'hearth_raft_voters{node="n1"}', values: 3x40}
@@ -77,17 +79,21 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: warning, peer: n3}
-            exp_annotations: {summary: The leader does not reach n3., runbook: docs/operations.md#hearthnodedown}
+            exp_annotations:
+              summary: The leader cannot reach n3.
+              runbook: docs/operations.md#hearthnodedown
       - alertname: HearthQuorumAtRisk
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'One more voter lost, and writes stop.', runbook: docs/operations.md#hearthquorumatrisk}
+            exp_annotations:
+              summary: The cluster will lose quorum if one more voter fails.
+              runbook: docs/operations.md#hearthquorumatrisk
       - {alertname: HearthNoQuorum, eval_time: 4m}
       - {alertname: HearthNodeDown, eval_time: 9m}
       - {alertname: HearthQuorumAtRisk, eval_time: 9m}
 
-  - name: a leader that lost its majority, beside one that nobody follows
+  - name: the leader has lost quorum and no other node has followers
     interval: 15s
     input_series:
       - {series: 'hearth_raft_voters{node="n1"}', values: 3x20}
@@ -99,16 +105,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No leader reaches a majority of the voters. Writes and linearizable reads fail.
+              summary: No leader can reach a quorum. Writes and linearizable reads are failing.
               runbook: docs/operations.md#hearthnoquorum
 
-  - name: no node at all
+  - name: no nodes are running
     interval: 15s
     input_series:
       - {series: 'up{job="prometheus"}', values: 1x20}
     alert_rule_test: *no_quorum
 
-  - name: a single node has no voter to lose, and that is no news
+  - name: a single-node cluster raises no quorum alert
     interval: 15s
     input_series:
       - {series: 'hearth_raft_voters{node="n1"}', values: 1x20}
@@ -117,7 +123,7 @@ tests:
       - {alertname: HearthNoQuorum, eval_time: 4m}
       - {alertname: HearthQuorumAtRisk, eval_time: 4m}
 
-  - name: a target does not answer
+  - name: a scrape target is down
     interval: 15s
     input_series:
       - {series: 'up{job="edge", instance="edge:8404"}', values: 0x20}
@@ -126,9 +132,11 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {severity: warning, job: edge, instance: 'edge:8404'}
-            exp_annotations: {summary: 'Prometheus gets no metrics from edge:8404 (edge).', runbook: docs/operations.md#hearthnotscraped}
+            exp_annotations:
+              summary: Prometheus cannot scrape edge:8404 (edge).
+              runbook: docs/operations.md#hearthnotscraped
 
-  - name: election after election
+  - name: repeated elections
     interval: 15s
     input_series:
       - {series: 'hearth_raft_term{node="n1"}', values: 5x10 6x10 7x10 8x10}
@@ -137,9 +145,11 @@ tests:
         eval_time: 9m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: The leader changed 3 times within 15 minutes., runbook: docs/operations.md#hearthelections}
+            exp_annotations:
+              summary: The leader changed 3 times in 15 minutes.
+              runbook: docs/operations.md#hearthelections
 
-  - name: a peer that is there but far behind
+  - name: a reachable peer lags
     interval: 15s
     input_series:
       - {series: 'hearth_raft_peer_reachable{node="n1", peer="n2"}', values: 1x20}
@@ -151,9 +161,11 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: warning, peer: n2}
-            exp_annotations: {summary: n2 lacks 50000 entries of the log., runbook: docs/operations.md#hearthreplicationlag}
+            exp_annotations:
+              summary: n2 is 50000 log entries behind the leader.
+              runbook: docs/operations.md#hearthreplicationlag
 
-  - name: the same log index with another hash; a third node is behind and does not count
+  - name: hashes differ at the same index, and a lagging node is ignored
     interval: 15s
     input_series:
       - {series: 'hearth_raft_applied_index{node="n1"}', values: 10x20}
@@ -168,12 +180,15 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: Nodes that applied the same entries hold different data., runbook: docs/operations.md#hearthstatesdiffer}
+            exp_annotations:
+              summary: Nodes at the same applied index have different state hashes.
+              runbook: docs/operations.md#hearthstatesdiffer
 
-  - name: a comparison finds a node with other data, which leaves service
+  - name: a hash check finds a mismatch and the node is quarantined
     interval: 15s
     input_series:
-      - {series: 'hearth_store_verifications_total{node="n1", result="different"}', values: 0x8 1x300}
+      - series: 'hearth_store_verifications_total{node="n1", result="different"}'
+        values: 0x8 1x300
       - {series: 'hearth_store_quarantined{node="n2"}', values: 0x8 1x300}
       - {series: 'hearth_store_quarantined{node="n3"}', values: 0x308}
     alert_rule_test:
@@ -182,50 +197,51 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: critical, found_by: comparison}
-            exp_annotations: {summary: 'The members compared their data, and it is not the same.', runbook: docs/operations.md#hearthstatesdiffer}
+            exp_annotations:
+              summary: The periodic hash check found a mismatch between members.
+              runbook: docs/operations.md#hearthstatesdiffer
       - alertname: HearthNodeQuarantined
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: critical, node: n2}
-            exp_annotations: {summary: n2 holds wrong data and has taken itself out of service., runbook: docs/operations.md#hearthnodequarantined}
+            exp_annotations:
+              summary: n2 has inconsistent data and has taken itself out of service.
+              runbook: docs/operations.md#hearthnodequarantined
 
-  - name: a day without a comparison that found all members equal
-    interval: 1h
-    input_series:
-      - {series: 'hearth_store_verified_timestamp_seconds{node="n1"}', values: 3600x48}
-      - {series: 'hearth_store_verified_timestamp_seconds{node="n2"}', values: 0x48}
-    alert_rule_test:
-      - {alertname: HearthNotVerified, eval_time: 24h}
-      - alertname: HearthNotVerified
-        eval_time: 26h
-        exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations: {summary: Since 1d 1h 0m 0s no comparison found all members equal., runbook: docs/operations.md#hearthnotverified}
-
-  - name: two of a hundred requests fail, and a quarter of those about data is slow
+  - name: 2 % of requests fail and 25 % of data requests are slow
     interval: 15s
     input_series:
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+98x300}
       - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0+2x300}
-      - {series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/age", le="0.1024"}', values: 0+75x300}
-      - {series: 'hearth_http_request_duration_seconds_count{node="n1", route="/age"}', values: 0+100x300}
+      - series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/age", le="0.1024"}'
+        values: 0+75x300
+      - series: 'hearth_http_request_duration_seconds_count{node="n1", route="/age"}'
+        values: 0+100x300
     alert_rule_test:
       - alertname: HearthErrors
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 2% of the requests of the last hour failed., runbook: docs/operations.md#heartherrors}
+            exp_annotations:
+              summary: 2% of requests failed in the last hour.
+              runbook: docs/operations.md#heartherrors
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 2% of the requests of the last 6 hours failed., runbook: docs/operations.md#heartherrors}
+            exp_annotations:
+              summary: 2% of requests failed in the last 6 hours.
+              runbook: docs/operations.md#heartherrors
       - alertname: HearthSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 25% of the last hour's requests about data took over 102 ms., runbook: docs/operations.md#hearthslow}
+            exp_annotations:
+              summary: 25% of data requests took over 102 ms in the last hour.
+              runbook: docs/operations.md#hearthslow
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 25% of the last 6 hours' requests about data took over 102 ms., runbook: docs/operations.md#hearthslow}
+            exp_annotations:
+              summary: 25% of data requests took over 102 ms in the last 6 hours.
+              runbook: docs/operations.md#hearthslow
 
-  - name: refused requests, and answers that nodes broke off
+  - name: rejected requests and aborted responses
     interval: 15s
     input_series:
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+90x40}
@@ -237,23 +253,30 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
-            exp_annotations: {summary: n1 refuses 10% of its requests., runbook: docs/operations.md#hearthoverloaded}
-      - {alertname: HearthEdgeBrokenAnswers, eval_time: 5m}
-      - alertname: HearthEdgeBrokenAnswers
+            exp_annotations:
+              summary: n1 is rejecting 10% of requests.
+              runbook: docs/operations.md#hearthoverloaded
+      - {alertname: HearthAbortedResponses, eval_time: 5m}
+      - alertname: HearthAbortedResponses
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: warning, proxy: ready}
             exp_annotations:
-              summary: Nodes broke off 4 answers within 5 minutes. Writes without an idempotency key have an unknown outcome.
-              runbook: docs/operations.md#hearthedgebrokenanswers
+              summary: >-
+                Nodes aborted 4 responses in 5 minutes. Writes without an idempotency key have an
+                unknown outcome.
+              runbook: docs/operations.md#hearthabortedresponses
 
-  - name: a disk that stalls, is slow and fills
+  - name: stalled, slow and full disks
     interval: 15s
     input_series:
       - {series: 'hearth_raft_fsync_stalled{node="n1"}', values: 1x300}
-      - {series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="0.05"}', values: 0+90x300}
-      - {series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="0.1"}', values: 0+100x300}
-      - {series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="+Inf"}', values: 0+100x300}
+      - series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="0.05"}'
+        values: 0+90x300
+      - series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="0.1"}'
+        values: 0+100x300
+      - series: 'hearth_raft_fsync_duration_seconds_bucket{node="n1", le="+Inf"}'
+        values: 0+100x300
       - {series: 'hearth_store_disk_free_bytes{node="n1"}', values: 10e9-1.5e7x300}
       - {series: 'hearth_store_disk_free_bytes{node="n2"}', values: 2e8x300}
       - {series: 'hearth_limit{node="n1", key="storage.disk_free_min"}', values: 268435456x300}
@@ -263,23 +286,31 @@ tests:
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical, node: n1}
-            exp_annotations: {summary: The disk of n1 does not answer., runbook: docs/operations.md#hearthdiskstalled}
+            exp_annotations:
+              summary: Log fsync is stalled on n1.
+              runbook: docs/operations.md#hearthdiskstalled
       - alertname: HearthDiskSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
-            exp_annotations: {summary: One fsync in a hundred takes 95ms on n1., runbook: docs/operations.md#hearthdiskslow}
+            exp_annotations:
+              summary: The p99 fsync latency is 95ms on n1.
+              runbook: docs/operations.md#hearthdiskslow
       - alertname: HearthDiskFull
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
-              summary: n2 has 190.7MiB of disk left. Writes that grow the data are refused while it leads.
+              summary: >-
+                n2 has 190.7MiB of free disk space. While it is the leader, writes that grow the
+                data are rejected.
               runbook: docs/operations.md#hearthdiskfull
           - exp_labels: {severity: warning, node: n1}
-            exp_annotations: {summary: The disk of n1 will be full within 4 hours., runbook: docs/operations.md#hearthdiskfull}
+            exp_annotations:
+              summary: The disk on n1 will be full within 4 hours.
+              runbook: docs/operations.md#hearthdiskfull
 
-  - name: what a node keeps comes near its bounds
+  - name: a node approaches its resource limits
     interval: 15s
     input_series:
       - {series: 'hearth_store_bytes{node="n1"}', values: 3865470600x200}
@@ -297,31 +328,41 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
-            exp_annotations: {summary: 'n1 holds 3.6GiB of data, over 90 % of storage.data_bytes_max.', runbook: docs/operations.md#hearthstorefull}
-      - alertname: HearthAnswersFull
+            exp_annotations:
+              summary: n1 holds 3.6GiB of data, over 90 % of storage.data_bytes_max.
+              runbook: docs/operations.md#hearthstorefull
+      - alertname: HearthIdempotencyTableFull
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
-              summary: Soon writes with idempotency keys are refused, because there is no memory for more answers.
-              runbook: docs/operations.md#hearthanswersfull
+              summary: >-
+                The idempotency table is nearly full. Writes with an idempotency key will soon be
+                rejected.
+              runbook: docs/operations.md#hearthidempotencytablefull
       - alertname: HearthCheckpointOld
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
-            exp_annotations: {summary: n1 wrote its last checkpoint 40m 0s ago. Its log grows., runbook: docs/operations.md#hearthcheckpointold}
+            exp_annotations:
+              summary: n1 wrote its last checkpoint 40m 0s ago. Its Raft log is growing.
+              runbook: docs/operations.md#hearthcheckpointold
       - alertname: HearthLogLinesDropped
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, output: file}
-            exp_annotations: {summary: n1 lost 3 lines of its log., runbook: docs/operations.md#hearthloglinesdropped}
-      - alertname: HearthFilesRunOut
+            exp_annotations:
+              summary: n1 dropped 3 log lines.
+              runbook: docs/operations.md#hearthloglinesdropped
+      - alertname: HearthFileDescriptorsHigh
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, job: hearth}
-            exp_annotations: {summary: n1 has 90% of its open files in use., runbook: docs/operations.md#hearthfilesrunout}
+            exp_annotations:
+              summary: n1 is using 90% of its file descriptor limit.
+              runbook: docs/operations.md#hearthfiledescriptorshigh
 
-  - name: nobody writes backups any more, and none were wanted before
+  - name: an old backup raises an alert only while backups are enabled
     interval: 1m
     input_series:
       - {series: 'hearth_backup_age_seconds{node="n1"}', values: 0+60x300}
@@ -334,30 +375,43 @@ tests:
         eval_time: 140m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: The newest scheduled backup is 2h 20m 0s old., runbook: docs/operations.md#hearthbackupold}
+            exp_annotations:
+              summary: The newest scheduled backup is 2h 20m 0s old.
+              runbook: docs/operations.md#hearthbackupold
 
-  # Time starts at 0 here.
-  - name: a certificate that ends is told of in time, and one that does not is not
+  # The test clock starts at Unix time 0.
+  - name: only expiring certificates raise alerts
     interval: 1m
     input_series:
-      - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n1", key="security.tls_cert"}', values: 2592300x20}
-      - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.tls_cert"}', values: 259500x20}
-      - {series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.client_ca"}', values: 315360000x20}
+      - series: 'hearth_certificate_expiry_timestamp_seconds{node="n1", key="security.tls_cert"}'
+        values: 2592300x20
+      - series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.tls_cert"}'
+        values: 259500x20
+      - series: 'hearth_certificate_expiry_timestamp_seconds{node="n2", key="security.client_ca"}'
+        values: 315360000x20
     alert_rule_test:
-      - alertname: HearthCertificateEnds
+      - alertname: HearthCertificateExpiring
         eval_time: 1m
         exp_alerts:
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
-            exp_annotations: {summary: The certificate of security.tls_cert of n2 ends in 3d 0h 4m 0s., runbook: docs/operations.md#hearthcertificateends}
-      - alertname: HearthCertificateEnds
+            exp_annotations:
+              summary: The certificate in security.tls_cert on n2 expires in 3d 0h 4m 0s.
+              runbook: docs/operations.md#hearthcertificateexpiring
+      - alertname: HearthCertificateExpiring
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, key: security.tls_cert}
-            exp_annotations: {summary: The certificate of security.tls_cert of n1 ends in 29d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
+            exp_annotations:
+              summary: The certificate in security.tls_cert on n1 expires in 29d 23h 55m 0s.
+              runbook: docs/operations.md#hearthcertificateexpiring
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
-            exp_annotations: {summary: The certificate of security.tls_cert of n2 ends in 2d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
+            exp_annotations:
+              summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
+              runbook: docs/operations.md#hearthcertificateexpiring
           - exp_labels: {severity: critical, node: n2, key: security.tls_cert}
-            exp_annotations: {summary: The certificate of security.tls_cert of n2 ends in 2d 23h 55m 0s., runbook: docs/operations.md#hearthcertificateends}
+            exp_annotations:
+              summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
+              runbook: docs/operations.md#hearthcertificateexpiring
 
   - name: two clusters, a failing backup and an expiring token
     interval: 1m
@@ -374,15 +428,21 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: The nodes belong to 2 different clusters. Clients may see different data., runbook: docs/operations.md#hearthmultipleclusters}
+            exp_annotations:
+              summary: The nodes belong to 2 different clusters. Clients may see different data.
+              runbook: docs/operations.md#hearthmultipleclusters
       - {alertname: HearthBackupFailing, eval_time: 3m}
       - alertname: HearthBackupFailing
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, node: n2}
-            exp_annotations: {summary: The scheduled backup on n2 is failing., runbook: docs/operations.md#hearthbackupfailing}
+            exp_annotations:
+              summary: The scheduled backup on n2 is failing.
+              runbook: docs/operations.md#hearthbackupfailing
       - alertname: HearthTokenExpiring
         eval_time: 65m
         exp_alerts:
           - exp_labels: {severity: warning, name: shop}
-            exp_annotations: {summary: The token shop expires in 1d 0h 0m 0s., runbook: docs/operations.md#hearthtokenexpiring}
+            exp_annotations:
+              summary: The token shop expires in 1d 0h 0m 0s.
+              runbook: docs/operations.md#hearthtokenexpiring

@@ -4,7 +4,7 @@ providers:
   - name: hearth
     type: file
     folder: Hearth
-    # They are files of the repository: save a change there.
+    # The dashboards are provisioned from the repository. Save changes there.
     allowUiUpdates: false
     options:
       path: /etc/grafana/dashboards

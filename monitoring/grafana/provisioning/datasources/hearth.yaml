@@ -11,7 +11,7 @@ datasources:
       httpMethod: POST
       timeInterval: 5s
 
-  # Answers with the profile `logs` only.
+  # Available only with the Compose profile `logs`.
   - name: Loki
     uid: loki
     type: loki
