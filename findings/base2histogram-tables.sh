@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# A program makes its first histogram of base2histogram, a crate that promises a small and fixed memory for each: some 250 buckets
-# of eight bytes. How much memory does the process take for it?
+# base2histogram documents a small, fixed size per histogram: about 250 buckets of eight bytes. How
+# much memory does a process use for its first histogram?
 #
-# One would guess:  some kilobytes.
-# What happens:     26 MiB. The first one made fills tables for every precision that the crate has, whichever is used, and they stay
-#                   for as long as the process runs. Further histograms take what was promised.
-# What follows:     openraft 0.10.0-alpha.37 counts the sizes of its batches in them, so every process that runs Raft pays for the
-#                   tables, also where nobody reads the counts.
-# Versions:         base2histogram 0.2.3 on Linux.
+# Expected:     a few kilobytes.
+# Actual:       26 MiB. The first histogram initialises tables for every supported precision, used
+#               or not, and they are never freed. Later histograms have the documented size.
+# Consequence:  openraft 0.10.0-alpha.37 records batch sizes in these histograms, so every Raft
+#               process pays for the tables even if the histograms are never read.
+# Versions:     base2histogram 0.2.3 on Linux.
 #
-# Needs cargo; changes nothing but a temporary directory. Exit status: 0 it is still so, 1 it has changed, 2 it cannot be tried here.
+# Needs cargo. Writes only to a temporary directory. Exit status: 0 if the behaviour is unchanged, 1
+# if it has changed, 2 if it cannot be tested.
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
@@ -26,7 +27,7 @@ MANIFEST
 cat >src/main.rs <<'MAIN'
 use base2histogram::Histogram;
 
-/// Memory of this process that is no file's, in KiB.
+/// Returns the anonymous resident memory of this process, in KiB.
 fn anonymous_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
@@ -37,10 +38,10 @@ fn main() {
     let before = anonymous_kib();
     let mut first: Histogram = Histogram::new();
     first.record(7);
-    let one = anonymous_kib();
+    let after_first = anonymous_kib();
     let mut second: Histogram = Histogram::new();
     second.record(7);
-    println!("{} {}", one - before, anonymous_kib() - one);
+    println!("{} {}", after_first - before, anonymous_kib() - after_first);
     drop((first, second));
 }
 MAIN
@@ -48,4 +49,5 @@ cargo build --quiet >log 2>&1 || { tail -3 log >&2; exit 2; }
 
 read -r first second <<<"$(target/debug/first)"
 echo "the first histogram takes $first KiB, the second $second KiB"
-[ "$first" -gt 20000 ] && [ "$second" -lt 1000 ] || { echo 'it has changed' >&2; exit 1; }
+[ "$first" -gt 20000 ] && [ "$second" -lt 1000 ] ||
+  { echo 'the behaviour has changed' >&2; exit 1; }

@@ -1,16 +1,19 @@
 #!/usr/bin/env bash
-# A process listens on a port and computes on a second thread. It receives SIGKILL while another process
-# saturates the CPU. When is the port closed?
+# A process listens on a port and computes on a second thread. It receives SIGKILL while another
+# process saturates the CPU. When is the port closed?
 #
-# Usual guess:  at once, because SIGKILL cannot be caught or delayed.
-# Behaviour:    each thread must be scheduled in order to exit, and the last one closes the descriptors. If one
-#               thread has the policy SCHED_IDLE, the port stays open until that thread gets the CPU.
-# Output seen:  median time until the port closes: 5 ms with a normal thread, 673 ms with SCHED_IDLE
-# Consequence:  wait for a killed process to exit before reusing its ports or locks. Until then, its peers
-#               see no connection reset either.
-# Version:      Linux 7.3.0.
+# Expected:     immediately, because SIGKILL cannot be caught or delayed.
+# Actual:       each thread must be scheduled in order to exit, and the last thread closes the
+#               descriptors. If a thread has the policy SCHED_IDLE, the port stays open until that
+#               thread gets the CPU.
+# Measured:     median time until the port closes: 5 ms with a normal thread, 673 ms with
+#               SCHED_IDLE.
+# Consequence:  wait for a killed process to exit before reusing its ports or locks. Until then, its
+#               peers see no connection reset either.
+# Versions:     Linux 7.3.0.
 #
-# Needs python3. Exit status: 0 if the behaviour is unchanged, 1 if it has changed, 2 if it cannot be tested.
+# Needs python3. Exit status: 0 if the behaviour is unchanged, 1 if it has changed, 2 if it cannot
+# be tested.
 set -euo pipefail
 [ "$(uname)" = Linux ] && command -v python3 >/dev/null || exit 2
 
@@ -43,9 +46,13 @@ def port_open_ms(policy):
 os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
 busy = subprocess.Popen([sys.executable, "-c", "while True: pass"])
 try:
-    normal, idle = (statistics.median(port_open_ms(policy) for _ in range(7)) for policy in (os.SCHED_OTHER, os.SCHED_IDLE))
+    normal, idle = (
+        statistics.median(port_open_ms(policy) for _ in range(7))
+        for policy in (os.SCHED_OTHER, os.SCHED_IDLE)
+    )
 finally:
     busy.kill()
-print(f"median time until the port closes: {normal:.0f} ms with a normal thread, {idle:.0f} ms with SCHED_IDLE")
+print(f"median time until the port closes: {normal:.0f} ms with a normal thread, "
+      f"{idle:.0f} ms with SCHED_IDLE")
 sys.exit(0 if idle > 10 * normal else 1)
 PYTHON

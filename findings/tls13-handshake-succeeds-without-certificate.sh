@@ -1,24 +1,26 @@
 #!/usr/bin/env bash
-# A server asks every client for a certificate. Does the handshake of a client that has none fail?
+# A server requires client certificates. Does the handshake fail for a client without a certificate?
 #
-# One would guess:  yes. With TLS 1.2 it does: the client is told before its handshake is over.
-# What happens:     with TLS 1.3 the client's handshake succeeds, and so does what it writes then. That it was never let in comes
-#                   in place of the first answer; and when the server closes with something unread, the connection is reset, and
-#                   the reason is lost.
-# What follows:     who connects and then writes has to take the first read for a part of the handshake, and to say so there:
-#                   "connected" proves nothing. A health check that only connects calls a node well that lets nobody in.
-# Versions:         OpenSSL 3.0 by Python's ssl, certificates by trustme 1.2.1 (PyPI).
+# Expected:     yes, as in TLS 1.2, where the client receives the alert during the handshake.
+# Actual:       in TLS 1.3, the client's handshake and its first write succeed. The alert arrives
+#               instead of the first response. If the server closes the socket with unread data, the
+#               connection is reset and the alert is lost.
+# Consequence:  a client must treat its first read as part of the handshake, and report errors
+#               accordingly. A health check that only connects passes even if the node rejects every
+#               client.
+# Versions:     OpenSSL 3.0 through Python's ssl, with certificates from trustme 1.2.1 (PyPI).
 #
-# Needs python3 with venv; changes nothing but a temporary directory. Exit status: 0 it is still so, 1 it has changed, 2 it
-# cannot be tried here.
+# Needs python3 with venv. Writes only to a temporary directory. Exit status: 0 if the behaviour is
+# unchanged, 1 if it has changed, 2 if it cannot be tested.
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
 
-{ python3 -m venv venv && venv/bin/pip install --quiet trustme==1.2.1; } >log 2>&1 || { tail -1 log >&2; exit 2; }
+{ python3 -m venv venv && venv/bin/pip install --quiet trustme==1.2.1; } >log 2>&1 ||
+  { tail -1 log >&2; exit 2; }
 
-cat >both.py <<'BOTH'
+cat >repro.py <<'PYTHON'
 import socket, ssl, threading
 
 import trustme
@@ -32,16 +34,16 @@ server.verify_mode = ssl.CERT_REQUIRED
 
 def accept(listener):
     connection, _ = listener.accept()
-    # Keeps the connection open until the client has read why, whatever becomes of the other one.
-    with connection.dup() as spare:
+    # The duplicate keeps the connection open until the client has read the alert.
+    with connection.dup() as duplicate:
         try:
             server.wrap_socket(connection, server_side=True)
         except ssl.SSLError:
-            while spare.recv(4096):
+            while duplicate.recv(4096):
                 pass
 
 
-def meet(version):
+def try_connect(version):
     listener = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=accept, args=(listener,)).start()
     client = ssl.create_default_context()
@@ -55,15 +57,15 @@ def meet(version):
             stream.sendall(b"hello")
             step = "read"
             stream.recv(1)
-            return "let in"
+            return "accepted"
     except OSError:
-        return f"refused at its {step}"
+        return f"rejected at {step}"
 
 
-print("TLS 1.2:", meet(ssl.TLSVersion.TLSv1_2))
-print("TLS 1.3:", meet(ssl.TLSVersion.TLSv1_3))
-BOTH
-seen=$(timeout 60 venv/bin/python both.py 2>&1) || { echo "$seen" >&2; exit 2; }
-echo "$seen"
-[ "$seen" = 'TLS 1.2: refused at its handshake
-TLS 1.3: refused at its read' ] || { echo 'it has changed' >&2; exit 1; }
+print("TLS 1.2:", try_connect(ssl.TLSVersion.TLSv1_2))
+print("TLS 1.3:", try_connect(ssl.TLSVersion.TLSv1_3))
+PYTHON
+output=$(timeout 60 venv/bin/python repro.py 2>&1) || { echo "$output" >&2; exit 2; }
+echo "$output"
+[ "$output" = 'TLS 1.2: rejected at handshake
+TLS 1.3: rejected at read' ] || { echo 'the behaviour has changed' >&2; exit 1; }

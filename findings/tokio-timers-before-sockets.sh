@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
-# A process is stopped for three seconds (SIGSTOP, as a debugger or a suspended machine does). After one second something arrives
-# on its socket; after two, a timer of its would end. Awake again, a task asks the socket first, and then the timer.
-# What does it see?
+# A process is paused for three seconds (SIGSTOP, as with a debugger or a suspended machine). Data
+# arrives on its socket after one second, and a timer expires after two. After the process resumes,
+# a task polls the socket and then the timer. Which is ready?
 #
-# One would guess:  the data. It was there a second before the timer was due, and is asked for first.
-# What happens:     "nothing to read", and that the time is up. Linux ends epoll_wait with EINTR when a process goes on, also without
-#                   any handler of a signal (signal(7)). tokio then looks at its timers before it asks the kernel again, and until
-#                   it has asked, a socket counts as empty: reading it makes no system call.
-# What follows:     after a pause, a timeout proves nothing about a peer, and "nothing to read" nothing about a socket. Who must know
-#                   asks the kernel: poll(2), or recv(2) with MSG_PEEK.
-# Versions:         tokio 1.54.1 on Linux 6, a runtime of one thread.
+# Expected:     the socket. The data arrived a second before the deadline and is polled first.
+# Actual:       only the timer. On Linux, epoll_wait fails with EINTR when a process resumes, even
+#               without a signal handler (signal(7)). tokio then fires its timers before it polls
+#               the kernel again. Until then it treats the socket as not ready, and a read makes no
+#               system call.
+# Consequence:  after a pause, a timeout does not prove that the peer is silent, and a pending read
+#               does not prove that the socket is empty. To be sure, use poll(2), or recv(2) with
+#               MSG_PEEK.
+# Versions:     tokio 1.54.1 on Linux 6, with a single-threaded runtime.
 #
-# Needs cargo and a C compiler; changes nothing but a temporary directory. Exit status: 0 it is still so, 1 it has changed, 2 it
-# cannot be tried here.
+# Needs cargo and a C compiler. Writes only to a temporary directory. Exit status: 0 if the
+# behaviour is unchanged, 1 if it has changed, 2 if it cannot be tested.
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
@@ -21,7 +23,7 @@ cd "$dir"
 mkdir src
 cat >Cargo.toml <<'MANIFEST'
 [package]
-name = "awake"
+name = "repro"
 edition = "2024"
 [dependencies]
 tokio = { version = "=1.54.1", features = ["rt", "net", "time", "io-util", "macros"] }
@@ -39,16 +41,16 @@ async fn main() {
     let mut byte = [0];
     tokio::select! {
         biased;
-        _ = stream.read(&mut byte) => println!("the data"),
-        () = tokio::time::sleep(Duration::from_secs(2)) => println!("the time is up"),
+        _ = stream.read(&mut byte) => println!("data"),
+        () = tokio::time::sleep(Duration::from_secs(2)) => println!("timeout"),
     }
 }
 MAIN
 cargo build --quiet >log 2>&1 || { tail -3 log >&2; exit 2; }
 
-target/debug/awake >said &
+target/debug/repro >output &
 pid=$!
-line() { until [ "$(wc -l <said)" -ge "$1" ]; do sleep 0.1; done; sed -n "$1p" said; }
+line() { until [ "$(wc -l <output)" -ge "$1" ]; do sleep 0.1; done; sed -n "$1p" output; }
 exec 3<>"/dev/tcp/127.0.0.1/$(line 1)"
 line 2 >/dev/null
 kill -STOP "$pid"
@@ -56,6 +58,6 @@ sleep 1
 printf x >&3
 sleep 2
 kill -CONT "$pid"
-seen=$(line 3)
-echo "it sees: $seen"
-[ "$seen" = 'the time is up' ] || { echo 'it has changed' >&2; exit 1; }
+result=$(line 3)
+echo "result: $result"
+[ "$result" = 'timeout' ] || { echo 'the behaviour has changed' >&2; exit 1; }

@@ -1,24 +1,25 @@
 #!/usr/bin/env bash
-# openraft: three nodes, a line on which an answer takes 120 ms, and a heartbeat every 50 ms. A leader is elected, and takes a write.
-# For one second nobody writes. What becomes of the next write?
+# Three openraft nodes have a round-trip time of 120 ms and a heartbeat interval of 50 ms. The
+# leader commits a write, and the cluster is then idle for one second. Does the next write succeed?
 #
-# One would guess:  it takes as long as the line. The followers hear each heartbeat in time, and follow.
-# What happens:     it is refused, with ForwardToLeader and no leader named, and so is every one after it, for good. openraft gives up
-#                   on each heartbeat before the next is due, and takes writes only while a majority has answered one, or an entry,
-#                   within election_timeout_max. Nobody stands for election either, as all of them hear their leader.
-# What follows:     heartbeat_interval has to be longer than the longest line; or the network hands openraft the answer to an earlier
-#                   heartbeat while the newest is on its way.
-# Versions:         openraft and openraft-memstore 0.10.0-alpha.37.
+# Expected:     yes, after one round trip. The followers receive every heartbeat in time.
+# Actual:       that write and all later writes are rejected with a ForwardToLeader that names no
+#               leader. openraft times out each heartbeat before the next is due, and accepts writes
+#               only if a majority has acknowledged a heartbeat or an entry within
+#               election_timeout_max. No follower campaigns, because all still receive heartbeats.
+# Consequence:  heartbeat_interval must exceed the longest round-trip time, or the transport must
+#               return the response to an earlier heartbeat while the latest is in flight.
+# Versions:     openraft and openraft-memstore 0.10.0-alpha.37.
 #
-# Needs cargo; changes nothing but a temporary directory. Exit status: 0 it is still so, 1 it has changed, 2 it cannot be tried
-# here.
+# Needs cargo. Writes only to a temporary directory. Exit status: 0 if the behaviour is unchanged, 1
+# if it has changed, 2 if it cannot be tested.
 set -euo pipefail
-command -v cargo >/dev/null || { echo 'cargo is missing' >&2; exit 2; }
+command -v cargo >/dev/null || { echo 'cargo is not installed' >&2; exit 2; }
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
 
-cargo init --quiet --name it
+cargo init --quiet --name repro
 cat >>Cargo.toml <<'MANIFEST'
 openraft = "=0.10.0-alpha.37"
 openraft-memstore = "=0.10.0-alpha.37"
@@ -40,24 +41,24 @@ use openraft::{Config, Raft};
 use openraft_memstore::{ClientRequest, MemStateMachine, TypeConfig, new_mem_store};
 use tokio::time::sleep;
 
-/// How long each way takes.
+/// One-way network latency.
 const ONE_WAY: Duration = Duration::from_millis(60);
 
 type Node = Raft<TypeConfig, Arc<MemStateMachine>>;
 
-/// All nodes, by their ids.
+/// All nodes, by ID.
 #[derive(Clone, Default)]
 struct Nodes(Arc<Mutex<BTreeMap<u64, Node>>>);
 
-struct Line {
+struct Link {
     nodes: Nodes,
     to: u64,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Nodes {
-    type Network = Line;
-    async fn new_client(&mut self, to: u64, (): &()) -> Line {
-        Line { nodes: self.clone(), to }
+    type Network = Link;
+    async fn new_client(&mut self, to: u64, (): &()) -> Link {
+        Link { nodes: self.clone(), to }
     }
 }
 
@@ -65,9 +66,9 @@ fn unreachable(reason: impl ToString) -> Unreachable<TypeConfig> {
     Unreachable::from_string(reason)
 }
 
-impl Line {
-    /// Has the other node answer. What is sent arrives, also when nobody waits for the answer any more.
-    async fn ask<T, F>(&self, answer: impl FnOnce(Node) -> F + Send + 'static) -> Result<T, RPCError<TypeConfig>>
+impl Link {
+    /// Runs an RPC on the target node. The request is delivered even if the caller stops waiting.
+    async fn call<T, F>(&self, handler: impl FnOnce(Node) -> F + Send + 'static) -> Result<T, RPCError<TypeConfig>>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send,
@@ -76,31 +77,31 @@ impl Line {
         let node = node.ok_or_else(|| RPCError::Unreachable(unreachable("not started")))?;
         let sent = tokio::spawn(async move {
             sleep(ONE_WAY).await;
-            let answer = answer(node).await;
+            let response = handler(node).await;
             sleep(ONE_WAY).await;
-            answer
+            response
         });
         Ok(sent.await.unwrap())
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Line {
+impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = Cursor<Vec<u8>>;
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let answer = self.ask(|node| async move { node.append_entries(request).await }).await?;
-        answer.map_err(|error| RPCError::Unreachable(unreachable(error)))
+        let response = self.call(|node| async move { node.append_entries(request).await }).await?;
+        response.map_err(|error| RPCError::Unreachable(unreachable(error)))
     }
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let answer = self.ask(|node| async move { node.vote(request).await }).await?;
-        answer.map_err(|error| RPCError::Unreachable(unreachable(error)))
+        let response = self.call(|node| async move { node.vote(request).await }).await?;
+        response.map_err(|error| RPCError::Unreachable(unreachable(error)))
     }
     async fn full_snapshot(
         &mut self,
@@ -130,21 +131,22 @@ async fn main() {
     let all: Vec<Node> = nodes.0.lock().unwrap().values().cloned().collect();
     all[0].initialize(BTreeSet::from([1, 2, 3])).await.unwrap();
     all[0].wait(Some(Duration::from_secs(10))).applied_index(Some(1), "the first entry of the term").await.unwrap();
-    println!("at once: {}", if write(&all[0], 1).await { "written" } else { "refused" });
+    println!("immediately: {}", if write(&all[0], 1).await { "written" } else { "rejected" });
 
     sleep(Duration::from_secs(1)).await;
-    let mut refused = 0;
+    let mut rejected = 0;
     for serial in 2..12 {
-        refused += usize::from(!write(&all[0], serial).await);
+        rejected += usize::from(!write(&all[0], serial).await);
         sleep(Duration::from_millis(500)).await;
     }
-    println!("after a second without writes: {refused} of 10 refused");
+    println!("after a second without writes: {rejected} of 10 rejected");
     let leaders: Vec<_> = all.iter().map(|node| node.metrics().borrow_watched().current_leader).collect();
-    println!("the leader, as each node has it: {leaders:?}");
+    println!("leader according to each node: {leaders:?}");
 }
 PROGRAM
 cargo build --quiet 2>log || { tail -30 log >&2; exit 2; }
-target/debug/it | tee said
-[ "$(cat said)" = 'at once: written
-after a second without writes: 10 of 10 refused
-the leader, as each node has it: [Some(1), Some(1), Some(1)]' ] || { echo 'it has changed' >&2; exit 1; }
+target/debug/repro | tee output
+[ "$(cat output)" = 'immediately: written
+after a second without writes: 10 of 10 rejected
+leader according to each node: [Some(1), Some(1), Some(1)]' ] ||
+  { echo 'the behaviour has changed' >&2; exit 1; }

@@ -1,23 +1,25 @@
 #!/usr/bin/env bash
-# openraft: a node is stopped and started again. Its log holds three entries and lies in its store. Up to where is the log on disk,
-# by openraft's own account?
+# An openraft node with three entries in its log store is restarted. Which index does openraft
+# report as flushed?
 #
-# One would guess:  up to the last entry. That is how the node found it, and the metrics name that entry.
-# What happens:     watch_log_progress() says "nowhere" (None) until a leader has had the node write something. Then it is right.
-# What follows:     handle_transfer_leader() goes by that figure: a node that has just started and has the whole log answers
-#                   "not flushed" to the leader that wants to hand over to it, after it waited for half an election timeout. Who
-#                   picks a successor has to leave out nodes that no leader has written to since they started.
-# Versions:         openraft and openraft-memstore 0.10.0-alpha.37; a follower.
+# Expected:     the last entry. The node read it from the store, and the metrics report it.
+# Actual:       watch_log_progress() returns None until a leader makes the node write something.
+#               After that, the value is correct.
+# Consequence:  handle_transfer_leader() relies on this value. A restarted node with a complete log
+#               waits half an election timeout and then rejects a leadership transfer as "not
+#               flushed". The transfer target must be a node that a leader has written to since it
+#               started.
+# Versions:     openraft and openraft-memstore 0.10.0-alpha.37, on a follower.
 #
-# Needs cargo; changes nothing but a temporary directory. Exit status: 0 it is still so, 1 it has changed, 2 it cannot be tried
-# here.
+# Needs cargo. Writes only to a temporary directory. Exit status: 0 if the behaviour is unchanged, 1
+# if it has changed, 2 if it cannot be tested.
 set -euo pipefail
-command -v cargo >/dev/null || { echo 'cargo is missing' >&2; exit 2; }
+command -v cargo >/dev/null || { echo 'cargo is not installed' >&2; exit 2; }
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
 
-cargo init --quiet --name it
+cargo init --quiet --name repro
 cat >>Cargo.toml <<'MANIFEST'
 openraft = "=0.10.0-alpha.37"
 openraft-memstore = "=0.10.0-alpha.37"
@@ -40,35 +42,35 @@ use openraft::vote::RaftLeaderId;
 use openraft::{Config, Raft};
 use openraft_memstore::{MemLogStore, MemStateMachine, TypeConfig, new_mem_store};
 
-/// The leader speaks to the follower; the follower has nobody to speak to.
-struct Nobody;
+/// A network on which every RPC fails. The follower only receives requests.
+struct NoNetwork;
 
-impl RaftNetworkFactory<TypeConfig> for Nobody {
-    type Network = Nobody;
-    async fn new_client(&mut self, _: u64, (): &()) -> Nobody {
-        Nobody
+impl RaftNetworkFactory<TypeConfig> for NoNetwork {
+    type Network = NoNetwork;
+    async fn new_client(&mut self, _: u64, (): &()) -> NoNetwork {
+        NoNetwork
     }
 }
 
-fn nobody() -> Unreachable<TypeConfig> {
-    Unreachable::from_string("nobody")
+fn no_network() -> Unreachable<TypeConfig> {
+    Unreachable::from_string("no network")
 }
 
-impl RaftNetworkV2<TypeConfig> for Nobody {
+impl RaftNetworkV2<TypeConfig> for NoNetwork {
     type SnapshotData = Cursor<Vec<u8>>;
     async fn append_entries(
         &mut self,
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(RPCError::Unreachable(nobody()))
+        Err(RPCError::Unreachable(no_network()))
     }
     async fn vote(
         &mut self,
         _: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(RPCError::Unreachable(nobody()))
+        Err(RPCError::Unreachable(no_network()))
     }
     async fn full_snapshot(
         &mut self,
@@ -77,25 +79,25 @@ impl RaftNetworkV2<TypeConfig> for Nobody {
         _: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        Err(StreamingError::Unreachable(nobody()))
+        Err(StreamingError::Unreachable(no_network()))
     }
 }
 
 type Node = Raft<TypeConfig, Arc<MemStateMachine>>;
 
 async fn start(log: &Arc<MemLogStore>, state: &Arc<MemStateMachine>) -> Node {
-    // It stands for election only when it is told to.
+    // Disable automatic elections.
     let config = Config { enable_elect: false, ..Config::default() }.validate().unwrap();
-    Raft::new(1, Arc::new(config), Nobody, log.clone(), state.clone()).await.unwrap()
+    Raft::new(1, Arc::new(config), NoNetwork, log.clone(), state.clone()).await.unwrap()
 }
 
-/// The last log index, by the metrics; and up to where the log is on disk.
-fn known(node: &Node) -> (Option<u64>, Option<u64>) {
+/// Returns the last log index from the metrics, and the last flushed index.
+fn log_indexes(node: &Node) -> (Option<u64>, Option<u64>) {
     let flushed = node.watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
     (node.metrics().borrow_watched().last_log_index, flushed.map(|id| id.index))
 }
 
-/// What the leader of term 1, node 2, has a follower append as its log index `index`.
+/// Returns the request with which node 2, the leader in term 1, appends an entry at `index`.
 fn append(index: u64) -> AppendEntriesRequest<TypeConfig> {
     let log_id = |index| LogIdOf::<TypeConfig>::new(LeaderId { term: 1, node_id: 2 }.to_committed(), index);
     AppendEntriesRequest {
@@ -113,20 +115,20 @@ async fn main() {
     for index in 0..3 {
         node.append_entries(append(index)).await.unwrap();
     }
-    // It is told a moment later.
-    while known(&node).1 != Some(2) {
+    // The flush is reported asynchronously.
+    while log_indexes(&node).1 != Some(2) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    println!("before: {:?}", known(&node));
+    println!("before: {:?}", log_indexes(&node));
     node.shutdown().await.unwrap();
 
     let node = start(&log, &state).await;
-    node.wait(Some(Duration::from_secs(10))).log_index(Some(2), "the log is found").await.unwrap();
+    node.wait(Some(Duration::from_secs(10))).log_index(Some(2), "the log is loaded").await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    println!("after the start: {:?}", known(&node));
+    println!("after restart: {:?}", log_indexes(&node));
 }
 PROGRAM
 cargo build --quiet 2>log || { tail -30 log >&2; exit 2; }
-target/debug/it | tee said
-[ "$(cat said)" = 'before: (Some(2), Some(2))
-after the start: (Some(2), None)' ] || { echo 'it has changed' >&2; exit 1; }
+target/debug/repro | tee output
+[ "$(cat output)" = 'before: (Some(2), Some(2))
+after restart: (Some(2), None)' ] || { echo 'the behaviour has changed' >&2; exit 1; }
