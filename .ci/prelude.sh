@@ -32,12 +32,14 @@ eventually() {
 }
 
 require_image() {
-  docker image inspect "$HEARTH_IMAGE" >/dev/null || fail "image $HEARTH_IMAGE not found; run .ci/run image"
+  docker image inspect "$HEARTH_IMAGE" >/dev/null ||
+    fail "image $HEARTH_IMAGE not found; run .ci/run image"
 }
 
 as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo --preserve-env "$@"; fi; }
 
-# Cargo options that run tests and programs as root. The compiler and build scripts stay unprivileged.
+# Cargo options that run tests and programs as root. The compiler and build scripts stay
+# unprivileged.
 run_as_root=()
 [ "$(id -u)" -eq 0 ] || run_as_root=(--config "target.'cfg(unix)'.runner = 'sudo --preserve-env'")
 
@@ -59,8 +61,8 @@ check_arguments() {
 # Prints the reference, with its tag, of an image in the Compose file.
 compose_image() { grep -oE "image: $1:\S+" cluster/compose.yaml | cut -d' ' -f2; }
 
-# Prints an unused port and leaves it in TIME_WAIT. The kernel then assigns it to nobody else for a minute,
-# while a server that sets SO_REUSEADDR can still bind it.
+# Prints an unused port and leaves it in TIME_WAIT. The kernel then does not reassign the port for a
+# minute, but a server that sets SO_REUSEADDR can still bind it.
 free_port() {
   python3 -c 'import socket
 server = socket.create_server(("127.0.0.1", 0))

@@ -1,11 +1,11 @@
-# Definitions shared by the scripts in this directory. Source this file from here.
+# Definitions shared by the scripts in this directory. Source it from this directory.
 
 fail() {
   echo "$(basename "$0"): $*" >&2
   exit 1
 }
 
-docker info >/dev/null 2>&1 || fail 'no Docker engine answers (docker info fails)'
+docker info >/dev/null 2>&1 || fail 'cannot connect to the Docker engine (docker info failed)'
 if docker compose version >/dev/null 2>&1; then
   compose=(docker compose --file compose.yaml)
 elif command -v docker-compose >/dev/null; then
@@ -16,28 +16,34 @@ fi
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-hearth}
 export COMPOSE_PROFILES=${COMPOSE_PROFILES-alerts,dashboards,logs}
 
-containers() { docker ps --all --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" "$@"; }
+containers() {
+  docker ps --all \
+    --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" "$@"
+}
 
-# The containers of nodes that joined, the first one first: a number and an id.
-joined() {
+# Prints the number and ID of each container that joined after bootstrap, in ascending order.
+joined_nodes() {
   containers --filter label=com.docker.compose.service=more \
     --format '{{.Label "com.docker.compose.container-number"}} {{.ID}}' | sort -n
 }
 
-# Takes all but the first so many of them out of the cluster, and removes their containers: a member that is gone for good
-# would be waited for.
-leave() {
+# remove_joined_nodes KEEP
+# Removes all but the first KEEP joined nodes from the cluster and deletes their containers.
+# Otherwise, the cluster would keep waiting for the deleted members.
+remove_joined_nodes() {
   local number id name
   while read -r number id; do
     [ "$number" -gt "$1" ] || continue
     name=$(docker exec "$id" hearthd --print-config | sed -n 's/^name = "\(.*\)"$/\1/p') &&
-      docker exec "$id" hearth --endpoints 127.0.0.1:8080 cluster remove --yes "$name" </dev/null || {
-      # With its disk the cluster would lose a vote, and in the end its majority.
+      docker exec "$id" hearth --endpoints 127.0.0.1:8080 \
+        cluster remove --yes "$name" </dev/null || {
+      # Deleting a voter's data would cost the cluster a vote, and eventually its quorum.
       [[ $(docker inspect "$id") != *HEARTH_CLUSTER_ROLE=voter* ]] ||
-        fail "container $id votes and did not leave the cluster: it is kept; see \`hearth cluster status\`"
-      echo "$(basename "$0"): container $id did not leave the cluster; see \`hearth cluster status\`" >&2
+        fail "kept container $id: cannot remove its voter; see \`hearth cluster status\`"
+      echo "$(basename "$0"): container $id did not leave the cluster;" \
+        "see \`hearth cluster status\`" >&2
     }
-    # With its volume, which has no name.
+    # Also remove the container's anonymous volume.
     docker rm --force --volumes "$id" >/dev/null
-  done < <(joined)
+  done < <(joined_nodes)
 }

@@ -1,16 +1,16 @@
 # `docker compose up` in this directory starts three nodes, the load balancer and Prometheus.
 # `./up` also enables the profiles for alerts, dashboards and logs. See README.md.
 #
-# Only these are published, on loopback, because nothing here asks for a token: the edge, and what people
-# look at. HEARTH_EDGE_ADDRESS, HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS and
-# HEARTH_ALERTMANAGER_ADDRESS (host:port) say otherwise.
+# Authentication is disabled, so only the load balancer (the service `edge`) and the monitoring UIs
+# are published, and only on loopback. To change the addresses, set HEARTH_EDGE_ADDRESS,
+# HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS or HEARTH_ALERTMANAGER_ADDRESS (host:port).
 #
-# The nodes share the name `nodes`, by which the edge and Prometheus find as many as there are. Those that
-# found the cluster together are services of their own, with a name and a volume that stay. Further ones join by
-# themselves: as many as `--scale more=N` says, with the profile `more`; `cluster/up --nodes` does that.
+# The load balancer and Prometheus discover the nodes through the shared DNS name `nodes`. Each
+# bootstrap node is a separate service with a stable name and volume. Additional nodes join
+# automatically: enable the profile `more` and pass `--scale more=N`, as `cluster/up --nodes` does.
 #
-# No `version:` key: docker-compose reads this as the Compose specification then, and the plugin warns
-# about the key.
+# There is no `version:` key. Without it, docker-compose follows the Compose specification, and the
+# Compose plugin warns if it is present.
 
 x-service: &service
   restart: unless-stopped
@@ -23,9 +23,9 @@ x-service: &service
 x-node: &node
   <<: *service
   image: ${HEARTH_IMAGE:-hearth:local}
-  # The service n1 builds the image for all nodes. No registry has it.
+  # The service n1 builds the image for all nodes. It is not in any registry.
   pull_policy: never
-  # Longer than a stop may take: HEARTH_STOP_DELAY, two times HEARTH_STOP_TIMEOUT, and 5 s.
+  # Must exceed the maximum shutdown time: HEARTH_STOP_DELAY + 2 * HEARTH_STOP_TIMEOUT + 5 s.
   stop_grace_period: 35s
   read_only: true
   tmpfs: ['/tmp:size=16m']
@@ -46,16 +46,17 @@ x-node-environment: &node-environment
   HEARTH_INITIAL_CLUSTER: ${HEARTH_INITIAL_CLUSTER:-n1=n1:7080,n2=n2:7080,n3=n3:7080}
   HEARTH_HTTP_LISTEN: 0.0.0.0:8080
   HEARTH_PEER_LISTEN: 0.0.0.0:7080
-  # The addresses are those of this file's own network, which nobody else is on.
+  # These addresses are on the project's private network.
   HEARTH_INSECURE: 'true'
   HEARTH_NO_AUTH: 'true'
-  # The edge is published on loopback, where a web page may have its own name lead. Behind a name of yours: that name, or *.
+  # Restricts the Host header, because DNS rebinding lets a web page reach a loopback port. To use
+  # your own host name, set HEARTH_HOSTS to that name or to *.
   HEARTH_HTTP_HOSTS: ${HEARTH_HOSTS:-localhost}
-  # The edge is on that network too, wherever the engine puts it.
+  # The load balancer is on the same network, in whichever subnet Docker assigns.
   HEARTH_HTTP_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16
-  # A node that gets a snapshot takes three times its data.
+  # While it installs a snapshot, a node needs memory for three times its data size.
   HEARTH_STORAGE_DATA_BYTES_MAX: 1GiB
-  # Until the edge has noticed.
+  # Gives the load balancer time to detect the shutdown.
   HEARTH_STOP_DELAY: 3s
   HEARTH_LOG_FORMAT: json
   HEARTH_LOG_LEVEL: ${HEARTH_LOG_LEVEL:-info}
@@ -93,7 +94,8 @@ services:
       HEARTH_PEER_ADVERTISE: n3:7080
       HEARTH_HTTP_ADVERTISE: n3:8080
     volumes: ['n3-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
-  # Founders four and five, for `cluster/up --nodes 5`: only together with HEARTH_INITIAL_CLUSTER.
+  # The fourth and fifth bootstrap nodes, for `cluster/up --nodes 5`. They must also be listed in
+  # HEARTH_INITIAL_CLUSTER.
   n4:
     <<: *node
     profiles: [five]
@@ -115,8 +117,9 @@ services:
       HEARTH_HTTP_ADVERTISE: n5:8080
     volumes: ['n5-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
 
-  # Joins as a learner, which answers everything and has no vote; with HEARTH_MORE_ROLE=voter it gets one when it has caught
-  # up. It is called as its first container; its volume goes along when compose makes the container anew.
+  # Joins as a learner, which serves all requests but does not vote. With HEARTH_MORE_ROLE=voter, it
+  # is promoted once it has caught up. The node is named after its first container, and keeps its
+  # volume when Compose recreates the container.
   more:
     <<: *node
     profiles: [more]
@@ -128,23 +131,25 @@ services:
       HEARTH_CLUSTER_ROLE: ${HEARTH_MORE_ROLE:-learner}
     volumes: ['./very-important.lock:/etc/hearth/very-important.lock:ro']
 
-  # Does not wait for healthy nodes: compute needs no leader, and one node that is broken would keep the
-  # edge down.
+  # Does not wait for healthy nodes: compute endpoints need no leader, and one failed node would
+  # prevent the load balancer from starting.
   edge:
     <<: *service
     image: haproxy:3.0
-    # Its stop signal waits for kept-alive connections to end.
+    # The image's stop signal makes HAProxy wait for keep-alive connections to close.
     stop_grace_period: 5s
     read_only: true
     tmpfs: ['/tmp:size=16m']
     environment:
       HEARTH_EDGE_LOG: ${HEARTH_EDGE_LOG:-failures}
-    # No `ulimits`: where the engine may not raise that of open files, the container would not start.
+    # No `ulimits`: the container would fail to start if Docker cannot raise the open file limit.
     mem_limit: 1g
     ports: ['${HEARTH_EDGE_ADDRESS:-127.0.0.1:8080}:8080']
     volumes: ['./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro']
     healthcheck:
-      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8404 && printf "GET /healthz HTTP/1.0\r\n\r\n" >&3 && grep -q " 200 " <&3']
+      test: [CMD, bash, -c,
+        'exec 3<>/dev/tcp/127.0.0.1/8404 && printf "GET /healthz HTTP/1.0\r\n\r\n" >&3
+        && grep -q " 200 " <&3']
       interval: 5s
       timeout: 4s
       retries: 3
@@ -234,7 +239,7 @@ services:
     volumes:
       - ../monitoring/loki:/etc/loki:ro
       - loki-data:/loki
-    # Images from 3.6 on have no wget. It is ready 15 s after its start at the earliest.
+    # Images from 3.6 on have no wget. Loki takes at least 15 s to become ready.
     healthcheck:
       test: [CMD, /busybox/wget, -q, -O, /dev/null, 'http://127.0.0.1:3100/ready']
       interval: 5s
@@ -242,15 +247,16 @@ services:
       retries: 3
       start_period: 60s
 
-  # Reads every container's output from the engine's socket, which is as much as to be root on this
-  # machine: nothing of it is published.
+  # Reads all container output from the Docker socket. That is equivalent to root access on the
+  # host, so no port is published.
   collector:
     <<: *service
     image: grafana/alloy:v1.9.2
-    # It runs as root, and the image gives /var/lib/alloy to another user alone: without this, root may not enter it.
+    # Alloy runs as root and needs this to enter /var/lib/alloy, which only another user can access.
     cap_add: [DAC_OVERRIDE]
     profiles: [logs]
-    command: [run, --storage.path=/var/lib/alloy/data, '--server.http.listen-addr=127.0.0.1:12345', /etc/alloy/config.alloy]
+    command: [run, --storage.path=/var/lib/alloy/data, '--server.http.listen-addr=127.0.0.1:12345',
+      /etc/alloy/config.alloy]
     environment:
       COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-hearth}
     mem_limit: 512m
@@ -258,16 +264,18 @@ services:
       - ../monitoring/loki/config.alloy:/etc/alloy/config.alloy:ro
       - /var/run/docker.sock:/var/run/docker.sock:ro
       - collector-data:/var/lib/alloy/data
-    # The image has bash, and no client for HTTP.
+    # The image has bash but no HTTP client.
     healthcheck:
-      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/12345 && printf "GET /-/ready HTTP/1.0\r\n\r\n" >&3 && grep -q " 200 " <&3']
+      test: [CMD, bash, -c,
+        'exec 3<>/dev/tcp/127.0.0.1/12345 && printf "GET /-/ready HTTP/1.0\r\n\r\n" >&3
+        && grep -q " 200 " <&3']
       interval: 5s
       timeout: 4s
       retries: 3
       start_period: 30s
 
 secrets:
-  # Made by cluster/up.
+  # Generated by cluster/up.
   grafana-password:
     file: ./local/grafana-password
 

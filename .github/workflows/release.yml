@@ -15,7 +15,7 @@ jobs:
     needs: ci
     strategy:
       matrix:
-        # The programs need a glibc at least as new as that of the machine that built them.
+        # The executables need a glibc at least as new as the build machine's.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45

@@ -1,10 +1,11 @@
-# Three nodes with TLS and tokens, on Kubernetes 1.27 and later. It needs the secret hearth-credentials;
-# docs/kubernetes.md describes installation, backups and recovery.
+# Three nodes with TLS and tokens, on Kubernetes 1.27 and later. It needs the secret
+# hearth-credentials; docs/kubernetes.md describes installation, backups and recovery.
 #
-# The three replicas are the founders in HEARTH_INITIAL_CLUSTER. Others join them, once the cluster is there: set
-# HEARTH_JOIN to hearth-0.hearth-nodes:7080,hearth-1.hearth-nodes:7080 and raise `replicas`, after adding
-# the new pods' names to the certificate. Before you lower it,
-# `hearth cluster remove` the last one: a pod that is gone still counts as a voter. Delete its claim, data-hearth-3, too.
+# The three replicas are the bootstrap nodes in HEARTH_INITIAL_CLUSTER. To scale up an existing
+# cluster, add the new pods' names to the certificate, set HEARTH_JOIN to
+# hearth-0.hearth-nodes:7080,hearth-1.hearth-nodes:7080 and increase `replicas`. Before you scale
+# down, remove the last member with `hearth cluster remove`, because a deleted pod still counts as a
+# voter. Also delete its PersistentVolumeClaim, such as data-hearth-3.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +16,7 @@ spec:
   ports:
     - {name: http, port: 8080, targetPort: http}
 ---
-# Gives each node a name of its own, also before it is ready: they find each other by it.
+# Gives each node a stable DNS name for peer discovery, even before the node is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,7 +30,7 @@ spec:
     - {name: http, port: 8080, targetPort: http}
     - {name: peer, port: 7080, targetPort: peer}
 ---
-# Drains and upgrades take one node at a time: two of three have to stay.
+# Drains and upgrades evict one node at a time, because a quorum needs two of three.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -39,7 +40,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: hearth}
 ---
-# Only nodes reach the peer port.
+# Only Hearth pods can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -60,7 +61,7 @@ kind: ConfigMap
 metadata:
   name: hearth-lock
 data:
-  # The shipped local program answers at once when this file is there.
+  # The bundled local program returns immediately if this file exists.
   very-important.lock: ''
 ---
 apiVersion: apps/v1
@@ -71,7 +72,7 @@ metadata:
 spec:
   serviceName: hearth-nodes
   replicas: 3
-  # They wait for each other at the first start.
+  # The nodes wait for each other on the first start.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: hearth}
@@ -81,7 +82,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Longer than a stop may take: HEARTH_STOP_DELAY, two times HEARTH_STOP_TIMEOUT, and 5 s.
+      # Must exceed the maximum shutdown time: HEARTH_STOP_DELAY + 2 * HEARTH_STOP_TIMEOUT + 5 s.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -90,7 +91,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # A machine that is lost takes one node with it.
+      # One pod per host, so that a host failure affects only one member.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -121,12 +122,13 @@ spec:
             - {name: HEARTH_SECURITY_CLIENT_CA, value: /etc/hearth-credentials/ca.crt}
             - {name: HEARTH_SECURITY_TOKENS, value: /etc/hearth-credentials/tokens.toml}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
-            # Until nobody is sent here any more.
+            # Gives the Service time to stop routing requests to this pod.
             - {name: HEARTH_STOP_DELAY, value: 5s}
             - {name: HEARTH_LOG_FORMAT, value: json}
             - {name: HEARTH_STORAGE_DATA_BYTES_MAX, value: 1GiB}
-            - {name: HEARTH_COMPUTE_LOCAL_PROGRAM_ENV, value: VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock}
-          # Also while a node loads its state or has no leader: to start it again would cure neither.
+            - name: HEARTH_COMPUTE_LOCAL_PROGRAM_ENV
+              value: VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock
+          # Passes while a node loads its state or has no leader, because a restart would not help.
           livenessProbe:
             httpGet: {path: /livez, port: http, scheme: HTTPS}
             periodSeconds: 10
@@ -143,7 +145,7 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # A node that gets a snapshot takes three times its data.
+            # While it installs a snapshot, a node needs memory for three times its data size.
             limits: {memory: 4Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
