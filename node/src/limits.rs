@@ -10,7 +10,7 @@ pub(crate) const ADMIN_CONNECTIONS_MAX: usize = 256;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestLimits {
     /// Maximum size of the request line and headers.
-    pub(crate) head_bytes_max: usize,
+    pub(crate) header_bytes_max: usize,
     /// Maximum number of headers in a request.
     pub(crate) headers_max: usize,
     /// Maximum size of the path and query.

@@ -87,19 +87,19 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
     }
     // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
     let (head, uri) = (
-        s.http_head_bytes_max.as_u64(),
+        s.http_header_bytes_max.as_u64(),
         s.http_uri_bytes_max.as_u64(),
     );
     if !(1024..=1024 * 1024).contains(&head) {
         return Err(InvalidSetting::new(
-            "http.head_bytes_max",
+            "http.header_bytes_max",
             "must be between 1KiB and 1MiB",
         ));
     }
     if uri > head || uri > 65_534 {
         return Err(InvalidSetting::new(
             "http.uri_bytes_max",
-            "must be at most http.head_bytes_max and at most 65534",
+            "must be at most http.header_bytes_max and at most 65534",
         ));
     }
     if !(1..=100).contains(&s.http_bulk_share_percent) {
@@ -354,7 +354,7 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let tls_ok = s.insecure || s.security_tls_cert.is_some();
     let client_auth_ok = s.no_auth || requires_client_auth(s);
     let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
-    let peer_auth_ok = s.insecure || (has_peer_auth && !s.security_peer_plain);
+    let peer_auth_ok = s.insecure || (has_peer_auth && !s.security_peer_allow_plaintext);
     let for_clients = [
         (
             tls_ok,
@@ -368,7 +368,7 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let for_peers = match has_peer_auth {
         true => [(
             peer_auth_ok,
-            "insecure, because security.peer_plain allows unauthenticated peers",
+            "insecure, because security.peer_allow_plaintext allows unauthenticated peers",
         )],
         false => [(
             peer_auth_ok,
@@ -457,10 +457,10 @@ pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting
         );
         warnings.push(InvalidSetting::new("http_advertise", reason));
     }
-    if s.security_peer_plain {
+    if s.security_peer_allow_plaintext {
         let reason = "anyone who can reach the peer port can join the cluster and read or modify all data. \
             Remove this setting as soon as all nodes have peer credentials";
-        warnings.push(InvalidSetting::new("security.peer_plain", reason));
+        warnings.push(InvalidSetting::new("security.peer_allow_plaintext", reason));
     }
     let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
     if requires_client_auth(s)

@@ -193,7 +193,7 @@ fn bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSe
 
 fn requests(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
     Ok(RequestLimits {
-        head_bytes_max: bytes("http.head_bytes_max", s.http_head_bytes_max)?,
+        header_bytes_max: bytes("http.header_bytes_max", s.http_header_bytes_max)?,
         headers_max: s.http_headers_max,
         uri_bytes_max: bytes("http.uri_bytes_max", s.http_uri_bytes_max)?,
         header_timeout: s.http_header_timeout,
@@ -256,7 +256,7 @@ fn security(s: &Settings, http_address: &str) -> SecurityFiles {
             ca,
             node_name,
         })),
-        peer_plain: s.security_peer_plain,
+        peer_allow_plaintext: s.security_peer_allow_plaintext,
     }
 }
 

@@ -148,8 +148,8 @@ keys! {
         #[arg(long, env = "HEARTH_HTTP_IDLE_TIMEOUT", default_value = "75s", value_name = "TIME", value_parser = parse_duration)]
         pub http_idle_timeout: Duration,
         /// Maximum size of the request line and headers
-        #[arg(long, env = "HEARTH_HTTP_HEAD_BYTES_MAX", default_value = "32KiB", value_name = "SIZE", value_parser = parse_size)]
-        pub http_head_bytes_max: ByteSize,
+        #[arg(long, env = "HEARTH_HTTP_HEADER_BYTES_MAX", default_value = "32KiB", value_name = "SIZE", value_parser = parse_size)]
+        pub http_header_bytes_max: ByteSize,
         /// Maximum number of headers in a request
         #[arg(long, env = "HEARTH_HTTP_HEADERS_MAX", default_value_t = 100, value_name = "N")]
         pub http_headers_max: usize,
@@ -236,8 +236,8 @@ keys! {
         pub security_peer_ca: Option<PathBuf>,
         /// Also allow unauthenticated plaintext peer connections. Use only during a rolling
         /// migration to peer TLS
-        #[arg(long, env = "HEARTH_SECURITY_PEER_PLAIN")]
-        pub security_peer_plain: bool,
+        #[arg(long, env = "HEARTH_SECURITY_PEER_ALLOW_PLAINTEXT")]
+        pub security_peer_allow_plaintext: bool,
 
         /// Minimum log level (error, warn, info, debug or trace), or per-target filter directives
         #[arg(long, env = "HEARTH_LOG_LEVEL", default_value = "info", value_name = "LEVEL", value_parser = parse_log_level)]

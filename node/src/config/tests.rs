@@ -256,9 +256,9 @@ fn errors_name_the_flag() {
                 "[::]:1",
                 "--security-peer-secret",
                 "s",
-                "--security-peer-plain",
+                "--security-peer-allow-plaintext",
             ],
-            "set insecure, because security.peer_plain allows unauthenticated peers",
+            "set insecure, because security.peer_allow_plaintext allows unauthenticated peers",
         ),
         (
             &["--security-tls-cert", "c"],
@@ -313,7 +313,7 @@ fn errors_name_the_flag() {
         ),
         (
             &["--http-uri-bytes-max", "64KiB"],
-            "--http-uri-bytes-max: must be at most http.head_bytes_max",
+            "--http-uri-bytes-max: must be at most http.header_bytes_max",
         ),
         (
             &["--http-cors-origins", "https://App.example"],

@@ -25,7 +25,7 @@ limits! {
     ProgramsWaiting  "compute.local_program.waiting_max"
     BufferBytes      "http.buffer_bytes_max"
     BulkShare        "http.bulk_share_percent"
-    HeadBytes        "http.head_bytes_max"
+    HeadBytes        "http.header_bytes_max"
     Headers          "http.headers_max"
     Reads            "http.reads_max"
     UriBytes         "http.uri_bytes_max"
@@ -46,7 +46,7 @@ impl RejectionCounters {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let rejected = IntCounterVec::new(
             Opts::new(
-                "hearth_http_refused_total",
+                "hearth_http_rejected_total",
                 "Number of requests rejected because of a limit, by configuration key. If the \
                  leader rejected the request, the key refers to the leader's configuration.",
             ),

@@ -28,7 +28,7 @@ pub(crate) struct SecurityFiles {
     pub(crate) tokens: Option<PathBuf>,
     pub(crate) peers: Option<PeerFiles>,
     /// Whether plaintext peer connections are also allowed, both incoming and outgoing.
-    pub(crate) peer_plain: bool,
+    pub(crate) peer_allow_plaintext: bool,
 }
 
 /// Files for serving HTTPS.

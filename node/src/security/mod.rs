@@ -101,8 +101,8 @@ impl Security {
             .map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peers()? {
             Some(credentials) => {
-                let peers =
-                    PeerSecurity::new(credentials, files.peer_plain).map_err(anyhow::Error::msg);
+                let peers = PeerSecurity::new(credentials, files.peer_allow_plaintext)
+                    .map_err(anyhow::Error::msg);
                 Some(peers.with_context(|| files.peer_auth_setting())?)
             }
             None => None,

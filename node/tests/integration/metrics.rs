@@ -147,7 +147,7 @@ fn documented_metrics_match_exported_metrics() {
     // Bootstrapping the cluster and serving the requests must have updated these metrics.
     let total = |series: &str| nodes.iter().map(|node| value(*node, series)).sum::<f64>();
     assert!(total("hearth_raft_elections_total") >= 1.0);
-    assert!(total("hearth_raft_peer_connections{lane=\"append\"}") >= 1.0);
+    assert!(total("hearth_raft_peer_connections{channel=\"append\"}") >= 1.0);
     assert!(total("hearth_raft_read_index_duration_seconds_count") >= 2.0);
     assert!(total("hearth_watch_history_events") >= 2.0);
 }
@@ -164,7 +164,7 @@ fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
         .unwrap();
     raw::read_until(&mut stream, ": watching\n").unwrap();
 
-    let rejected = "hearth_http_refused_total{key=\"watch.streams_max\"}";
+    let rejected = "hearth_http_rejected_total{key=\"watch.streams_max\"}";
     let seconds = "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
     let initial = value(node.http, seconds);
     let mut client = node.connect();

@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// This node's view of the current leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Leadership {
+pub(crate) struct Leadership {
     pub(super) term: u64,
     /// The leader's ID and member record. The record is shared because every write reads it.
     pub(super) leader: Option<(u64, Arc<Member>)>,
@@ -49,7 +49,7 @@ pub(super) struct Leadership {
 }
 
 /// A router that sends writes and read index requests to the leader.
-pub(super) struct LeaderRouter {
+pub(crate) struct LeaderRouter {
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) local: Arc<LocalRaft>,
     pub(super) peers: Arc<Peers>,

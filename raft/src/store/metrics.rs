@@ -61,7 +61,7 @@ impl RaftGauges {
             )?,
             stall_transfers: counter(
                 registry,
-                "hearth_raft_stall_hand_overs_total",
+                "hearth_raft_stall_leadership_transfers_total",
                 "Number of leadership transfers that this node started because its disk stalled.",
             )?,
             term: gauge(registry, "hearth_raft_term", "Current term.")?,

@@ -18,7 +18,7 @@ use crate::threads::coalesce::Coalescer;
 pub(super) const PROOF_REFRESH_AGE: Duration = Duration::from_millis(250);
 
 /// Serves linearizable reads and tracks the freshness that they prove.
-pub(super) struct ReadCoordinator {
+pub(crate) struct ReadCoordinator {
     read_index: Coalescer<Result<u64, ()>>,
     state: StateHandle,
     pub(super) freshness: Freshness,

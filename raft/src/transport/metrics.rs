@@ -30,7 +30,7 @@ impl PeerMetrics {
                 "hearth_raft_peer_connections",
                 "Number of open inbound connections from other members, by channel.",
             ),
-            &["lane"],
+            &["channel"],
         )?;
         registry.register(Box::new(connections.clone()))?;
         for channel in MEMBER_CHANNELS {
@@ -131,7 +131,7 @@ mod tests {
             assert_eq!(values(), (540, 1100));
         }
         assert_eq!(values(), (40, 100));
-        let connections = metrics.connections.with_label_values(&["vital"]);
+        let connections = metrics.connections.with_label_values(&["control"]);
         let connected = [
             metrics.track_connection(Channel::Control),
             metrics.track_connection(Channel::Control),

@@ -53,7 +53,7 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
         reply.text()
     );
     until("the responses are cached", async || {
-        admin.metric("hearth_store_idempotency_answers").await >= 10
+        admin.metric("hearth_store_idempotency_keys").await >= 10
     })
     .await;
     let bytes = admin.metric("hearth_store_idempotency_bytes").await;

@@ -467,7 +467,7 @@ async fn sole_voter_does_not_follow_non_member() {
 /// plaintext peers, and the second disallows them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enables_peer_secret_by_rolling_restart() {
-    const PLAIN: &str = "--security-peer-plain";
+    const PLAIN: &str = "--security-peer-allow-plaintext";
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let writes = start_writes(&cluster);

@@ -102,7 +102,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         wait_unready(&clients[leader]).await.unwrap();
         let stalled = clients[leader].metric("hearth_raft_fsync_stalled").await?;
         let transfers = clients[leader]
-            .metric("hearth_raft_stall_hand_overs_total")
+            .metric("hearth_raft_stall_leadership_transfers_total")
             .await?;
         ensure!(
             stalled == 1 && transfers >= 1,

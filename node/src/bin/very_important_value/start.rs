@@ -38,7 +38,7 @@ unsafe extern "C" fn begin(stack: *const usize) -> ! {
     };
     let lock = lock.unwrap_or(LOCK_DEFAULT.as_ptr());
     steps::wait(|| exists(lock), pause);
-    exit(steps::draw(random_word).unwrap_or(STATUS_NO_RANDOMNESS))
+    exit(steps::sample(random_word).unwrap_or(STATUS_NO_RANDOMNESS))
 }
 
 /// Returns the value of [`LOCK_VARIABLE`].

@@ -254,8 +254,8 @@ fn http1_builder(limits: &RequestLimits) -> http1::Builder {
     // A client may shut down its write side after the request and still expect the response.
     builder.half_close(true);
     builder
-        .max_header_size(limits.head_bytes_max)
-        .max_buf_size(limits.head_bytes_max.max(BUFFER_BYTES));
+        .max_header_size(limits.header_bytes_max)
+        .max_buf_size(limits.header_bytes_max.max(BUFFER_BYTES));
     if limits.headers_max > HYPER_HEADERS {
         builder.max_headers(limits.headers_max);
     }

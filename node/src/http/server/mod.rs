@@ -249,7 +249,7 @@ impl HttpServer {
     /// status is known. The response closes the connection.
     fn reject(&self, status: StatusCode) -> Bytes {
         let RequestLimits {
-            head_bytes_max,
+            header_bytes_max,
             headers_max,
             header_timeout,
             ..
@@ -258,7 +258,7 @@ impl HttpServer {
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Problem::new(
                 Code::HeadersTooLarge,
                 format!(
-                    "request line and headers exceed the limit of {head_bytes_max} bytes or \
+                    "request line and headers exceed the limit of {header_bytes_max} bytes or \
                      {headers_max} headers"
                 ),
             )

@@ -70,7 +70,7 @@ impl StateMetrics {
             )?,
             cached_responses: gauge(
                 registry,
-                "hearth_store_idempotency_answers",
+                "hearth_store_idempotency_keys",
                 "Number of responses cached under idempotency keys. Limited by \
                  idempotency.keys_max.",
             )?,

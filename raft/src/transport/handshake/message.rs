@@ -59,12 +59,12 @@ impl fmt::Display for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // These strings are metric label values, so they must not change.
         f.write_str(match self {
-            Self::Control => "vital",
+            Self::Control => "control",
             Self::Append => "append",
             Self::Forward => "forward",
             Self::Snapshot => "snapshot",
-            Self::Bootstrap => "found",
-            Self::Admin => "ask",
+            Self::Bootstrap => "bootstrap",
+            Self::Admin => "admin",
         })
     }
 }
