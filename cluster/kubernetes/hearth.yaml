@@ -1,5 +1,5 @@
 # Three nodes with TLS and tokens, on Kubernetes 1.27 and later. It needs the secret
-# hearth-credentials; docs/kubernetes.md describes installation, backups and recovery.
+# hearth-credentials. See docs/how-to/deploy-on-kubernetes.md for installation and recovery.
 #
 # The three replicas are the bootstrap nodes in HEARTH_INITIAL_CLUSTER. To scale up an existing
 # cluster, add the new pods' names to the certificate, set HEARTH_JOIN to

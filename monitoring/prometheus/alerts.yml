@@ -10,7 +10,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No leader can reach a quorum. Writes and linearizable reads are failing.
-          runbook: docs/operations.md#hearthnoquorum
+          runbook: docs/runbooks/alerts.md#hearthnoquorum
 
       - alert: HearthMultipleClusters
         expr: count(count by (cluster_id) (hearth_cluster_info)) > 1
@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: >-
             The nodes belong to {{ $value }} different clusters. Clients may see different data.
-          runbook: docs/operations.md#hearthmultipleclusters
+          runbook: docs/runbooks/alerts.md#hearthmultipleclusters
 
       - alert: HearthQuorumAtRisk
         expr: job:hearth_raft_voters:failure_tolerance == 0 and on () max(hearth_raft_voters) > 1
@@ -26,7 +26,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster will lose quorum if one more voter fails.
-          runbook: docs/operations.md#hearthquorumatrisk
+          runbook: docs/runbooks/alerts.md#hearthquorumatrisk
 
       - alert: HearthNodeDown
         expr: min by (peer) (hearth_raft_peer_reachable) == 0
@@ -34,7 +34,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The leader cannot reach {{ $labels.peer }}.
-          runbook: docs/operations.md#hearthnodedown
+          runbook: docs/runbooks/alerts.md#hearthnodedown
 
       - alert: HearthNotScraped
         expr: up == 0
@@ -42,14 +42,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }} ({{ $labels.job }}).
-          runbook: docs/operations.md#hearthnotscraped
+          runbook: docs/runbooks/alerts.md#hearthnotscraped
 
       - alert: HearthElections
         expr: changes(max(hearth_raft_term)[15m:15s]) >= 3
         labels: {severity: warning}
         annotations:
           summary: The leader changed {{ $value }} times in 15 minutes.
-          runbook: docs/operations.md#hearthelections
+          runbook: docs/runbooks/alerts.md#hearthelections
 
       - alert: HearthReplicationLag
         expr: |
@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.peer }} is {{ $value }} log entries behind the leader.'
-          runbook: docs/operations.md#hearthreplicationlag
+          runbook: docs/runbooks/alerts.md#hearthreplicationlag
 
       # Compares the nodes at the highest applied index. A pause in writes lets all nodes reach it.
       - alert: HearthStatesDiffer
@@ -72,28 +72,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Nodes at the same applied index have different state hashes.
-          runbook: docs/operations.md#hearthstatesdiffer
+          runbook: docs/runbooks/alerts.md#hearthstatesdiffer
       # The members compare hashes of their entire state every cluster.verify_interval.
       - alert: HearthStatesDiffer
         expr: sum(increase(hearth_store_verifications_total{result="different"}[1h])) > 0
         labels: {severity: critical, found_by: comparison}
         annotations:
           summary: The periodic hash check found a mismatch between members.
-          runbook: docs/operations.md#hearthstatesdiffer
+          runbook: docs/runbooks/alerts.md#hearthstatesdiffer
 
       - alert: HearthNodeQuarantined
         expr: hearth_store_quarantined == 1
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.node }} has inconsistent data and has taken itself out of service.'
-          runbook: docs/operations.md#hearthnodequarantined
+          runbook: docs/runbooks/alerts.md#hearthnodequarantined
 
       - alert: HearthNotVerified
         expr: time() - (max(hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}
         annotations:
           summary: No hash check has passed on all members for {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#hearthnotverified
+          runbook: docs/runbooks/alerts.md#hearthnotverified
 
   - name: hearth-requests
     rules:
@@ -105,7 +105,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last hour.'
-          runbook: docs/operations.md#heartherrors
+          runbook: docs/runbooks/alerts.md#heartherrors
       - alert: HearthErrors
         expr: |
           job:hearth_http_errors:ratio_rate6h > 6 * 0.001
@@ -113,7 +113,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last 6 hours.'
-          runbook: docs/operations.md#heartherrors
+          runbook: docs/runbooks/alerts.md#heartherrors
 
       - alert: HearthSlow
         expr: |
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: >-
             {{ $value | humanizePercentage }} of data requests took over 102 ms in the last hour.
-          runbook: docs/operations.md#hearthslow
+          runbook: docs/runbooks/alerts.md#hearthslow
       - alert: HearthSlow
         expr: |
           job:hearth_http_slow:ratio_rate6h > 6 * 0.01
@@ -132,7 +132,7 @@ groups:
         annotations:
           summary: >-
             {{ $value | humanizePercentage }} of data requests took over 102 ms in the last 6 hours.
-          runbook: docs/operations.md#hearthslow
+          runbook: docs/runbooks/alerts.md#hearthslow
 
       - alert: HearthOverloaded
         expr: |
@@ -142,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node }} is rejecting {{ $value | humanizePercentage }} of requests.'
-          runbook: docs/operations.md#hearthoverloaded
+          runbook: docs/runbooks/alerts.md#hearthoverloaded
 
       - alert: HearthAbortedResponses
         expr: |
@@ -153,7 +153,7 @@ groups:
           summary: >-
             Nodes aborted {{ $value | printf "%.0f" }} responses in 5 minutes. Writes without an
             idempotency key have an unknown outcome.
-          runbook: docs/operations.md#hearthabortedresponses
+          runbook: docs/runbooks/alerts.md#hearthabortedresponses
 
   - name: hearth-storage
     rules:
@@ -162,7 +162,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Log fsync is stalled on {{ $labels.node }}.
-          runbook: docs/operations.md#hearthdiskstalled
+          runbook: docs/runbooks/alerts.md#hearthdiskstalled
 
       - alert: HearthDiskSlow
         expr: node:hearth_raft_fsync_seconds:p99_5m > 0.05
@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The p99 fsync latency is {{ $value | humanizeDuration }} on {{ $labels.node }}.
-          runbook: docs/operations.md#hearthdiskslow
+          runbook: docs/runbooks/alerts.md#hearthdiskslow
 
       - alert: HearthDiskFull
         expr: |
@@ -180,7 +180,7 @@ groups:
           summary: >-
             {{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space. While it is the
             leader, writes that grow the data are rejected.
-          runbook: docs/operations.md#hearthdiskfull
+          runbook: docs/runbooks/alerts.md#hearthdiskfull
       - alert: HearthDiskFull
         expr: |
           predict_linear(hearth_store_disk_free_bytes[1h], 4 * 3600) < 0
@@ -189,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk on {{ $labels.node }} will be full within 4 hours.
-          runbook: docs/operations.md#hearthdiskfull
+          runbook: docs/runbooks/alerts.md#hearthdiskfull
 
       - alert: HearthStoreFull
         expr: hearth_store_bytes > on (node) 0.9 * hearth_limit{key="storage.data_bytes_max"}
@@ -199,7 +199,7 @@ groups:
           summary: >-
             {{ $labels.node }} holds {{ $value | humanize1024 }}B of data, over 90 % of
             storage.data_bytes_max.
-          runbook: docs/operations.md#hearthstorefull
+          runbook: docs/runbooks/alerts.md#hearthstorefull
 
       - alert: HearthCheckpointOld
         expr: |
@@ -211,7 +211,7 @@ groups:
           summary: >-
             {{ $labels.node }} wrote its last checkpoint {{ $value | humanizeDuration }} ago. Its
             Raft log is growing.
-          runbook: docs/operations.md#hearthcheckpointold
+          runbook: docs/runbooks/alerts.md#hearthcheckpointold
 
       - alert: HearthBackupFailing
         expr: hearth_backup_failing == 1
@@ -219,7 +219,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The scheduled backup on {{ $labels.node }} is failing.
-          runbook: docs/operations.md#hearthbackupfailing
+          runbook: docs/runbooks/alerts.md#hearthbackupfailing
 
       - alert: HearthBackupOld
         expr: |
@@ -229,7 +229,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest scheduled backup is {{ $value | humanizeDuration }} old.
-          runbook: docs/operations.md#hearthbackupold
+          runbook: docs/runbooks/alerts.md#hearthbackupold
 
   - name: hearth-process
     rules:
@@ -240,7 +240,7 @@ groups:
           summary: >-
             The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
             {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#hearthcertificateexpiring
+          runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
       - alert: HearthCertificateExpiring
         expr: hearth_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
@@ -248,7 +248,7 @@ groups:
           summary: >-
             The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
             {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#hearthcertificateexpiring
+          runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
 
       # The delay excludes short-lived tokens.
       - alert: HearthTokenExpiring
@@ -257,7 +257,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The token {{ $labels.name }} expires in {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#hearthtokenexpiring
+          runbook: docs/runbooks/alerts.md#hearthtokenexpiring
 
       - alert: HearthIdempotencyTableFull
         # One principal may use only 75 % of the table.
@@ -269,14 +269,14 @@ groups:
           summary: >-
             The idempotency table is nearly full. Writes with an idempotency key will soon be
             rejected.
-          runbook: docs/operations.md#hearthidempotencytablefull
+          runbook: docs/runbooks/alerts.md#hearthidempotencytablefull
 
       - alert: HearthLogLinesDropped
         expr: increase(hearth_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node }} dropped {{ $value | printf "%.0f" }} log lines.'
-          runbook: docs/operations.md#hearthloglinesdropped
+          runbook: docs/runbooks/alerts.md#hearthloglinesdropped
 
       - alert: HearthFileDescriptorsHigh
         expr: process_open_fds{job="hearth"} / process_max_fds{job="hearth"} > 0.8
@@ -286,4 +286,4 @@ groups:
           summary: >-
             {{ $labels.node }} is using {{ $value | humanizePercentage }} of its file descriptor
             limit.
-          runbook: docs/operations.md#hearthfiledescriptorshigh
+          runbook: docs/runbooks/alerts.md#hearthfiledescriptorshigh

@@ -81,14 +81,14 @@ tests:
           - exp_labels: {severity: warning, peer: n3}
             exp_annotations:
               summary: The leader cannot reach n3.
-              runbook: docs/operations.md#hearthnodedown
+              runbook: docs/runbooks/alerts.md#hearthnodedown
       - alertname: HearthQuorumAtRisk
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The cluster will lose quorum if one more voter fails.
-              runbook: docs/operations.md#hearthquorumatrisk
+              runbook: docs/runbooks/alerts.md#hearthquorumatrisk
       - {alertname: HearthNoQuorum, eval_time: 4m}
       - {alertname: HearthNodeDown, eval_time: 9m}
       - {alertname: HearthQuorumAtRisk, eval_time: 9m}
@@ -106,7 +106,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: No leader can reach a quorum. Writes and linearizable reads are failing.
-              runbook: docs/operations.md#hearthnoquorum
+              runbook: docs/runbooks/alerts.md#hearthnoquorum
 
   - name: no nodes are running
     interval: 15s
@@ -134,7 +134,7 @@ tests:
           - exp_labels: {severity: warning, job: edge, instance: 'edge:8404'}
             exp_annotations:
               summary: Prometheus cannot scrape edge:8404 (edge).
-              runbook: docs/operations.md#hearthnotscraped
+              runbook: docs/runbooks/alerts.md#hearthnotscraped
 
   - name: repeated elections
     interval: 15s
@@ -147,7 +147,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The leader changed 3 times in 15 minutes.
-              runbook: docs/operations.md#hearthelections
+              runbook: docs/runbooks/alerts.md#hearthelections
 
   - name: a reachable peer lags
     interval: 15s
@@ -163,7 +163,7 @@ tests:
           - exp_labels: {severity: warning, peer: n2}
             exp_annotations:
               summary: n2 is 50000 log entries behind the leader.
-              runbook: docs/operations.md#hearthreplicationlag
+              runbook: docs/runbooks/alerts.md#hearthreplicationlag
 
   - name: hashes differ at the same index, and a lagging node is ignored
     interval: 15s
@@ -182,7 +182,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Nodes at the same applied index have different state hashes.
-              runbook: docs/operations.md#hearthstatesdiffer
+              runbook: docs/runbooks/alerts.md#hearthstatesdiffer
 
   - name: a hash check finds a mismatch and the node is quarantined
     interval: 15s
@@ -199,14 +199,14 @@ tests:
           - exp_labels: {severity: critical, found_by: comparison}
             exp_annotations:
               summary: The periodic hash check found a mismatch between members.
-              runbook: docs/operations.md#hearthstatesdiffer
+              runbook: docs/runbooks/alerts.md#hearthstatesdiffer
       - alertname: HearthNodeQuarantined
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
               summary: n2 has inconsistent data and has taken itself out of service.
-              runbook: docs/operations.md#hearthnodequarantined
+              runbook: docs/runbooks/alerts.md#hearthnodequarantined
 
   - name: 2 % of requests fail and 25 % of data requests are slow
     interval: 15s
@@ -224,22 +224,22 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 2% of requests failed in the last hour.
-              runbook: docs/operations.md#heartherrors
+              runbook: docs/runbooks/alerts.md#heartherrors
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 2% of requests failed in the last 6 hours.
-              runbook: docs/operations.md#heartherrors
+              runbook: docs/runbooks/alerts.md#heartherrors
       - alertname: HearthSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 25% of data requests took over 102 ms in the last hour.
-              runbook: docs/operations.md#hearthslow
+              runbook: docs/runbooks/alerts.md#hearthslow
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 25% of data requests took over 102 ms in the last 6 hours.
-              runbook: docs/operations.md#hearthslow
+              runbook: docs/runbooks/alerts.md#hearthslow
 
   - name: rejected requests and aborted responses
     interval: 15s
@@ -255,7 +255,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 is rejecting 10% of requests.
-              runbook: docs/operations.md#hearthoverloaded
+              runbook: docs/runbooks/alerts.md#hearthoverloaded
       - {alertname: HearthAbortedResponses, eval_time: 5m}
       - alertname: HearthAbortedResponses
         eval_time: 8m
@@ -265,7 +265,7 @@ tests:
               summary: >-
                 Nodes aborted 4 responses in 5 minutes. Writes without an idempotency key have an
                 unknown outcome.
-              runbook: docs/operations.md#hearthabortedresponses
+              runbook: docs/runbooks/alerts.md#hearthabortedresponses
 
   - name: stalled, slow and full disks
     interval: 15s
@@ -288,14 +288,14 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: Log fsync is stalled on n1.
-              runbook: docs/operations.md#hearthdiskstalled
+              runbook: docs/runbooks/alerts.md#hearthdiskstalled
       - alertname: HearthDiskSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: The p99 fsync latency is 95ms on n1.
-              runbook: docs/operations.md#hearthdiskslow
+              runbook: docs/runbooks/alerts.md#hearthdiskslow
       - alertname: HearthDiskFull
         eval_time: 70m
         exp_alerts:
@@ -304,11 +304,11 @@ tests:
               summary: >-
                 n2 has 190.7MiB of free disk space. While it is the leader, writes that grow the
                 data are rejected.
-              runbook: docs/operations.md#hearthdiskfull
+              runbook: docs/runbooks/alerts.md#hearthdiskfull
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: The disk on n1 will be full within 4 hours.
-              runbook: docs/operations.md#hearthdiskfull
+              runbook: docs/runbooks/alerts.md#hearthdiskfull
 
   - name: a node approaches its resource limits
     interval: 15s
@@ -330,7 +330,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 holds 3.6GiB of data, over 90 % of storage.data_bytes_max.
-              runbook: docs/operations.md#hearthstorefull
+              runbook: docs/runbooks/alerts.md#hearthstorefull
       - alertname: HearthIdempotencyTableFull
         eval_time: 40m
         exp_alerts:
@@ -339,28 +339,28 @@ tests:
               summary: >-
                 The idempotency table is nearly full. Writes with an idempotency key will soon be
                 rejected.
-              runbook: docs/operations.md#hearthidempotencytablefull
+              runbook: docs/runbooks/alerts.md#hearthidempotencytablefull
       - alertname: HearthCheckpointOld
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 wrote its last checkpoint 40m 0s ago. Its Raft log is growing.
-              runbook: docs/operations.md#hearthcheckpointold
+              runbook: docs/runbooks/alerts.md#hearthcheckpointold
       - alertname: HearthLogLinesDropped
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, output: file}
             exp_annotations:
               summary: n1 dropped 3 log lines.
-              runbook: docs/operations.md#hearthloglinesdropped
+              runbook: docs/runbooks/alerts.md#hearthloglinesdropped
       - alertname: HearthFileDescriptorsHigh
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, job: hearth}
             exp_annotations:
               summary: n1 is using 90% of its file descriptor limit.
-              runbook: docs/operations.md#hearthfiledescriptorshigh
+              runbook: docs/runbooks/alerts.md#hearthfiledescriptorshigh
 
   - name: an old backup raises an alert only while backups are enabled
     interval: 1m
@@ -377,7 +377,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The newest scheduled backup is 2h 20m 0s old.
-              runbook: docs/operations.md#hearthbackupold
+              runbook: docs/runbooks/alerts.md#hearthbackupold
 
   # The test clock starts at Unix time 0.
   - name: only expiring certificates raise alerts
@@ -396,22 +396,22 @@ tests:
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 3d 0h 4m 0s.
-              runbook: docs/operations.md#hearthcertificateexpiring
+              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
       - alertname: HearthCertificateExpiring
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n1 expires in 29d 23h 55m 0s.
-              runbook: docs/operations.md#hearthcertificateexpiring
+              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
-              runbook: docs/operations.md#hearthcertificateexpiring
+              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
           - exp_labels: {severity: critical, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
-              runbook: docs/operations.md#hearthcertificateexpiring
+              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
 
   - name: two clusters, a failing backup and an expiring token
     interval: 1m
@@ -430,7 +430,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: The nodes belong to 2 different clusters. Clients may see different data.
-              runbook: docs/operations.md#hearthmultipleclusters
+              runbook: docs/runbooks/alerts.md#hearthmultipleclusters
       - {alertname: HearthBackupFailing, eval_time: 3m}
       - alertname: HearthBackupFailing
         eval_time: 10m
@@ -438,11 +438,11 @@ tests:
           - exp_labels: {severity: warning, node: n2}
             exp_annotations:
               summary: The scheduled backup on n2 is failing.
-              runbook: docs/operations.md#hearthbackupfailing
+              runbook: docs/runbooks/alerts.md#hearthbackupfailing
       - alertname: HearthTokenExpiring
         eval_time: 65m
         exp_alerts:
           - exp_labels: {severity: warning, name: shop}
             exp_annotations:
               summary: The token shop expires in 1d 0h 0m 0s.
-              runbook: docs/operations.md#hearthtokenexpiring
+              runbook: docs/runbooks/alerts.md#hearthtokenexpiring

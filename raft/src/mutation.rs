@@ -2,8 +2,8 @@
 //!
 //! They exist only with the `mutations` feature, which no release build enables. Without it, every
 //! injection point compiles to nothing. `RAFT_MUTATION` selects the bug that a process runs with.
-//! `.ci/checks/mutations` runs all of them, and `docs/testing.md` lists the check that detects each
-//! one.
+//! `.ci/checks/mutations` runs all of them, and `docs/internals/testing.md` lists the check that
+//! detects each one.
 
 /// Returns whether the mutation `name` is enabled in this process.
 #[cfg(feature = "mutations")]

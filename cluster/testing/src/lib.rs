@@ -24,6 +24,7 @@ pub mod credentials;
 pub mod etcd;
 pub mod events;
 pub mod fault_injection;
+pub mod golden;
 pub mod http;
 pub mod load;
 pub mod machine;

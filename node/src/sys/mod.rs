@@ -1,8 +1,8 @@
 //! System calls and kernel files that differ between Linux and macOS.
 //!
 //! `linux` and `macos` provide the same items. `posix` holds the fallbacks that need no macOS API,
-//! so that their tests also run on Linux. `docs/platforms.md` lists the differences that users can
-//! observe.
+//! so that their tests also run on Linux. `docs/reference/platforms.md` lists the differences that
+//! users can observe.
 
 #[cfg(target_os = "linux")]
 mod linux;

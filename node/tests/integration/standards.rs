@@ -1,5 +1,5 @@
 //! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets.
-//! `docs/http.md` lists the same cases, and a test keeps the two in sync.
+//! `docs/reference/http.md` lists the same cases, and a test keeps the two in sync.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -606,10 +606,10 @@ fn sends_100_continue_before_reading_body() {
     );
 }
 
-/// The table in `docs/http.md` lists exactly these cases.
+/// The table in `docs/reference/http.md` lists exactly these cases.
 #[test]
 fn the_documentation_lists_each_case() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/http.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/http.md");
     let text = std::fs::read_to_string(path).unwrap();
     let documented: BTreeSet<(&str, &str)> = text
         .lines()

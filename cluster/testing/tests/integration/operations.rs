@@ -1,5 +1,6 @@
-//! Runs every `sh` block of `docs/operations.md` against real nodes with TLS and tokens. Each
-//! section starts from the cluster that "Create a cluster" builds, and must leave its data intact.
+//! Runs every `sh` block of the operations guides and runbooks against real nodes with TLS and
+//! tokens. Each section starts from the cluster that "Create a cluster" builds, and must leave its
+//! data intact.
 //!
 //! `# on host4` and `# on every node` select the machines for the lines that follow. The simulation
 //! differs from real machines as follows:
@@ -25,9 +26,19 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::net::UnixDatagram;
 
-const DOCUMENT: &str = include_str!("../../../../docs/operations.md");
+/// The pages whose commands are run.
+const GUIDES: &str = concat!(
+    include_str!("../../../../docs/how-to/create-a-cluster.md"),
+    include_str!("../../../../docs/how-to/manage-members.md"),
+    include_str!("../../../../docs/how-to/restart-and-upgrade.md"),
+    include_str!("../../../../docs/how-to/rotate-credentials.md"),
+    include_str!("../../../../docs/how-to/back-up-and-restore.md"),
+    include_str!("../../../../docs/how-to/troubleshoot.md"),
+    include_str!("../../../../docs/runbooks/disaster-recovery.md"),
+    include_str!("../../../../docs/runbooks/alerts.md"),
+);
 /// The section that the others build on.
-const SETUP: &str = "## Create a cluster";
+const SETUP: &str = "## Install and bootstrap";
 /// The `hearth` commands that prompt for confirmation.
 const PROMPTING_COMMANDS: [&str; 10] = [
     "cluster add",
@@ -44,7 +55,7 @@ const PROMPTING_COMMANDS: [&str; 10] = [
 /// Keys that match the guide's `KEY` and `PREFIX` placeholders.
 const KEYS: [&str; 2] = ["KEY", "PREFIX/1"];
 /// Commands that are covered by other guides.
-const COVERED_ELSEWHERE: [&str; 2] = ["hearth check", "hearth security"];
+const COVERED_ELSEWHERE: [&str; 1] = ["hearth security"];
 /// Timeout for each command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of machines in the initial cluster.
@@ -70,7 +81,7 @@ fn parse_sections(document: &str) -> Vec<Section> {
     let joined = document.replace("\\\n", " ");
     let mut lines = joined.lines();
     while let Some(line) = lines.next() {
-        if line.starts_with("## ") || line.starts_with("### ") {
+        if line.starts_with('#') {
             sections.push(Section {
                 title: line.to_owned(),
                 commands: Vec::new(),
@@ -379,12 +390,12 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
     ignore = "needs Linux: several loopback addresses"
 )]
 async fn all_commands_in_operations_guide_work() {
-    let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(DOCUMENT)
+    let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(GUIDES)
         .into_iter()
         .partition(|section| section.title == SETUP);
     assert!(
         sections.len() >= 15,
-        "the guide has too few sections with commands"
+        "the guides have too few sections with commands"
     );
     for section in &sections {
         println!("{}", section.title);
@@ -398,11 +409,9 @@ async fn all_commands_in_operations_guide_work() {
     }
 }
 
-/// The only blocks that are not run are container commands, which `.ci/checks/compose` covers, and
-/// queries.
 #[test]
 fn hearth_commands_appear_only_in_sh_blocks() {
-    let mut lines = DOCUMENT.lines();
+    let mut lines = GUIDES.lines();
     while let Some(line) = lines.next() {
         let Some(language) = line.strip_prefix("```") else {
             continue;
@@ -420,14 +429,14 @@ fn hearth_commands_appear_only_in_sh_blocks() {
 
 #[test]
 fn inline_commands_also_appear_in_sh_blocks() {
-    let sections = parse_sections(DOCUMENT);
+    let sections = parse_sections(GUIDES);
     let run: Vec<&str> = sections
         .iter()
         .flat_map(|section| &section.commands)
         .map(|guide_command| guide_command.line.as_str())
         .collect();
     let mut is_block = false;
-    let sentences = DOCUMENT.lines().map(str::trim).filter(|line| {
+    let sentences = GUIDES.lines().map(str::trim).filter(|line| {
         let is_fence = line.starts_with("```");
         is_block ^= is_fence;
         !is_block && !is_fence

@@ -1,6 +1,6 @@
-//! A cluster secured with `hearth security init`, as described in `docs/security.md`. Tokens are
-//! created and revoked, and the CA, peer secret and initial token are rotated, while authorized
-//! clients see no errors.
+//! A cluster secured with `hearth security init`, as described in
+//! `docs/how-to/create-a-cluster.md`. Tokens are created and revoked, and the CA, peer secret and
+//! initial token are rotated, while authorized clients see no errors.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -344,7 +344,7 @@ async fn rotates_all_credentials_without_client_errors() {
     propagation.await.unwrap();
     load.stop().await;
 
-    // Follow the rotation table in docs/security.md: trust both credentials, switch to the new one,
+    // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,
     // then remove the old one.
     cluster.init("second").await;
     let both = cluster.path("both.crt");

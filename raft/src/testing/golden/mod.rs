@@ -57,7 +57,7 @@ pub(crate) fn check(list: &str, prefix: &str, written: &[(String, Vec<u8>)]) {
     assert!(
         mismatches.is_empty(),
         "these bytes must not change, because other builds read and write them. A changed layout \
-         needs a new format number or peer protocol version; see docs/architecture.md\n\
+         needs a new format number or peer protocol version; see docs/internals/architecture.md\n\
          {}",
         mismatches.join("\n")
     );

@@ -1,4 +1,4 @@
-//! Long-running fault tests, one per subcommand. `docs/testing.md` describes them.
+//! Long-running fault tests, one per subcommand. `docs/internals/testing.md` describes them.
 //!
 //! ```text
 //! cargo run --release -p hearth-testing --bin chaos -- --help
