@@ -111,8 +111,8 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
     voters.map(|member| member.name.clone()).collect()
 }
 
-/// Waits until the membership consists of exactly `voters` and `learners`, with no pending join or
-/// replacement.
+/// Waits until the membership consists of exactly `voters` and `learners`, with no pending join,
+/// replacement or joint configuration.
 ///
 /// # Errors
 /// The membership still differs after `timeout`. The error lists the actual members.
@@ -146,6 +146,9 @@ pub async fn wait_members(
             .find(|member| member.awaited || member.replaces.is_some());
         if let Some(pending) = pending {
             return Err(format!("{} has not finished joining", pending.name));
+        }
+        if status.changing {
+            return Err("the membership is in a joint configuration".to_owned());
         }
         if actual_voters == expected_voters && non_voters == expected_learners {
             return Ok(());

@@ -96,6 +96,10 @@ async fn start_cluster_grown_from_one_node() -> Cluster {
         cluster.add_node(name, &[]).unwrap();
     }
     cluster.restart_all().await.unwrap();
+    wait_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
+    // This write follows the promotion in the log, so n2 and n3 no longer need n1 for a quorum.
     put(&cluster, "old").await;
     assert_three_voters_have(&mut cluster, "old").await;
     cluster
