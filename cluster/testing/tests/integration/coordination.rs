@@ -14,6 +14,7 @@ use hearth_cli::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use hyper::Method;
+use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -381,14 +382,15 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     assert_eq!(output.status.code(), Some(127), "{output:?}");
 
-    let child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sleep", "600"])
+    // The scripts print a line once they run. The cluster lists a holder before `hearth` knows that
+    // it has the lock.
+    let script = "echo; exec sleep 600";
+    let mut child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sh", "-c", script])
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let client = client(&cluster);
-    while client.lock("jobs").await.unwrap().holders.is_empty() {
-        sleep(Duration::from_millis(20)).await;
-    }
+    child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
     let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
         .await
@@ -404,15 +406,14 @@ async fn command_runs_only_while_lock_is_held() {
 
     // The command's exit status is returned even if the cluster is down and the lock cannot be
     // released.
-    let script = "read line; exit 7";
+    let script = "echo; read line; exit 7";
     let mut child = hearth(&["lock", "last", "--ttl", "30s", "--", "sh", "-c", script])
         .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    while client.lock("last").await.unwrap().holders.is_empty() {
-        sleep(Duration::from_millis(20)).await;
-    }
+    child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
     drop(child.stdin.take());
     let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
