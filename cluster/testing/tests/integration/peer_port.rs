@@ -162,6 +162,14 @@ async fn abandons_stalled_snapshot_sender() {
             .unwrap();
         sender.send(&begin(term)).await.unwrap();
         senders.push(sender);
+        wait::until(WAIT_TIMEOUT, "the first transfer starts", async || {
+            let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+            log.contains("receiving a snapshot")
+                .then_some(())
+                .ok_or(log)
+        })
+        .await
+        .unwrap();
     }
     for (mut sender, reason) in senders.into_iter().zip(["newer", "no data received"]) {
         let response = sender.receive(WAIT_TIMEOUT).await.unwrap();
