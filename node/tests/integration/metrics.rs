@@ -7,6 +7,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 
 use hearth_testing::golden;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::raw;
 use regex::Regex;
 
@@ -104,7 +105,11 @@ fn secured_node() -> (TestNode, tempfile::TempDir) {
 fn metrics_reference_is_current() {
     // Some families are exported only if their setting is enabled. Nothing listens on this trace
     // endpoint.
-    let leader = TestNode::leader_of(2, &["--trace-endpoint=http://127.0.0.1:9"]);
+    let flags = [
+        &STABLE_LEADER_FLAGS[..],
+        &["--trace-endpoint=http://127.0.0.1:9"],
+    ];
+    let leader = TestNode::leader_of(2, &flags.concat());
     let mut nodes = [0, 1].map(|i| leader.cluster.node(i).http);
     nodes.sort_by_key(|node| *node != leader.http);
     let mut served = BTreeMap::new();

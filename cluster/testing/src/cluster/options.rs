@@ -48,6 +48,17 @@ pub const STABLE_LEADER_FLAGS: [&str; 3] = [
     "--storage-stall-timeout=9s",
 ];
 
+impl Options {
+    /// Returns the options for three nodes with [`STABLE_LEADER_FLAGS`].
+    #[must_use]
+    pub fn stable_leader() -> Self {
+        Self {
+            flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for Options {
     /// Returns the options for three nodes with default settings.
     fn default() -> Self {

@@ -71,7 +71,7 @@ fn prepare_single_node() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let clients: Vec<Client> = cluster
         .nodes()
         .iter()

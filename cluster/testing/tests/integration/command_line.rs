@@ -81,7 +81,7 @@ impl Hearth {
 
 #[tokio::test]
 async fn kv_commands_honor_preconditions_and_idempotency_keys() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let [first, second, third] = &cluster.endpoints()[..] else {
         panic!()
     };
@@ -168,7 +168,7 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
 
 #[tokio::test]
 async fn list_txn_age_and_compute_commands_work() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let hearth = Hearth::new(&cluster.endpoints());
     for n in 0..5 {
         hearth.ok(&format!("kv put list/{n} v{n}")).await.unwrap();

@@ -171,7 +171,7 @@ async fn live_sessions_survive_leader_disk_stall() {
 /// Fencing rejects writes from a holder that resumes after another session has acquired the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_fenced_write_after_lock_is_lost() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let (client, node) = (client(&cluster), &cluster.node(0).client);
     let (first, second) = (
         open_renewed_session(&client, "first".to_owned()).await,
@@ -218,7 +218,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_session_deletes_its_keys_in_one_revision() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let (client, node) = (client(&cluster), &cluster.node(1).client);
     let session = open_renewed_session(&client, "instance".to_owned()).await;
     let mut events = node.watch("services/", "").await.unwrap();

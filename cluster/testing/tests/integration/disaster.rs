@@ -217,7 +217,7 @@ async fn manual_bootstrap_happens_only_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_never_evicts_a_running_member() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let impostor = cluster.add_node("n1", &["--rejoin"]).unwrap();
     cluster.spawn(impostor).unwrap();
     let log = wait_for_failure(&mut cluster, impostor).await;
@@ -404,7 +404,7 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
 async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
     let mut cluster = Cluster::start(Options {
         authentication: true,
-        ..Options::default()
+        ..Options::stable_leader()
     })
     .await
     .unwrap();

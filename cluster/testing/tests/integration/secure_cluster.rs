@@ -19,6 +19,7 @@ use hearth_cli::tls::Tls;
 use hearth_cli::tokens::{NewToken, Role};
 use hearth_testing::address::own_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::process::Process;
 use hearth_testing::{binary, cli, credentials, wait};
 use rustix::process::Signal;
@@ -67,9 +68,10 @@ impl SecureCluster {
                 .join("hearthd.toml")
                 .display()
                 .to_string();
-            let arguments = ["--config", &config];
+            let mut arguments = vec!["--config".to_owned(), config];
+            arguments.extend(STABLE_LEADER_FLAGS.map(str::to_owned));
             let log = secured.directory.path().join(format!("n{}.log", i + 1));
-            let process = Process::start_program(program, &arguments.map(str::to_owned), &[], &log);
+            let process = Process::start_program(program, &arguments, &[], &log);
             secured.processes.push(process.unwrap());
         }
         secured

@@ -189,9 +189,7 @@ async fn snapshot_install_is_atomic_under_kills() {
         if kill % 3 == 2 {
             // Let this transfer finish.
             cluster.wait_ready().await.unwrap();
-            cluster.wait_converged().await.unwrap();
-            old = clients[lagging].state().await.unwrap();
-            assert_eq!(old, clients[leader].state().await.unwrap());
+            old = cluster.wait_equal().await.unwrap();
             println!("caught up in {} ms", started.elapsed().as_millis());
             continue;
         }

@@ -376,7 +376,7 @@ async fn send_with_retries(
 /// still available on others.
 #[tokio::test]
 async fn restarted_node_reports_oldest_revision() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let clients: Vec<Client> = cluster
         .nodes()
         .iter()

@@ -268,13 +268,9 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
 
 #[tokio::test]
 async fn watch_from_compacted_revision_fails() {
-    let flags = ["--watch-history-events=10".to_owned()].to_vec();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut options = Options::stable_leader();
+    options.flags.push("--watch-history-events=10".to_owned());
+    let mut cluster = Cluster::start(options).await.unwrap();
     let client = client(&cluster).unwrap();
     let mut first = 0;
     for number in 0..40 {
