@@ -32,6 +32,7 @@
 //! Directives that act immediately:
 //! - `@peers stop`, `@peers go`: pause (SIGSTOP) or resume the other nodes.
 //! - `@fill 300 a/`: put 300 keys with the prefix `a/`.
+//! - `@put a`: put the key `a`, and repeat that until it is acknowledged.
 //! - `@exit 1`: expect the node to exit on its own with this code.
 //! - `@disk fails`: from now on, the node cannot write beyond 64 KiB in any file.
 //!
@@ -220,6 +221,12 @@ impl Transcript {
             "fill" => {
                 let (keys, prefix) = rest.split_once(' ').unwrap();
                 self.fill(keys.parse().unwrap(), prefix);
+            }
+            "put" => {
+                let node = self.node();
+                node.until("an acknowledged write", || {
+                    node.put_key(rest, "").starts_with("HTTP/1.1 20")
+                });
             }
             "exit" => assert_eq!(self.node().exit_code(), Some(rest.parse().unwrap())),
             "flag" => self.flags.push(rest.to_owned()),
